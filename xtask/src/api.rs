@@ -20,7 +20,8 @@ const PACKAGE: &str = "stentor-client";
 const LIST: &str = "crates/client/api.txt";
 
 /// Every feature with public items, except `raw`, which may change at any time.
-const FEATURES: &str = "--features=admin,backup,controller,discovery,history,json,tls,rustls-0_23,dangerous";
+const FEATURES: &str =
+    "--features=admin,backup,controller,discovery,history,json,tls,rustls-0_23,dangerous";
 
 /// Defines the types that the client re-exports. The client's JSON has only their names.
 const TYPES_PACKAGE: &str = "stentor-proto";
@@ -49,7 +50,11 @@ pub(crate) fn run(mut args: Args) -> Result<()> {
     }
     let [client, types] = json.map(|json| machine::capture(cargo::codegen().arg("api").arg(json)));
     let mut new = client?;
-    new.extend(types?.split_inclusive('\n').filter(|line| TYPES.iter().any(|path| line.contains(path))));
+    new.extend(
+        types?
+            .split_inclusive('\n')
+            .filter(|line| TYPES.iter().any(|path| line.contains(path))),
+    );
     let list = machine::workspace_root().join(LIST);
     if !check {
         return std::fs::write(&list, new).with_context(|| format!("cannot write {LIST}"));
@@ -57,7 +62,10 @@ pub(crate) fn run(mut args: Args) -> Result<()> {
     let old = std::fs::read_to_string(&list).with_context(|| format!("cannot read {LIST}"))?;
     let changes = changes(&old, &new);
     if !changes.is_empty() {
-        bail!("{LIST} is outdated: run `cargo xtask api`, and review the changes:\n{}", changes.join("\n"));
+        bail!(
+            "{LIST} is outdated: run `cargo xtask api`, and review the changes:\n{}",
+            changes.join("\n")
+        );
     }
     println!("{LIST}: current");
     Ok(())
@@ -66,18 +74,26 @@ pub(crate) fn run(mut args: Args) -> Result<()> {
 /// Compares the API with that of the baseline. Incompatible changes need a new version of the client.
 fn check_compatibility(json: &[PathBuf]) -> Result<()> {
     let metadata = cargo::metadata()?;
-    let Some(baseline) = cargo::package(&metadata, PACKAGE)?["metadata"]["api"]["baseline"].as_str() else {
+    let Some(baseline) =
+        cargo::package(&metadata, PACKAGE)?["metadata"]["api"]["baseline"].as_str()
+    else {
         println!("{PACKAGE} has no release yet that it must be compatible with");
         return Ok(());
     };
     let sources = api_dir()?.join("baseline");
     if !extract(baseline, &sources)? {
-        println!("SKIPPED: compatibility of {PACKAGE}: the history of this clone doesn't contain {baseline}");
+        println!(
+            "SKIPPED: compatibility of {PACKAGE}: the history of this clone doesn't contain {baseline}"
+        );
         return Ok(());
     }
     for (old, json) in document(&sources, "baseline-target")?.iter().zip(json) {
         let mut check = Command::new(semver_checks()?);
-        check.args(["semver-checks", "--baseline-rustdoc"]).arg(old).arg("--current-rustdoc").arg(json);
+        check
+            .args(["semver-checks", "--baseline-rustdoc"])
+            .arg(old)
+            .arg("--current-rustdoc")
+            .arg(json);
         machine::run(&mut check).with_context(|| {
             format!("the API of {PACKAGE} is incompatible with {baseline}: raise its version, or undo the change")
         })?;
@@ -96,23 +112,45 @@ fn extract(revision: &str, to: &Path) -> Result<bool> {
     std::fs::create_dir_all(to)?;
     let archive = to.with_extension("tar");
     let mut git = Command::new("git");
-    git.current_dir(machine::workspace_root()).args(["archive", "--output"]).arg(&archive);
+    git.current_dir(machine::workspace_root())
+        .args(["archive", "--output"])
+        .arg(&archive);
     machine::run(git.arg(revision))?;
     // `-m` sets modification times to now, so that cargo rebuilds after the baseline has changed.
-    machine::run(Command::new("tar").arg("-xmf").arg(&archive).arg("-C").arg(to))?;
+    machine::run(
+        Command::new("tar")
+            .arg("-xmf")
+            .arg(&archive)
+            .arg("-C")
+            .arg(to),
+    )?;
     Ok(true)
 }
 
 /// Returns the program cargo-semver-checks, and installs it the first time.
 fn semver_checks() -> Result<PathBuf> {
     let root = machine::cache_dir()?.join(format!("cargo-semver-checks-{SEMVER_CHECKS}"));
-    let program = root.join("bin/cargo-semver-checks").with_extension(std::env::consts::EXE_EXTENSION);
+    let program = root
+        .join("bin/cargo-semver-checks")
+        .with_extension(std::env::consts::EXE_EXTENSION);
     if !program.exists() {
         println!("installing cargo-semver-checks, which takes some minutes");
         let mut install = cargo::cargo();
         // Building without optimization takes half the time, and the program runs for seconds only.
-        install.args(["install", "--locked", "--debug", "cargo-semver-checks", "--version", SEMVER_CHECKS, "--root"]);
-        install.arg(&root).arg("--target-dir").arg(api_dir()?.join("tool")).env_remove("RUSTFLAGS");
+        install.args([
+            "install",
+            "--locked",
+            "--debug",
+            "cargo-semver-checks",
+            "--version",
+            SEMVER_CHECKS,
+            "--root",
+        ]);
+        install
+            .arg(&root)
+            .arg("--target-dir")
+            .arg(api_dir()?.join("tool"))
+            .env_remove("RUSTFLAGS");
         machine::run(install.env("CARGO_PROFILE_DEV_DEBUG", "0"))?;
     }
     Ok(program)
@@ -131,17 +169,30 @@ fn document(workspace: &Path, target: &str) -> Result<[PathBuf; 2]> {
     for package in [&[PACKAGE, FEATURES][..], &[TYPES_PACKAGE]] {
         let mut rustdoc = cargo::cargo();
         rustdoc.current_dir(workspace);
-        rustdoc.args(["rustdoc", "--locked", "--quiet", "--lib", "--package"]).args(package).arg("--target-dir");
-        rustdoc.arg(&target).args(["--", "-Zunstable-options", "--output-format=json", "--cap-lints=allow"]);
+        rustdoc
+            .args(["rustdoc", "--locked", "--quiet", "--lib", "--package"])
+            .args(package)
+            .arg("--target-dir");
+        rustdoc.arg(&target).args([
+            "--",
+            "-Zunstable-options",
+            "--output-format=json",
+            "--cap-lints=allow",
+        ]);
         machine::run(rustdoc.env("RUSTC_BOOTSTRAP", "1"))?;
     }
-    Ok([target.join("doc/stentor_client.json"), target.join("doc/stentor_proto.json")])
+    Ok([
+        target.join("doc/stentor_client.json"),
+        target.join("doc/stentor_proto.json"),
+    ])
 }
 
 fn format_of(json: &Path) -> Result<u64> {
     let text = std::fs::read(json).with_context(|| format!("cannot read {}", json.display()))?;
     let json: Value = serde_json::from_slice(&text)?;
-    json["format_version"].as_u64().context("rustdoc's JSON has no format version")
+    json["format_version"]
+        .as_u64()
+        .context("rustdoc's JSON has no format version")
 }
 
 /// Returns removed lines, marked with `-`, and then added ones, marked with `+`.
@@ -150,7 +201,9 @@ fn changes(old: &str, new: &str) -> Vec<String> {
     let old = lines(old);
     let new = lines(new);
     let removed = old.difference(&new).map(|line| format!("- {line}"));
-    removed.chain(new.difference(&old).map(|line| format!("+ {line}"))).collect()
+    removed
+        .chain(new.difference(&old).map(|line| format!("+ {line}")))
+        .collect()
 }
 
 #[cfg(test)]

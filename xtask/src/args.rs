@@ -19,20 +19,31 @@ impl Args {
     pub(crate) fn new(words: impl IntoIterator<Item = impl Into<OsString>>) -> Args {
         let mut words = words.into_iter().map(Into::into);
         let own = words.by_ref().take_while(|word| word != "--").collect();
-        Args { own: pico_args::Arguments::from_vec(own), after_dashes: words.collect() }
+        Args {
+            own: pico_args::Arguments::from_vec(own),
+            after_dashes: words.collect(),
+        }
     }
 
     pub(crate) fn flag(&mut self, name: &'static str) -> bool {
         self.own.contains(name)
     }
 
-    pub(crate) fn value<T: FromStr<Err: Display>>(&mut self, name: &'static str) -> Result<Option<T>> {
-        self.own.opt_value_from_str(name).with_context(|| format!("invalid {name}"))
+    pub(crate) fn value<T: FromStr<Err: Display>>(
+        &mut self,
+        name: &'static str,
+    ) -> Result<Option<T>> {
+        self.own
+            .opt_value_from_str(name)
+            .with_context(|| format!("invalid {name}"))
     }
 
     /// Takes a path and makes it absolute, since programs are started in other directories.
     pub(crate) fn path(&mut self, name: &'static str) -> Result<Option<PathBuf>> {
-        Ok(self.value::<PathBuf>(name)?.map(std::path::absolute).transpose()?)
+        Ok(self
+            .value::<PathBuf>(name)?
+            .map(std::path::absolute)
+            .transpose()?)
     }
 
     /// Takes the first remaining word, unless it is a flag.

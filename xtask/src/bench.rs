@@ -38,7 +38,9 @@ pub(crate) fn run(mut args: Args) -> Result<()> {
         "headline" | "kwok" => Some(root),
         "large" => Some(root.join("docs/guides/sizing.md")),
         "quick" | "postgres" | "full" | "sweep" => None,
-        _ => bail!("choose quick, headline, kwok, postgres, full, sweep, large, list or render: see --help"),
+        _ => bail!(
+            "choose quick, headline, kwok, postgres, full, sweep, large, list or render: see --help"
+        ),
     };
     let server = args.path("--server")?;
     let peer = args.path("--peer")?;
@@ -46,16 +48,26 @@ pub(crate) fn run(mut args: Args) -> Result<()> {
     let rest = args.rest();
     let docs = docs.filter(|_| server.is_none() && peer.is_none() && !alone && rest.is_empty());
     // The peer comes first, since building takes minutes.
-    let postgresql = (suite == "postgres").then(postgresql::install).transpose()?;
-    let (flag, name, program) =
-        if postgresql.is_some() { ("--kine", "kine", "kine") } else { ("--peer", "etcd-3.7", "etcd") };
+    let postgresql = (suite == "postgres")
+        .then(postgresql::install)
+        .transpose()?;
+    let (flag, name, program) = if postgresql.is_some() {
+        ("--kine", "kine", "kine")
+    } else {
+        ("--peer", "etcd-3.7", "etcd")
+    };
     let peer = match peer {
-        None if !alone && suite != "large" => {
-            Some((flag, peers::install(name).context("pass --alone to measure only Stentor")?.join(program)))
-        }
+        None if !alone && suite != "large" => Some((
+            flag,
+            peers::install(name)
+                .context("pass --alone to measure only Stentor")?
+                .join(program),
+        )),
         peer => peer.map(|peer| ("--peer", peer)),
     };
-    let kwok = (suite == "kwok").then(|| peers::install("kwok")).transpose()?;
+    let kwok = (suite == "kwok")
+        .then(|| peers::install("kwok"))
+        .transpose()?;
     let mut command = bench(&suite)?;
     command.envs(kwok.map(|programs| ("STENTOR_TEST_KWOK", programs)));
     command.envs(postgresql.map(|programs| ("STENTOR_TEST_POSTGRESQL", programs)));
@@ -77,7 +89,8 @@ pub(crate) fn run(mut args: Args) -> Result<()> {
 }
 
 fn bench(suite: &str) -> Result<Command> {
-    let mut command = Command::new(cargo::build("release", &["stentor-bench"])?.get("stentor-bench")?);
+    let mut command =
+        Command::new(cargo::build("release", &["stentor-bench"])?.get("stentor-bench")?);
     command.arg(suite);
     Ok(command)
 }
@@ -90,6 +103,18 @@ fn commit() -> Option<String> {
         machine::capture(git.current_dir(machine::workspace_root()).args(arguments)).ok()
     };
     let commit = git(&["rev-parse", "--short", "HEAD"])?.trim().to_owned();
-    let changed = git(&["status", "--porcelain", "--untracked-files=no", "--", ".", ":!docs", ":!README.md"])?;
-    Some(if changed.trim().is_empty() { commit } else { format!("{commit}-dirty") })
+    let changed = git(&[
+        "status",
+        "--porcelain",
+        "--untracked-files=no",
+        "--",
+        ".",
+        ":!docs",
+        ":!README.md",
+    ])?;
+    Some(if changed.trim().is_empty() {
+        commit
+    } else {
+        format!("{commit}-dirty")
+    })
 }

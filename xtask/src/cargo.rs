@@ -15,7 +15,9 @@ pub(crate) const SHARED_PROFILE: &str = "--config=.cargo/xtask.toml";
 
 /// Returns a command for the cargo that runs this program, in the workspace.
 pub(crate) fn cargo() -> Command {
-    in_workspace(Command::new(std::env::var_os("CARGO").unwrap_or_else(|| "cargo".into())))
+    in_workspace(Command::new(
+        std::env::var_os("CARGO").unwrap_or_else(|| "cargo".into()),
+    ))
 }
 
 /// Gives a command the directory and the environment in which cargo builds this workspace.
@@ -30,7 +32,10 @@ pub(crate) fn in_workspace(mut command: Command) -> Command {
     };
     // Remove variables that describe this program's own package.
     for (name, _) in std::env::vars_os() {
-        if name.to_str().is_some_and(|n| n.starts_with("CARGO_PKG_") || n.starts_with("CARGO_MANIFEST_")) {
+        if name
+            .to_str()
+            .is_some_and(|n| n.starts_with("CARGO_PKG_") || n.starts_with("CARGO_MANIFEST_"))
+        {
             command.env_remove(name);
         }
     }
@@ -40,7 +45,13 @@ pub(crate) fn in_workspace(mut command: Command) -> Command {
 /// Returns the command for the generators in `xtask/codegen`.
 pub(crate) fn codegen() -> Command {
     let mut command = cargo();
-    command.args(["run", "--locked", "--quiet", "--config=profile.dev.opt-level=0", "--package=xtask-codegen"]);
+    command.args([
+        "run",
+        "--locked",
+        "--quiet",
+        "--config=profile.dev.opt-level=0",
+        "--package=xtask-codegen",
+    ]);
     command.args(["--bin=xtask-codegen", "--"]);
     command
 }
@@ -48,16 +59,26 @@ pub(crate) fn codegen() -> Command {
 /// Returns the output of `cargo metadata`. Downloads the dependencies for this platform.
 pub(crate) fn metadata() -> Result<Value> {
     let version = machine::capture(cargo().args(["--version", "--verbose"]))?;
-    let host = version.lines().find_map(|line| line.strip_prefix("host: ")).context("cargo names no platform")?;
-    let text =
-        machine::capture(cargo().args(["metadata", "--format-version=1", "--locked", "--filter-platform", host]))?;
+    let host = version
+        .lines()
+        .find_map(|line| line.strip_prefix("host: "))
+        .context("cargo names no platform")?;
+    let text = machine::capture(cargo().args([
+        "metadata",
+        "--format-version=1",
+        "--locked",
+        "--filter-platform",
+        host,
+    ]))?;
     serde_json::from_str(&text).context("cargo metadata printed no JSON")
 }
 
 /// Finds a package in the output of [`metadata`].
 pub(crate) fn package<'a>(metadata: &'a Value, name: &str) -> Result<&'a Value> {
     let mut packages = metadata["packages"].as_array().into_iter().flatten();
-    packages.find(|package| package["name"] == name).with_context(|| format!("{name} is not in Cargo.lock"))
+    packages
+        .find(|package| package["name"] == name)
+        .with_context(|| format!("{name} is not in Cargo.lock"))
 }
 
 fn workspace() -> Result<Value> {
@@ -66,7 +87,10 @@ fn workspace() -> Result<Value> {
 }
 
 pub(crate) fn target_dir() -> Result<PathBuf> {
-    Ok(workspace()?["target_directory"].as_str().context("cargo metadata has no target directory")?.into())
+    Ok(workspace()?["target_directory"]
+        .as_str()
+        .context("cargo metadata has no target directory")?
+        .into())
 }
 
 /// Returns the package and the name of each integration test in the workspace.
@@ -75,7 +99,11 @@ pub(crate) fn integration_tests() -> Result<Vec<(String, String)>> {
     let mut tests = Vec::new();
     for package in workspace()?["packages"].as_array().into_iter().flatten() {
         let targets = package["targets"].as_array().into_iter().flatten();
-        tests.extend(targets.filter(|target| target["kind"][0] == "test").map(|test| (name(package), name(test))));
+        tests.extend(
+            targets
+                .filter(|target| target["kind"][0] == "test")
+                .map(|test| (name(package), name(test))),
+        );
     }
     Ok(tests)
 }
@@ -85,7 +113,10 @@ pub(crate) struct Programs(BTreeMap<String, PathBuf>);
 
 impl Programs {
     pub(crate) fn get(&self, name: &str) -> Result<PathBuf> {
-        self.0.get(name).cloned().with_context(|| format!("cargo has not built the program {name}"))
+        self.0
+            .get(name)
+            .cloned()
+            .with_context(|| format!("cargo has not built the program {name}"))
     }
 }
 
@@ -100,12 +131,18 @@ pub(crate) fn build(profile: &str, packages: &[&str]) -> Result<Programs> {
 ///
 /// The command must not set the message format.
 pub(crate) fn programs_of(command: &mut Command) -> Result<Programs> {
-    command.arg("--message-format=json-render-diagnostics").stdout(Stdio::piped());
-    let mut child = command.spawn().with_context(|| format!("cannot start {}", machine::show(command)))?;
+    command
+        .arg("--message-format=json-render-diagnostics")
+        .stdout(Stdio::piped());
+    let mut child = command
+        .spawn()
+        .with_context(|| format!("cannot start {}", machine::show(command)))?;
     let output = child.stdout.take().context("cargo has no output")?;
     let mut programs = BTreeMap::new();
     for line in BufReader::new(output).lines() {
-        let Ok(message) = serde_json::from_str::<Value>(&line?) else { continue };
+        let Ok(message) = serde_json::from_str::<Value>(&line?) else {
+            continue;
+        };
         if let Some((name, path)) = program(&message) {
             programs.insert(name, path);
         }
@@ -124,7 +161,10 @@ fn program(message: &Value) -> Option<(String, PathBuf)> {
     if message["reason"] != "compiler-artifact" || !is_bin || message["profile"]["test"] == true {
         return None;
     }
-    Some((target["name"].as_str()?.to_owned(), PathBuf::from(message["executable"].as_str()?)))
+    Some((
+        target["name"].as_str()?.to_owned(),
+        PathBuf::from(message["executable"].as_str()?),
+    ))
 }
 
 #[cfg(test)]
@@ -141,8 +181,15 @@ mod tests {
                 "executable": "/target/debug/stentor",
             })
         };
-        assert_eq!(program(&message("bin", false)), Some(("stentor".into(), "/target/debug/stentor".into())));
-        assert_eq!(program(&message("bin", true)), None, "unit tests don't count as a program");
+        assert_eq!(
+            program(&message("bin", false)),
+            Some(("stentor".into(), "/target/debug/stentor".into()))
+        );
+        assert_eq!(
+            program(&message("bin", true)),
+            None,
+            "unit tests don't count as a program"
+        );
         assert_eq!(program(&message("test", false)), None);
     }
 }

@@ -25,8 +25,16 @@ pub(crate) fn install(name: &str, packages: &[&str]) -> Result<PathBuf> {
 
 fn create(prefix: &Path, packages: &[&str]) -> Result<()> {
     let mut command = Command::new("micromamba");
-    command.args(["create", "--yes", "--quiet", "--override-channels", "--channel=conda-forge"]);
+    command.args([
+        "create",
+        "--yes",
+        "--quiet",
+        "--override-channels",
+        "--channel=conda-forge",
+    ]);
     // A root of our own keeps the downloads out of the user's environments.
-    command.arg("--root-prefix").arg(machine::cache_dir()?.join("conda/root"));
+    command
+        .arg("--root-prefix")
+        .arg(machine::cache_dir()?.join("conda/root"));
     machine::capture(command.arg("--prefix").arg(prefix).args(packages)).map(drop)
 }

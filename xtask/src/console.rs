@@ -31,16 +31,26 @@ pub(crate) fn run(mut args: Args) -> Result<()> {
     let mut tests = tools.tests(&server.map_or_else(e2e::server, Ok)?);
     if firefox {
         packages::install_programs(&["firefox-esr"])?;
-        tests.env("STENTOR_TEST_FIREFOX", machine::on_path("firefox-esr").context("missing: firefox-esr")?);
+        tests.env(
+            "STENTOR_TEST_FIREFOX",
+            machine::on_path("firefox-esr").context("missing: firefox-esr")?,
+        );
     }
     if screenshots {
-        tests.env("STENTOR_SCREENSHOTS", machine::workspace_root().join("docs/images"));
+        tests.env(
+            "STENTOR_SCREENSHOTS",
+            machine::workspace_root().join("docs/images"),
+        );
     }
     machine::run(&mut tests)
 }
 
 pub(crate) fn install_chromium() -> Result<()> {
-    if find_chromium().is_some() { Ok(()) } else { packages::install(&["chromium"]) }
+    if find_chromium().is_some() {
+        Ok(())
+    } else {
+        packages::install(&["chromium"])
+    }
 }
 
 /// The programs that the tests need.
@@ -53,18 +63,30 @@ impl Tools {
     pub(crate) fn prepare() -> Result<Tools> {
         // Debian 12 has only Node.js 18, so it isn't installed here.
         let version = machine::capture(Command::new("node").arg("--version")).unwrap_or_default();
-        if major_version(&version).is_none_or(|major| major < NODE_VERSION) || machine::on_path("npm").is_none() {
+        if major_version(&version).is_none_or(|major| major < NODE_VERSION)
+            || machine::on_path("npm").is_none()
+        {
             bail!("missing: Node.js {NODE_VERSION} or newer, with npm");
         }
-        let chromium = find_chromium().context("missing: Chromium, which `cargo xtask console` installs")?;
-        machine::capture(npm().args(["ci", "--ignore-scripts", "--prefer-offline", "--no-audit", "--no-fund"]))?;
+        let chromium =
+            find_chromium().context("missing: Chromium, which `cargo xtask console` installs")?;
+        machine::capture(npm().args([
+            "ci",
+            "--ignore-scripts",
+            "--prefer-offline",
+            "--no-audit",
+            "--no-fund",
+        ]))?;
         Ok(Tools { chromium })
     }
 
     /// Returns the command that runs all tests of the console against `server`.
     pub(crate) fn tests(&self, server: &Path) -> Command {
         let mut command = npm();
-        command.arg("test").env("STENTOR_TEST_SERVER", server).env("STENTOR_TEST_CHROMIUM", &self.chromium);
+        command
+            .arg("test")
+            .env("STENTOR_TEST_SERVER", server)
+            .env("STENTOR_TEST_CHROMIUM", &self.chromium);
         command
     }
 }
@@ -77,7 +99,11 @@ fn npm() -> Command {
 
 fn find_chromium() -> Option<PathBuf> {
     let configured = std::env::var_os("STENTOR_TEST_CHROMIUM").map(PathBuf::from);
-    configured.or_else(|| ["chromium", "chromium-browser", "google-chrome"].into_iter().find_map(machine::on_path))
+    configured.or_else(|| {
+        ["chromium", "chromium-browser", "google-chrome"]
+            .into_iter()
+            .find_map(machine::on_path)
+    })
 }
 
 /// Parses the output of `node --version`, such as `v20.11.1`.

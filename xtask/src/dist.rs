@@ -36,11 +36,18 @@ pub(crate) fn dist(mut args: Args) -> Result<()> {
         Some(dir) => dir,
         None => {
             let server = build(target.as_deref())?.get("stentor")?;
-            server.parent().context("the server has no directory")?.to_owned()
+            server
+                .parent()
+                .context("the server has no directory")?
+                .to_owned()
         }
     };
     println!("stentor and stentorctl are in {}", programs.display());
-    if no_pack { Ok(()) } else { machine::run(script("pack/pack.sh").arg(programs)) }
+    if no_pack {
+        Ok(())
+    } else {
+        machine::run(script("pack/pack.sh").arg(programs))
+    }
 }
 
 pub(crate) fn release(args: Args) -> Result<()> {
@@ -62,8 +69,15 @@ pub(crate) fn build(target: Option<&str>) -> Result<Programs> {
     command.args(["build", "--locked", "--profile=dist", "--bins"]);
     command.args(["--package", "stentor-server", "--package", "stentor-cli"]);
     // No prebuilt library may get in. Inside the clone, cargo would name one again from `.cargo/native.toml`.
-    command.env_remove(native::ROCKSDB).env_remove("JEMALLOC_OVERRIDE").current_dir(root.join(".."));
-    command.arg("--manifest-path").arg(root.join("Cargo.toml")).arg("--target-dir").arg(cargo::target_dir()?);
+    command
+        .env_remove(native::ROCKSDB)
+        .env_remove("JEMALLOC_OVERRIDE")
+        .current_dir(root.join(".."));
+    command
+        .arg("--manifest-path")
+        .arg(root.join("Cargo.toml"))
+        .arg("--target-dir")
+        .arg(cargo::target_dir()?);
     command.envs(machine::cxx().map(|words| ("CXX", words.join(" "))));
 
     let arch = match target {
@@ -74,7 +88,10 @@ pub(crate) fn build(target: Option<&str>) -> Result<Programs> {
         cross_compile(arch, &mut command)?;
     }
     // The profile's debug information is meant for Rust.
-    command.env("CXXFLAGS", format!("-g0 {}", native::cpu_flags(arch).join(" ")));
+    command.env(
+        "CXXFLAGS",
+        format!("-g0 {}", native::cpu_flags(arch).join(" ")),
+    );
     // Kernels for Arm have pages of up to 64 KiB, and jemalloc aborts if they are larger than it was built for.
     command.envs((arch == "aarch64").then_some(("JEMALLOC_SYS_WITH_LG_PAGE", "16")));
     cargo::programs_of(&mut command)
@@ -82,13 +99,26 @@ pub(crate) fn build(target: Option<&str>) -> Result<Programs> {
 
 /// Makes cargo build for Linux on another processor.
 fn cross_compile(arch: &str, cargo: &mut Command) -> Result<()> {
-    ensure!(["x86_64", "aarch64"].contains(&arch), "unsupported --target: see --help");
+    ensure!(
+        ["x86_64", "aarch64"].contains(&arch),
+        "unsupported --target: see --help"
+    );
     let target = format!("{arch}-unknown-linux-gnu");
     // clang takes the headers and libraries from this compiler.
-    if machine::on_path(&format!("{arch}-linux-gnu-g++")).is_none() || machine::on_path("clang++").is_none() {
-        packages::install(&["clang", &format!("g++-{}-linux-gnu", arch.replace('_', "-"))])?;
+    if machine::on_path(&format!("{arch}-linux-gnu-g++")).is_none()
+        || machine::on_path("clang++").is_none()
+    {
+        packages::install(&[
+            "clang",
+            &format!("g++-{}-linux-gnu", arch.replace('_', "-")),
+        ])?;
     }
-    cargo.args(["--target", &target, "--config", &format!("target.{target}.linker='{arch}-linux-gnu-gcc'")]);
+    cargo.args([
+        "--target",
+        &target,
+        "--config",
+        &format!("target.{target}.linker='{arch}-linux-gnu-gcc'"),
+    ]);
     cargo.env("CXX", "clang++");
     Ok(())
 }

@@ -53,7 +53,11 @@ const PROFILE: &str = "checked";
 pub(crate) fn simulate(mut args: Args) -> Result<()> {
     let from = args.value("--from")?.unwrap_or_else(machine::fresh_seed);
     let program = cargo::build(PROFILE, &["stentor-simulation"])?.get("stentor-simulation")?;
-    machine::run(Command::new(program).args(["--from", &from.to_string()]).args(args.rest()))
+    machine::run(
+        Command::new(program)
+            .args(["--from", &from.to_string()])
+            .args(args.rest()),
+    )
 }
 
 pub(crate) fn interop(mut args: Args) -> Result<()> {
@@ -65,7 +69,11 @@ pub(crate) fn interop(mut args: Args) -> Result<()> {
         Some(peer) => peer,
         None => peers::install("etcd-3.7")?.join("etcd"),
     };
-    machine::run(against_server("differential", args)?.arg("--peer").arg(peer))
+    machine::run(
+        against_server("differential", args)?
+            .arg("--peer")
+            .arg(peer),
+    )
 }
 
 pub(crate) fn crash(args: Args) -> Result<()> {
@@ -84,17 +92,41 @@ pub(crate) fn endurance(mut args: Args) -> Result<()> {
     if machine::on_path("gnuplot").is_none() {
         packages::install(&["gnuplot-nox"])?;
     }
-    let output = args.path("--output")?.unwrap_or(cargo::target_dir()?.join("endurance"));
-    let server = args.path("--server")?.map_or_else(|| dist::build(None)?.get("stentor"), Ok)?;
-    machine::run(program()?.arg("endurance").arg("--server").arg(server).arg("--output").arg(output).args(args.rest()))
+    let output = args
+        .path("--output")?
+        .unwrap_or(cargo::target_dir()?.join("endurance"));
+    let server = args
+        .path("--server")?
+        .map_or_else(|| dist::build(None)?.get("stentor"), Ok)?;
+    machine::run(
+        program()?
+            .arg("endurance")
+            .arg("--server")
+            .arg(server)
+            .arg("--output")
+            .arg(output)
+            .args(args.rest()),
+    )
 }
 
 pub(crate) fn failpoints(args: Args) -> Result<()> {
     native::ensure()?;
     let mut build = cargo::cargo();
-    build.args(["build", "--locked", "--package=stentor-gofail", "--bins", "--features=server"]);
+    build.args([
+        "build",
+        "--locked",
+        "--package=stentor-gofail",
+        "--bins",
+        "--features=server",
+    ]);
     let server = cargo::programs_of(build.args(["--profile", PROFILE]))?.get("stentor-gofail")?;
-    machine::run(program()?.arg("failpoints").arg("--server").arg(server).args(args.rest()))
+    machine::run(
+        program()?
+            .arg("failpoints")
+            .arg("--server")
+            .arg(server)
+            .args(args.rest()),
+    )
 }
 
 /// Builds the server.
@@ -104,10 +136,17 @@ pub(crate) fn server() -> Result<PathBuf> {
 }
 
 fn against_server(test: &str, mut args: Args) -> Result<Command> {
-    let postgresql = args.flag("--postgres").then(postgresql::install).transpose()?;
+    let postgresql = args
+        .flag("--postgres")
+        .then(postgresql::install)
+        .transpose()?;
     let server = args.path("--server")?.map_or_else(server, Ok)?;
     let mut command = program()?;
-    command.arg(test).arg("--server").arg(server).args(args.rest());
+    command
+        .arg(test)
+        .arg("--server")
+        .arg(server)
+        .args(args.rest());
     if let Some(programs) = postgresql {
         command.arg("--postgres").arg(programs);
     }
@@ -115,5 +154,7 @@ fn against_server(test: &str, mut args: Args) -> Result<Command> {
 }
 
 pub(crate) fn program() -> Result<Command> {
-    Ok(Command::new(cargo::build(PROFILE, &["stentor-e2e"])?.get("stentor-e2e")?))
+    Ok(Command::new(
+        cargo::build(PROFILE, &["stentor-e2e"])?.get("stentor-e2e")?,
+    ))
 }

@@ -14,7 +14,11 @@ const SERVER: &str = "stentor-server";
 
 /// Crypto providers and sources of trusted roots. Programs that use TLS need at least one of each.
 const PROVIDERS: [&str; 3] = ["tls-ring", "tls-aws-lc", "tls-ring,tls-aws-lc"];
-const ROOTS: [&str; 3] = ["tls-native-roots", "tls-webpki-roots", "tls-native-roots,tls-webpki-roots"];
+const ROOTS: [&str; 3] = [
+    "tls-native-roots",
+    "tls-webpki-roots",
+    "tls-native-roots,tls-webpki-roots",
+];
 
 pub(crate) const USAGE: &str = "[--quick | --handshakes]
 
@@ -61,11 +65,20 @@ fn check_combinations() -> Result<()> {
     let features = features()?;
     ensure!(!features.is_empty(), "{PACKAGE} has no features to check");
     for feature in &features {
-        check(PACKAGE, &["--no-default-features", &format!("--features={feature}")])?;
+        check(
+            PACKAGE,
+            &["--no-default-features", &format!("--features={feature}")],
+        )?;
     }
     for provider in PROVIDERS {
         for roots in ROOTS {
-            check(PACKAGE, &["--no-default-features", &format!("--features={provider},{roots}")])?;
+            check(
+                PACKAGE,
+                &[
+                    "--no-default-features",
+                    &format!("--features={provider},{roots}"),
+                ],
+            )?;
         }
     }
     let combinations = PROVIDERS.len() * ROOTS.len();
@@ -80,9 +93,19 @@ fn check_combinations() -> Result<()> {
 /// because they show code that only another feature needs.
 fn check(package: &str, features: &[&str]) -> Result<()> {
     let mut command = cargo::cargo();
-    command.args(["check", "--locked", "--quiet", "--package", package, "--lib", "--message-format=json"]);
+    command.args([
+        "check",
+        "--locked",
+        "--quiet",
+        "--package",
+        package,
+        "--lib",
+        "--message-format=json",
+    ]);
     command.args(features);
-    let output = command.output().with_context(|| format!("cannot start {}", machine::show(&command)))?;
+    let output = command
+        .output()
+        .with_context(|| format!("cannot start {}", machine::show(&command)))?;
     let found = findings(&String::from_utf8_lossy(&output.stdout));
     ensure!(
         output.status.success() && found.is_empty(),
@@ -96,16 +119,24 @@ fn check(package: &str, features: &[&str]) -> Result<()> {
 
 /// Returns the warnings and errors in this workspace's code. cargo repeats them for packages that are up to date.
 fn findings(messages: &str) -> Vec<String> {
-    let messages = messages.lines().filter_map(|line| serde_json::from_str::<Value>(line).ok());
+    let messages = messages
+        .lines()
+        .filter_map(|line| serde_json::from_str::<Value>(line).ok());
     let found = messages.filter(|message| message["reason"] == "compiler-message");
-    found.filter_map(|message| Some(message["message"]["rendered"].as_str()?.to_owned())).collect()
+    found
+        .filter_map(|message| Some(message["message"]["rendered"].as_str()?.to_owned()))
+        .collect()
 }
 
 /// Returns the names of all features.
 fn features() -> Result<Vec<String>> {
     let metadata = cargo::metadata()?;
     let features = cargo::package(&metadata, PACKAGE)?["features"].as_object();
-    Ok(features.context("cargo metadata has no features")?.keys().cloned().collect())
+    Ok(features
+        .context("cargo metadata has no features")?
+        .keys()
+        .cloned()
+        .collect())
 }
 
 #[cfg(test)]

@@ -48,7 +48,8 @@ fn missing_tool() -> Option<&'static str> {
     if machine::on_path("cargo-bolero").is_none() {
         return Some("cargo-bolero is not installed (cargo install --locked cargo-bolero)");
     }
-    let toolchains = machine::capture(std::process::Command::new("rustup").args(["toolchain", "list"]));
+    let toolchains =
+        machine::capture(std::process::Command::new("rustup").args(["toolchain", "list"]));
     let nightly = toolchains.is_ok_and(|list| list.lines().any(|line| line.starts_with("nightly")));
     (!nightly).then_some("no nightly toolchain (rustup toolchain install nightly)")
 }
@@ -58,9 +59,17 @@ fn random(options: &Options) -> Result<()> {
     let seed = options.seed;
     println!("seed {seed}");
     let mut tests = cargo::cargo();
-    tests.args(["test", "--locked", "--profile=checked", PACKAGE, "--test=fuzz"]);
+    tests.args([
+        "test",
+        "--locked",
+        "--profile=checked",
+        PACKAGE,
+        "--test=fuzz",
+    ]);
     tests.args(["--", "--nocapture"]).args(&options.filter);
-    tests.env("STENTOR_FUZZ_SECONDS", options.seconds.to_string()).env("STENTOR_SEED", seed.to_string());
+    tests
+        .env("STENTOR_FUZZ_SECONDS", options.seconds.to_string())
+        .env("STENTOR_SEED", seed.to_string());
     machine::run(&mut tests)
 }
 
@@ -69,18 +78,42 @@ fn libfuzzer(options: &Options) -> Result<()> {
     let kept = machine::cache_dir()?.join("fuzz");
     let corpus = kept.join("corpus");
     let crashes = kept.join("crashes");
-    let names = machine::capture(cargo::cargo().args(["run", "--locked", "--quiet", PACKAGE, "--"]).arg(&corpus))?;
-    let wanted = |name: &&str| options.filter.as_deref().is_none_or(|filter| name.contains(filter));
+    let names = machine::capture(
+        cargo::cargo()
+            .args(["run", "--locked", "--quiet", PACKAGE, "--"])
+            .arg(&corpus),
+    )?;
+    let wanted = |name: &&str| {
+        options
+            .filter
+            .as_deref()
+            .is_none_or(|filter| name.contains(filter))
+    };
     for name in names.lines().filter(wanted) {
         println!("==> {name}");
         std::fs::create_dir_all(crashes.join(name))?;
         let mut bolero = cargo::cargo();
-        bolero.args(["bolero", "test", PACKAGE, "--toolchain=nightly", "--engine=libfuzzer", "--profile=checked"]);
+        bolero.args([
+            "bolero",
+            "test",
+            PACKAGE,
+            "--toolchain=nightly",
+            "--engine=libfuzzer",
+            "--profile=checked",
+        ]);
         bolero.args(["-T", &format!("{}s", options.seconds)]);
         bolero.arg("--target-dir").arg(kept.join("target"));
-        bolero.arg("--corpus-dir").arg(corpus.join(name)).arg("--crashes-dir").arg(crashes.join(name)).arg(name);
+        bolero
+            .arg("--corpus-dir")
+            .arg(corpus.join(name))
+            .arg("--crashes-dir")
+            .arg(crashes.join(name))
+            .arg(name);
         // Remove the variable, so that cargo uses the nightly toolchain's rustc.
-        bolero.env_remove("RUSTC").env_remove("RUSTDOC").env_remove("RUSTUP_TOOLCHAIN");
+        bolero
+            .env_remove("RUSTC")
+            .env_remove("RUSTDOC")
+            .env_remove("RUSTUP_TOOLCHAIN");
         machine::run(&mut bolero).with_context(|| {
             format!(
                 "{name} has failed. Add the input in {} to the samples of the target, so that `cargo test -p \

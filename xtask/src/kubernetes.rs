@@ -33,11 +33,17 @@ pub(crate) const USAGE: &str = "[--server PATH] [--postgres] [FILTER]
   FILTER      Run only tests that match this pattern of `go test -run`";
 
 pub(crate) fn run(mut args: Args) -> Result<()> {
-    let postgresql = args.flag("--postgres").then(postgresql::install).transpose()?;
+    let postgresql = args
+        .flag("--postgres")
+        .then(postgresql::install)
+        .transpose()?;
     let server = args.path("--server")?;
     let filter = args.word()?.unwrap_or_default();
     args.finish()?;
-    ensure!(machine::on_path("go").is_some(), "the tests of Kubernetes need Go, which is not installed");
+    ensure!(
+        machine::on_path("go").is_some(),
+        "the tests of Kubernetes need Go, which is not installed"
+    );
     let server = server.map_or_else(e2e::server, Ok)?;
     let mut result = Ok(());
     for (package, left_out) in PACKAGES {
@@ -47,10 +53,13 @@ pub(crate) fn run(mut args: Args) -> Result<()> {
             go.arg("with-postgres").arg(programs).arg("go");
         }
         // Disable Go's test cache, which ignores changes of the server.
-        go.args(["test", "-count=1", "-vet=off", "-run", &filter, "-skip", left_out]);
+        go.args([
+            "test", "-count=1", "-vet=off", "-run", &filter, "-skip", left_out,
+        ]);
         go.arg(format!("k8s.io/apiserver/pkg/{package}"));
         go.current_dir(machine::workspace_root().join("crates/testing/e2e/kubernetes"));
-        go.env("GOTOOLCHAIN", TOOLCHAIN).env("STENTOR_TEST_SERVER", &server);
+        go.env("GOTOOLCHAIN", TOOLCHAIN)
+            .env("STENTOR_TEST_SERVER", &server);
         // Continue with the other packages after a failure.
         result = machine::run(&mut go).and(result);
     }

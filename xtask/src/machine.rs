@@ -25,18 +25,26 @@ pub(crate) fn cache_dir() -> Result<PathBuf> {
     if let Some(dir) = std::env::var_os("XDG_CACHE_HOME").filter(|d| !d.is_empty()) {
         return Ok(PathBuf::from(dir).join("stentor"));
     }
-    let home = std::env::var_os("HOME").context("neither XDG_CACHE_HOME nor HOME is set: set one of them")?;
+    let home = std::env::var_os("HOME")
+        .context("neither XDG_CACHE_HOME nor HOME is set: set one of them")?;
     Ok(PathBuf::from(home).join(".cache").join("stentor"))
 }
 
 /// Returns the command of the C++ compiler: `CXX`, which may include a launcher (`ccache clang++`), or the first one on
 /// the path.
 pub(crate) fn cxx() -> Option<Vec<String>> {
-    let words: Vec<String> = std::env::var("CXX").unwrap_or_default().split_whitespace().map(str::to_owned).collect();
+    let words: Vec<String> = std::env::var("CXX")
+        .unwrap_or_default()
+        .split_whitespace()
+        .map(str::to_owned)
+        .collect();
     if !words.is_empty() {
         return Some(words);
     }
-    COMPILERS.into_iter().find(|name| on_path(name).is_some()).map(|name| vec![name.to_owned()])
+    COMPILERS
+        .into_iter()
+        .find(|name| on_path(name).is_some())
+        .map(|name| vec![name.to_owned()])
 }
 
 pub(crate) fn cores() -> usize {
@@ -45,7 +53,10 @@ pub(crate) fn cores() -> usize {
 
 /// Returns a seed that differs from run to run.
 pub(crate) fn fresh_seed() -> u64 {
-    SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_else(|before| before.duration()).as_secs()
+    SystemTime::now()
+        .duration_since(UNIX_EPOCH)
+        .unwrap_or_else(|before| before.duration())
+        .as_secs()
 }
 
 /// Runs two functions at the same time.
@@ -58,17 +69,23 @@ pub(crate) fn both<A, B: Send>(a: impl FnOnce() -> A, b: impl FnOnce() -> B + Se
 
 /// Waits for a thread, and passes on its panic.
 pub(crate) fn join<T>(thread: ScopedJoinHandle<'_, T>) -> T {
-    thread.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic))
+    thread
+        .join()
+        .unwrap_or_else(|panic| std::panic::resume_unwind(panic))
 }
 
 /// Searches PATH for `name`.
 pub(crate) fn on_path(name: &str) -> Option<PathBuf> {
-    std::env::split_paths(&std::env::var_os("PATH")?).map(|dir| dir.join(name)).find(|file| file.is_file())
+    std::env::split_paths(&std::env::var_os("PATH")?)
+        .map(|dir| dir.join(name))
+        .find(|file| file.is_file())
 }
 
 /// Runs a command. The error contains its name.
 pub(crate) fn run(command: &mut Command) -> Result<()> {
-    let status = command.status().with_context(|| format!("cannot start {}", show(command)))?;
+    let status = command
+        .status()
+        .with_context(|| format!("cannot start {}", show(command)))?;
     if !status.success() {
         bail!("{} failed: {status}", show(command));
     }
@@ -77,9 +94,16 @@ pub(crate) fn run(command: &mut Command) -> Result<()> {
 
 /// Runs a command and returns its standard output. The error contains its standard error.
 pub(crate) fn capture(command: &mut Command) -> Result<String> {
-    let output = command.output().with_context(|| format!("cannot start {}", show(command)))?;
+    let output = command
+        .output()
+        .with_context(|| format!("cannot start {}", show(command)))?;
     if !output.status.success() {
-        bail!("{} failed: {}\n{}", show(command), output.status, String::from_utf8_lossy(&output.stderr).trim_end());
+        bail!(
+            "{} failed: {}\n{}",
+            show(command),
+            output.status,
+            String::from_utf8_lossy(&output.stderr).trim_end()
+        );
     }
     Ok(String::from_utf8_lossy(&output.stdout).into_owned())
 }
@@ -87,11 +111,17 @@ pub(crate) fn capture(command: &mut Command) -> Result<String> {
 /// Formats a command for a shell.
 pub(crate) fn show(command: &Command) -> String {
     let words = std::iter::once(command.get_program()).chain(command.get_args());
-    words.map(OsStr::to_string_lossy).collect::<Vec<_>>().join(" ")
+    words
+        .map(OsStr::to_string_lossy)
+        .collect::<Vec<_>>()
+        .join(" ")
 }
 
 pub(crate) fn is_root() -> bool {
-    Command::new("id").arg("-u").output().is_ok_and(|output| output.stdout == b"0\n")
+    Command::new("id")
+        .arg("-u")
+        .output()
+        .is_ok_and(|output| output.stdout == b"0\n")
 }
 
 /// Lets `fill` create the content of `dir`, unless it exists. The directory appears only when it is complete, and other
@@ -102,12 +132,14 @@ pub(crate) fn cached(dir: &Path, fill: impl FnOnce(&Path) -> Result<()>) -> Resu
     }
     let beside = |suffix| PathBuf::from(format!("{}.{suffix}", dir.display()));
     let partial = beside("partial");
-    std::fs::create_dir_all(&partial).with_context(|| format!("cannot create {}", partial.display()))?;
+    std::fs::create_dir_all(&partial)
+        .with_context(|| format!("cannot create {}", partial.display()))?;
     let lock = File::create(beside("lock"))?;
     if let Err(TryLockError::WouldBlock) = lock.try_lock() {
         println!("waiting for another process that creates {}", dir.display());
     }
-    lock.lock().with_context(|| format!("cannot lock {}", dir.display()))?;
+    lock.lock()
+        .with_context(|| format!("cannot lock {}", dir.display()))?;
     remove_dir(&partial)?;
     if dir.is_dir() {
         return Ok(());

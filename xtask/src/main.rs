@@ -39,35 +39,155 @@ struct Task {
     run: fn(Args) -> Result<()>,
 }
 
-const fn task(name: &'static str, about: &'static str, usage: &'static str, run: fn(Args) -> Result<()>) -> Task {
-    Task { name, about, usage, run }
+const fn task(
+    name: &'static str,
+    about: &'static str,
+    usage: &'static str,
+    run: fn(Args) -> Result<()>,
+) -> Task {
+    Task {
+        name,
+        about,
+        usage,
+        run,
+    }
 }
 
 const TASKS: &[Task] = &[
-    task("serve", "Build the server, and run it on 127.0.0.1:2379 until Ctrl-C", serve::USAGE, serve::run),
+    task(
+        "serve",
+        "Build the server, and run it on 127.0.0.1:2379 until Ctrl-C",
+        serve::USAGE,
+        serve::run,
+    ),
     task(serve::GREET, "", "", serve::greet),
-    task("test", "Run the tests; --ci adds the slow ones", test::USAGE, test::run),
-    task("dist", "Build the archive, the Debian package and the image for production", dist::DIST, dist::dist),
-    task("release", "Build and test everything that a release has, but publish nothing", dist::RELEASE, dist::release),
-    task("native", "Install or build RocksDB once for this machine, for plain cargo", native::USAGE, native::run),
-    task("peers", "Install etcd versions and other programs that tests use", peers::USAGE, peers::run),
-    task("simulate", "Simulate clusters and clients with random faults", e2e::SIMULATE, e2e::simulate),
-    task("interop", "Send the same random requests to Stentor and etcd, and compare", e2e::INTEROP, e2e::interop),
-    task("crash", "Repeatedly kill the server under load, and check its data", e2e::CRASH, e2e::crash),
-    task("chaos", "Run a cluster of three servers with random faults", e2e::CHAOS, e2e::chaos),
-    task("soak", "Attack a cluster while a well-behaved client uses it", e2e::SOAK, e2e::soak),
-    task("endurance", "Load a cluster for two hours, and check that it levels off", e2e::ENDURANCE, e2e::endurance),
-    task("failpoints", "Crash the server at each of its failpoints", "[--seed N]", e2e::failpoints),
-    task("kubernetes", "Run Kubernetes' storage tests; needs Go", kubernetes::USAGE, kubernetes::run),
-    task("console", "Test the web console in Chromium; needs Node.js", console::USAGE, console::run),
+    task(
+        "test",
+        "Run the tests; --ci adds the slow ones",
+        test::USAGE,
+        test::run,
+    ),
+    task(
+        "dist",
+        "Build the archive, the Debian package and the image for production",
+        dist::DIST,
+        dist::dist,
+    ),
+    task(
+        "release",
+        "Build and test everything that a release has, but publish nothing",
+        dist::RELEASE,
+        dist::release,
+    ),
+    task(
+        "native",
+        "Install or build RocksDB once for this machine, for plain cargo",
+        native::USAGE,
+        native::run,
+    ),
+    task(
+        "peers",
+        "Install etcd versions and other programs that tests use",
+        peers::USAGE,
+        peers::run,
+    ),
+    task(
+        "simulate",
+        "Simulate clusters and clients with random faults",
+        e2e::SIMULATE,
+        e2e::simulate,
+    ),
+    task(
+        "interop",
+        "Send the same random requests to Stentor and etcd, and compare",
+        e2e::INTEROP,
+        e2e::interop,
+    ),
+    task(
+        "crash",
+        "Repeatedly kill the server under load, and check its data",
+        e2e::CRASH,
+        e2e::crash,
+    ),
+    task(
+        "chaos",
+        "Run a cluster of three servers with random faults",
+        e2e::CHAOS,
+        e2e::chaos,
+    ),
+    task(
+        "soak",
+        "Attack a cluster while a well-behaved client uses it",
+        e2e::SOAK,
+        e2e::soak,
+    ),
+    task(
+        "endurance",
+        "Load a cluster for two hours, and check that it levels off",
+        e2e::ENDURANCE,
+        e2e::endurance,
+    ),
+    task(
+        "failpoints",
+        "Crash the server at each of its failpoints",
+        "[--seed N]",
+        e2e::failpoints,
+    ),
+    task(
+        "kubernetes",
+        "Run Kubernetes' storage tests; needs Go",
+        kubernetes::USAGE,
+        kubernetes::run,
+    ),
+    task(
+        "console",
+        "Test the web console in Chromium; needs Node.js",
+        console::USAGE,
+        console::run,
+    ),
     task("fuzz", "Fuzz the decoders", fuzz::USAGE, fuzz::run),
-    task("bench", "Compare the cost of Stentor and etcd", bench::USAGE, bench::run),
-    task("proto", "Compile proto/ to Rust; the result is checked in", "[--check]", proto),
-    task("api", "List the public API of the client in crates/client/api.txt", api::USAGE, api::run),
-    task("layers", "Check that each crate depends only on the layers below it", "", layers::run),
-    task("features", "Check that each feature of the client builds alone", features::USAGE, features::run),
-    task("platforms", "Check that the code compiles for macOS and Windows", platforms::USAGE, platforms::run),
-    task("msrv", "Check that the published crates build with the minimum Rust version", "", msrv::run),
+    task(
+        "bench",
+        "Compare the cost of Stentor and etcd",
+        bench::USAGE,
+        bench::run,
+    ),
+    task(
+        "proto",
+        "Compile proto/ to Rust; the result is checked in",
+        "[--check]",
+        proto,
+    ),
+    task(
+        "api",
+        "List the public API of the client in crates/client/api.txt",
+        api::USAGE,
+        api::run,
+    ),
+    task(
+        "layers",
+        "Check that each crate depends only on the layers below it",
+        "",
+        layers::run,
+    ),
+    task(
+        "features",
+        "Check that each feature of the client builds alone",
+        features::USAGE,
+        features::run,
+    ),
+    task(
+        "platforms",
+        "Check that the code compiles for macOS and Windows",
+        platforms::USAGE,
+        platforms::run,
+    ),
+    task(
+        "msrv",
+        "Check that the published crates build with the minimum Rust version",
+        "",
+        msrv::run,
+    ),
 ];
 
 fn main() -> ExitCode {
@@ -86,7 +206,10 @@ fn run() -> Result<()> {
     let mut args = Args::new(words);
     match TASKS.iter().find(|task| name == task.name) {
         Some(task) if args.flag("--help") || args.flag("-h") => {
-            println!("{}\n\nUsage: cargo xtask {} {}", task.about, task.name, task.usage);
+            println!(
+                "{}\n\nUsage: cargo xtask {} {}",
+                task.about, task.name, task.usage
+            );
         }
         Some(task) => {
             if args.flag("--no-install") {

@@ -23,8 +23,9 @@ pub(crate) fn run(args: Args) -> Result<()> {
         Some(_) => machine::capture(Command::new("rustup").args(["toolchain", "list"]))?,
         None => String::new(),
     };
-    let toolchain = toolchain(&toolchains, &minimum_version)
-        .with_context(|| format!("Rust {minimum_version} is missing: rustup toolchain install {minimum_version}"))?;
+    let toolchain = toolchain(&toolchains, &minimum_version).with_context(|| {
+        format!("Rust {minimum_version} is missing: rustup toolchain install {minimum_version}")
+    })?;
     let mut check = cargo::in_workspace(Command::new("rustup"));
     check.args(["run", toolchain, "cargo", "check", "--locked", FEATURES]);
     check.args(PACKAGES.map(|package| format!("--package={package}")));
@@ -38,13 +39,20 @@ pub(crate) fn run(args: Args) -> Result<()> {
 fn minimum_version() -> Result<String> {
     let metadata = cargo::metadata()?;
     let version = cargo::package(&metadata, PACKAGES[0])?["rust_version"].as_str();
-    Ok(version.with_context(|| format!("{} has no rust-version", PACKAGES[0]))?.to_owned())
+    Ok(version
+        .with_context(|| format!("{} has no rust-version", PACKAGES[0]))?
+        .to_owned())
 }
 
 /// Returns the installed toolchain of a version, such as `1.89.0-x86_64-unknown-linux-gnu`.
 fn toolchain<'a>(list: &'a str, version: &str) -> Option<&'a str> {
-    let names = list.lines().filter_map(|line| line.split_whitespace().next());
-    let is_it = |name: &&str| name.strip_prefix(version).is_some_and(|rest| rest.starts_with(['.', '-']));
+    let names = list
+        .lines()
+        .filter_map(|line| line.split_whitespace().next());
+    let is_it = |name: &&str| {
+        name.strip_prefix(version)
+            .is_some_and(|rest| rest.starts_with(['.', '-']))
+    };
     names.into_iter().find(is_it)
 }
 
@@ -55,7 +63,10 @@ mod tests {
     #[test]
     fn a_toolchain_is_found_by_its_version() {
         let list = "stable-x86_64-unknown-linux-gnu (active, default)\n1.89.1-x86_64-unknown-linux-gnu\n1.9-x\n";
-        assert_eq!(toolchain(list, "1.89"), Some("1.89.1-x86_64-unknown-linux-gnu"));
+        assert_eq!(
+            toolchain(list, "1.89"),
+            Some("1.89.1-x86_64-unknown-linux-gnu")
+        );
         assert_eq!(toolchain(list, "1.9"), Some("1.9-x"));
         assert_eq!(toolchain(list, "1.8"), None);
     }

@@ -19,32 +19,57 @@ struct Manager {
     names: &'static [(&'static str, &'static str)],
 }
 
-const APT: Manager = Manager { program: "apt-get", install: "sudo apt-get install", names: &[] };
+const APT: Manager = Manager {
+    program: "apt-get",
+    install: "sudo apt-get install",
+    names: &[],
+};
 
 const MANAGERS: [Manager; 4] = [
     APT,
     Manager {
         program: "dnf",
         install: "sudo dnf install",
-        names: &[("gnuplot-nox", "gnuplot"), ("libclang-dev", "clang-devel"), ("postgresql", "postgresql-server")],
+        names: &[
+            ("gnuplot-nox", "gnuplot"),
+            ("libclang-dev", "clang-devel"),
+            ("postgresql", "postgresql-server"),
+        ],
     },
     Manager {
         program: "pacman",
         install: "sudo pacman -S --needed",
-        names: &[("gnuplot-nox", "gnuplot"), ("libclang-dev", "clang"), ("python3-pip", "python-pip")],
+        names: &[
+            ("gnuplot-nox", "gnuplot"),
+            ("libclang-dev", "clang"),
+            ("python3-pip", "python-pip"),
+        ],
     },
     Manager {
         program: "brew",
         install: "brew install",
-        names: &[("clang", "llvm"), ("gnuplot-nox", "gnuplot"), ("libclang-dev", "llvm"), ("python3-pip", "python")],
+        names: &[
+            ("clang", "llvm"),
+            ("gnuplot-nox", "gnuplot"),
+            ("libclang-dev", "llvm"),
+            ("python3-pip", "python"),
+        ],
     },
 ];
 
 impl Manager {
     /// Returns the command with which a person installs these packages.
     fn command(&self, packages: &[&str]) -> String {
-        let renamed = |package| self.names.iter().find(|(debian, _)| *debian == package).map(|(_, name)| *name);
-        let mut names: Vec<_> = packages.iter().map(|&package| renamed(package).unwrap_or(package)).collect();
+        let renamed = |package| {
+            self.names
+                .iter()
+                .find(|(debian, _)| *debian == package)
+                .map(|(_, name)| *name)
+        };
+        let mut names: Vec<_> = packages
+            .iter()
+            .map(|&package| renamed(package).unwrap_or(package))
+            .collect();
         names.dedup();
         format!("{} {}", self.install, names.join(" "))
     }
@@ -57,7 +82,10 @@ pub(crate) fn forbid_installs() {
 
 /// Forbids later installations if they would ask for a password.
 pub(crate) fn forbid_prompts() {
-    if may_install() && !is_root() && machine::capture(Command::new("sudo").args(["-n", "true"])).is_err() {
+    if may_install()
+        && !is_root()
+        && machine::capture(Command::new("sudo").args(["-n", "true"])).is_err()
+    {
         forbid_installs();
     }
 }
@@ -68,7 +96,13 @@ pub(crate) fn may_install() -> bool {
 
 /// Installs those programs that aren't on the path. Each has the name of its package.
 pub(crate) fn install_programs(programs: &[&str]) -> Result<()> {
-    install(&programs.iter().copied().filter(|program| on_path(program).is_none()).collect::<Vec<_>>())
+    install(
+        &programs
+            .iter()
+            .copied()
+            .filter(|program| on_path(program).is_none())
+            .collect::<Vec<_>>(),
+    )
 }
 
 /// Installs packages, after printing the command.
@@ -82,21 +116,35 @@ pub(crate) fn install_after(before: &str, missing: &[&str]) -> Result<()> {
         return Ok(());
     }
     let names = missing.join(" ");
-    let manager = MANAGERS.iter().find(|manager| on_path(manager.program).is_some());
-    let manager = manager.with_context(|| format!("install the packages that Debian calls {names}"))?;
-    let advice = format!("packages are missing; install them with `{}`", manager.command(missing));
+    let manager = MANAGERS
+        .iter()
+        .find(|manager| on_path(manager.program).is_some());
+    let manager =
+        manager.with_context(|| format!("install the packages that Debian calls {names}"))?;
+    let advice = format!(
+        "packages are missing; install them with `{}`",
+        manager.command(missing)
+    );
     ensure!(manager.program == APT.program && may_install(), advice);
-    run_as_root(&format!("{before}apt-get update && apt-get install --yes --no-install-recommends {names}"))
-        .context(advice)
+    run_as_root(&format!(
+        "{before}apt-get update && apt-get install --yes --no-install-recommends {names}"
+    ))
+    .context(advice)
 }
 
 /// Prints shell commands and runs them, through sudo if this user needs it.
 pub(crate) fn run_as_root(commands: &str) -> Result<()> {
-    ensure!(is_root() || on_path("sudo").is_some(), "this user isn't root, and there is no sudo");
+    ensure!(
+        is_root() || on_path("sudo").is_some(),
+        "this user isn't root, and there is no sudo"
+    );
     let line = format!("{}sh -c '{commands}'", if is_root() { "" } else { "sudo " });
     println!("$ {line}");
     // apt-get must not ask questions in CI.
-    let status = Command::new("sh").args(["-c", &line]).env("DEBIAN_FRONTEND", "noninteractive").status()?;
+    let status = Command::new("sh")
+        .args(["-c", &line])
+        .env("DEBIAN_FRONTEND", "noninteractive")
+        .status()?;
     ensure!(status.success(), "the command above has failed");
     Ok(())
 }
@@ -104,7 +152,11 @@ pub(crate) fn run_as_root(commands: &str) -> Result<()> {
 /// Installs the library that generates the bindings of RocksDB.
 pub(crate) fn install_libclang() -> Result<()> {
     // Rust needs Apple's command line tools anyway, which have it.
-    if cfg!(target_os = "macos") || has_libclang() { Ok(()) } else { install(&["libclang-dev"]) }
+    if cfg!(target_os = "macos") || has_libclang() {
+        Ok(())
+    } else {
+        install(&["libclang-dev"])
+    }
 }
 
 /// Installs a compiler for RocksDB.
@@ -125,18 +177,27 @@ fn has_libclang() -> bool {
         return true;
     }
     let holds_libclang = |dir: &Path| {
-        std::fs::read_dir(dir)
-            .is_ok_and(|entries| entries.flatten().any(|e| is_libclang(&e.file_name().to_string_lossy())))
+        std::fs::read_dir(dir).is_ok_and(|entries| {
+            entries
+                .flatten()
+                .any(|e| is_libclang(&e.file_name().to_string_lossy()))
+        })
     };
-    let system =
-        ["/usr/lib", "/usr/lib64", "/usr/local/lib", "/usr/lib/x86_64-linux-gnu", "/usr/lib/aarch64-linux-gnu"];
+    let system = [
+        "/usr/lib",
+        "/usr/lib64",
+        "/usr/local/lib",
+        "/usr/lib/x86_64-linux-gnu",
+        "/usr/lib/aarch64-linux-gnu",
+    ];
     if system.iter().any(|dir| holds_libclang(Path::new(dir))) {
         return true;
     }
     std::fs::read_dir("/usr/lib").is_ok_and(|entries| {
-        entries
-            .flatten()
-            .any(|e| e.file_name().to_string_lossy().starts_with("llvm") && holds_libclang(&e.path().join("lib")))
+        entries.flatten().any(|e| {
+            e.file_name().to_string_lossy().starts_with("llvm")
+                && holds_libclang(&e.path().join("lib"))
+        })
     })
 }
 
@@ -152,10 +213,20 @@ mod tests {
 
     #[test]
     fn libclang_is_distinguished_from_similar_files() {
-        for name in ["libclang.so", "libclang.so.1", "libclang-14.so.1", "libclang-14.so.14.0.6"] {
+        for name in [
+            "libclang.so",
+            "libclang.so.1",
+            "libclang-14.so.1",
+            "libclang-14.so.14.0.6",
+        ] {
             assert!(is_libclang(name), "{name}");
         }
-        for name in ["libclang-cpp.so.14", "libclang-cpp14.so", "libclang_rt.asan.so", "libclang-14.a"] {
+        for name in [
+            "libclang-cpp.so.14",
+            "libclang-cpp14.so",
+            "libclang_rt.asan.so",
+            "libclang-14.a",
+        ] {
             assert!(!is_libclang(name), "{name}");
         }
     }
@@ -168,6 +239,9 @@ mod tests {
             "sudo pacman -S --needed clang",
             "brew install llvm",
         ];
-        assert_eq!(MANAGERS.map(|manager| manager.command(&["clang", "libclang-dev"])), expected);
+        assert_eq!(
+            MANAGERS.map(|manager| manager.command(&["clang", "libclang-dev"])),
+            expected
+        );
     }
 }

@@ -13,7 +13,10 @@ Checks the workspace for aarch64-apple-darwin, and the client and stentorctl for
 
 const TARGETS: [(&str, &[&str]); 2] = [
     ("aarch64-apple-darwin", &["--workspace", "--all-targets"]),
-    ("x86_64-pc-windows-msvc", &["--package=stentor-client", "--package=stentor-cli"]),
+    (
+        "x86_64-pc-windows-msvc",
+        &["--package=stentor-client", "--package=stentor-cli"],
+    ),
 ];
 
 /// The crates whose build scripts compile C, and what replaces the output of each script.
@@ -35,17 +38,29 @@ pub(crate) fn run(mut args: Args) -> Result<()> {
     ensure!(!targets.is_empty(), "unsupported target: see --help");
     packages::install_libclang()?;
     let metadata = cargo::metadata()?;
-    targets.into_iter().try_for_each(|(target, selection)| check(&metadata, target, selection))
+    targets
+        .into_iter()
+        .try_for_each(|(target, selection)| check(&metadata, target, selection))
 }
 
 fn check(metadata: &Value, target: &str, selection: &[&str]) -> Result<()> {
     let mut command = cargo::cargo();
-    command.args(["check", "--locked", "--keep-going", "--target", target]).args(selection);
+    command
+        .args(["check", "--locked", "--keep-going", "--target", target])
+        .args(selection);
     for (name, outputs) in BUILD_SCRIPTS {
-        let links = cargo::package(metadata, name)?["links"].as_str().context("the crate links no library")?;
-        command.args(outputs.iter().map(|output| format!("--config=target.{target}.{links}.{output}")));
+        let links = cargo::package(metadata, name)?["links"]
+            .as_str()
+            .context("the crate links no library")?;
+        command.args(
+            outputs
+                .iter()
+                .map(|output| format!("--config=target.{target}.{links}.{output}")),
+        );
     }
     // The script of librocksdb-sys has to generate the bindings, for which clang's own headers are enough.
-    command.env(native::ROCKSDB, "none").env("BINDGEN_EXTRA_CLANG_ARGS", "-ffreestanding");
+    command
+        .env(native::ROCKSDB, "none")
+        .env("BINDGEN_EXTRA_CLANG_ARGS", "-ffreestanding");
     machine::run(&mut command)
 }

@@ -19,15 +19,26 @@ impl Progress {
     pub(crate) fn new(steps: usize, cpu_time: Option<Duration>) -> Progress {
         // The crates depend on each other, so more cores than these are mostly idle.
         let cores = crate::machine::cores().min(6) as u32;
-        Progress { steps, started_steps: 0, expected_end: cpu_time.map(|time| Instant::now() + time / cores) }
+        Progress {
+            steps,
+            started_steps: 0,
+            expected_end: cpu_time.map(|time| Instant::now() + time / cores),
+        }
     }
 
     /// Announces and runs the next step.
     pub(crate) fn step<T>(&mut self, name: &str, work: impl FnOnce() -> T) -> T {
         self.started_steps += 1;
         let announce = || {
-            let left = self.expected_end.map(|end| time_left(end.saturating_duration_since(Instant::now())));
-            println!("==> [{}/{}] {name}{}", self.started_steps, self.steps, left.unwrap_or_default());
+            let left = self
+                .expected_end
+                .map(|end| time_left(end.saturating_duration_since(Instant::now())));
+            println!(
+                "==> [{}/{}] {name}{}",
+                self.started_steps,
+                self.steps,
+                left.unwrap_or_default()
+            );
         };
         announce();
         std::thread::scope(|scope| {

@@ -10,18 +10,27 @@ use anyhow::Result;
 use crate::{cargo, machine};
 
 const IS_BUNDLED: bool = cfg!(any(
-    all(target_os = "linux", any(target_arch = "x86_64", target_arch = "aarch64")),
+    all(
+        target_os = "linux",
+        any(target_arch = "x86_64", target_arch = "aarch64")
+    ),
     all(target_os = "macos", target_arch = "x86_64"),
 ));
 
 /// Returns the path of our own protoc, if this system needs it.
 pub(crate) fn substitute() -> Option<PathBuf> {
-    if IS_BUNDLED { None } else { Some(machine::cache_dir().ok()?.join("protoc/protoc")) }
+    if IS_BUNDLED {
+        None
+    } else {
+        Some(machine::cache_dir().ok()?.join("protoc/protoc"))
+    }
 }
 
 /// Installs the [`substitute`], once per machine.
 pub(crate) fn ensure() -> Result<()> {
-    let Some(mut dir) = substitute() else { return Ok(()) };
+    let Some(mut dir) = substitute() else {
+        return Ok(());
+    };
     dir.pop();
     machine::cached(&dir, |dir| {
         std::fs::copy(build()?, dir.join("protoc"))?;
@@ -32,6 +41,12 @@ pub(crate) fn ensure() -> Result<()> {
 /// Builds our own protoc.
 pub(crate) fn build() -> Result<PathBuf> {
     let mut command = cargo::cargo();
-    command.args(["build", "--locked", "--config=profile.dev.opt-level=0", "--package=xtask-codegen", "--bin=protoc"]);
+    command.args([
+        "build",
+        "--locked",
+        "--config=profile.dev.opt-level=0",
+        "--package=xtask-codegen",
+        "--bin=protoc",
+    ]);
     cargo::programs_of(&mut command)?.get("protoc")
 }

@@ -44,18 +44,33 @@ pub(crate) const SERVER: [&str; 4] = [
 
 pub(crate) fn run(mut args: Args) -> Result<()> {
     // The installation may ask for a password, so it comes before the long wait.
-    let postgresql = args.flag("--postgres").then(postgresql::install).transpose()?;
+    let postgresql = args
+        .flag("--postgres")
+        .then(postgresql::install)
+        .transpose()?;
     let flags = args.rest();
     let programs = cargo::target_dir()?.join("serve");
-    let server = build_server(Progress::new(4, (!programs.exists()).then_some(FIRST_BUILD)))?;
+    let server = build_server(Progress::new(
+        4,
+        (!programs.exists()).then_some(FIRST_BUILD),
+    ))?;
 
     let mut command = Command::new(&server);
     let data = if let Some(database) = postgresql.map(postgresql::Local::start).transpose()? {
         let journal = ["--journal", &database.url()];
-        let cluster = last_flag(&flags, "journal-cluster").map(|name| format!("--journal-cluster={name}"));
-        machine::run(Command::new(&server).args(["journal", "create"]).args(journal).args(cluster))?;
+        let cluster =
+            last_flag(&flags, "journal-cluster").map(|name| format!("--journal-cluster={name}"));
+        machine::run(
+            Command::new(&server)
+                .args(["journal", "create"])
+                .args(journal)
+                .args(cluster),
+        )?;
         // Whoever deletes the database to start afresh deletes its cache too.
-        command.args(journal).arg("--data-dir").arg(database.dir.join("cache"));
+        command
+            .args(journal)
+            .arg("--data-dir")
+            .arg(database.dir.join("cache"));
         database.dir
     } else {
         let own_data = machine::workspace_root().join("stentor-data");
@@ -63,7 +78,9 @@ pub(crate) fn run(mut args: Args) -> Result<()> {
         last_flag(&flags, "data-dir").map_or(own_data, PathBuf::from)
     };
     command.arg("--log-format=console");
-    command.args(["listen", "advertise"].map(|kind| format!("--{kind}-client-urls={DEFAULT_URL}"))).args(&flags);
+    command
+        .args(["listen", "advertise"].map(|kind| format!("--{kind}-client-urls={DEFAULT_URL}")))
+        .args(&flags);
     println!("$ {}", machine::show(&command));
 
     let urls = last_flag(&flags, "listen-client-urls").unwrap_or_else(|| DEFAULT_URL.to_owned());
@@ -71,8 +88,19 @@ pub(crate) fn run(mut args: Args) -> Result<()> {
     // If another program has the port, the server says so and ends.
     if is_listening(url) != Some(true) {
         let mut greeter = Command::new(std::env::current_exe()?);
-        greeter.args([GREET, "--url", url, "--server", &std::process::id().to_string(), "--data"]).arg(data);
-        greeter.spawn().context("cannot start the build of stentorctl")?;
+        greeter
+            .args([
+                GREET,
+                "--url",
+                url,
+                "--server",
+                &std::process::id().to_string(),
+                "--data",
+            ])
+            .arg(data);
+        greeter
+            .spawn()
+            .context("cannot start the build of stentorctl")?;
     }
 
     // The server replaces this process, so that signals and the exit code need no forwarding.
@@ -81,14 +109,20 @@ pub(crate) fn run(mut args: Args) -> Result<()> {
 }
 
 fn build_server(mut progress: Progress) -> Result<PathBuf> {
-    let rocksdb = progress.step("installing packages and downloading crates", RocksDb::prepare)?;
+    let rocksdb = progress.step(
+        "installing packages and downloading crates",
+        RocksDb::prepare,
+    )?;
     // Only the linker needs RocksDB, so it is provided in the background.
     std::thread::scope(|scope| {
         let provided = scope.spawn(|| rocksdb.provide());
         progress.step("compiling the crates", || build(&["--lib"]))?;
         progress.step("waiting for RocksDB", || machine::join(provided))
     })?;
-    keep(&progress.step("linking the server", || build(&["--bin=stentor"]))?, "stentor")
+    keep(
+        &progress.step("linking the server", || build(&["--bin=stentor"]))?,
+        "stentor",
+    )
 }
 
 /// Copies a program to target/serve, since another build would replace it.
@@ -99,7 +133,12 @@ fn keep(programs: &Programs, name: &str) -> Result<PathBuf> {
     let temporary = path.with_extension("tmp");
     std::fs::create_dir_all(&dir)?;
     // The names of unoptimised generic functions are half of the file.
-    machine::run(Command::new("strip").arg("-o").arg(&temporary).arg(programs.get(name)?))?;
+    machine::run(
+        Command::new("strip")
+            .arg("-o")
+            .arg(&temporary)
+            .arg(programs.get(name)?),
+    )?;
     std::fs::rename(temporary, &path)?;
     Ok(path)
 }
@@ -122,7 +161,10 @@ pub(crate) fn greet(mut args: Args) -> Result<()> {
         }
         std::thread::sleep(Duration::from_millis(100));
     }
-    println!("\nStentor serves on {url} until Ctrl-C, and keeps its data in {}.", data.display());
+    println!(
+        "\nStentor serves on {url} until Ctrl-C, and keeps its data in {}.",
+        data.display()
+    );
     println!("The console is at {url}/ui\n");
 
     let dir = cargo::target_dir()?.join("serve");
@@ -131,7 +173,11 @@ pub(crate) fn greet(mut args: Args) -> Result<()> {
     }
     let programs = build(&["--package=stentor-cli", "--bin=stentorctl", "--quiet"])?;
     keep(&programs, "stentorctl")?;
-    let endpoints = if url == DEFAULT_URL { String::new() } else { format!(" --endpoints={url}") };
+    let endpoints = if url == DEFAULT_URL {
+        String::new()
+    } else {
+        format!(" --endpoints={url}")
+    };
     println!("Try this in another terminal:\n");
     println!("    export PATH=\"{}:$PATH\"", dir.display());
     println!("    stentorctl{endpoints} put hello world");
@@ -143,7 +189,10 @@ pub(crate) fn greet(mut args: Args) -> Result<()> {
 fn is_listening(url: &str) -> Option<bool> {
     let (_scheme, address) = url.split_once("://")?;
     let mut addresses = address.trim_end_matches('/').to_socket_addrs().ok()?;
-    Some(addresses.any(|address| TcpStream::connect_timeout(&address, Duration::from_secs(1)).is_ok()))
+    Some(
+        addresses
+            .any(|address| TcpStream::connect_timeout(&address, Duration::from_secs(1)).is_ok()),
+    )
 }
 
 /// Returns the value that the server takes for a flag: the last one.
@@ -166,9 +215,20 @@ mod tests {
 
     #[test]
     fn the_last_value_of_a_flag_wins() {
-        let data_dir = |words: &[&str]| last_flag(&words.iter().map(OsString::from).collect::<Vec<_>>(), "data-dir");
+        let data_dir = |words: &[&str]| {
+            last_flag(
+                &words.iter().map(OsString::from).collect::<Vec<_>>(),
+                "data-dir",
+            )
+        };
         assert_eq!(data_dir(&["--name=a", "--data-directory=/a"]), None);
-        assert_eq!(data_dir(&["--data-dir=/a", "-data-dir", "/b"]).unwrap(), "/b");
-        assert_eq!(data_dir(&["--data-dir", "/a", "--data-dir=/c"]).unwrap(), "/c");
+        assert_eq!(
+            data_dir(&["--data-dir=/a", "-data-dir", "/b"]).unwrap(),
+            "/b"
+        );
+        assert_eq!(
+            data_dir(&["--data-dir", "/a", "--data-dir=/c"]).unwrap(),
+            "/c"
+        );
     }
 }

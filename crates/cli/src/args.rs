@@ -47,13 +47,24 @@ Each global flag can also be set by an environment variable, such as ETCDCTL_END
 
 /// Prints the version, and that of the supported etcd API.
 pub(crate) fn show_version() -> Result<()> {
-    show(format!("stentorctl version: {}\nAPI version: 3.7\n", env!("CARGO_PKG_VERSION")))
+    show(format!(
+        "stentorctl version: {}\nAPI version: 3.7\n",
+        env!("CARGO_PKG_VERSION")
+    ))
 }
 
 /// Prints the help of the global flags.
 pub(crate) fn show_options() -> Result<()> {
-    let flags = like_go(<Globals as clap::Args>::augment_args(clap::Command::new("stentorctl")));
-    show(flags.disable_help_flag(true).help_template("{all-args}").render_help().to_string())
+    let flags = like_go(<Globals as clap::Args>::augment_args(clap::Command::new(
+        "stentorctl",
+    )));
+    show(
+        flags
+            .disable_help_flag(true)
+            .help_template("{all-args}")
+            .render_help()
+            .to_string(),
+    )
 }
 
 /// Returns the definition of the program and all of its commands.
@@ -74,9 +85,16 @@ pub(crate) fn parse(args: impl IntoIterator<Item = OsString>) -> Result<Option<A
     let mut path = vec![&command];
     names_first(&mut path, &mut args);
     let flags = path.iter().flat_map(|command| command.get_arguments());
-    let flags: Vec<_> = flags.filter_map(|flag| Some(flag.get_long()?.to_owned())).collect();
-    let names: Vec<_> = path.iter().map(|command| command.get_name().to_owned()).collect();
-    let parsed = command.try_get_matches_from(args).and_then(|mut m| Args::from_arg_matches_mut(&mut m));
+    let flags: Vec<_> = flags
+        .filter_map(|flag| Some(flag.get_long()?.to_owned()))
+        .collect();
+    let names: Vec<_> = path
+        .iter()
+        .map(|command| command.get_name().to_owned())
+        .collect();
+    let parsed = command
+        .try_get_matches_from(args)
+        .and_then(|mut m| Args::from_arg_matches_mut(&mut m));
     match parsed {
         Ok(args) => Ok(Some(args)),
         Err(error) if error.kind() == ErrorKind::MissingSubcommand => {
@@ -88,7 +106,12 @@ pub(crate) fn parse(args: impl IntoIterator<Item = OsString>) -> Result<Option<A
 
 /// Replaces the name of a command that another tool has by ours.
 fn replace_guess(program: &clap::Command, args: &mut Vec<OsString>) {
-    let guess = |at| Some((at, guesses::synonym(&args[at..]).filter(|_| are_flags(&[program], &args[1..at]))?));
+    let guess = |at| {
+        Some((
+            at,
+            guesses::synonym(&args[at..]).filter(|_| are_flags(&[program], &args[1..at]))?,
+        ))
+    };
     if let Some((at, words)) = (1..args.len()).find_map(guess) {
         args.splice(at..=at, words.iter().map(OsString::from));
     }
@@ -99,7 +122,9 @@ fn replace_guess(program: &clap::Command, args: &mut Vec<OsString>) {
 ///
 /// `path` contains the program and the commands found so far.
 fn names_first<'a>(path: &mut Vec<&'a clap::Command>, args: &mut [OsString]) {
-    let Some(command) = path.last().copied() else { return };
+    let Some(command) = path.last().copied() else {
+        return;
+    };
     let found = (1..args.len()).find_map(|at| {
         let named: &'a clap::Command = command.find_subcommand(args[at].to_str()?)?;
         path.push(named);
@@ -117,17 +142,33 @@ fn names_first<'a>(path: &mut Vec<&'a clap::Command>, args: &mut [OsString]) {
 /// Returns whether `args` consists only of flags, with their values, of these commands or of the last one's
 /// subcommands.
 fn are_flags(commands: &[&clap::Command], args: &[OsString]) -> bool {
-    let below = commands.last().into_iter().flat_map(|command| command.get_subcommands());
-    let flags: Vec<_> = commands.iter().copied().chain(below).flat_map(clap::Command::get_arguments).collect();
+    let below = commands
+        .last()
+        .into_iter()
+        .flat_map(|command| command.get_subcommands());
+    let flags: Vec<_> = commands
+        .iter()
+        .copied()
+        .chain(below)
+        .flat_map(clap::Command::get_arguments)
+        .collect();
     let mut args = args.iter().map(|arg| arg.to_string_lossy());
     while let Some(arg) = args.next() {
         let (flag, has_value) = match (arg.strip_prefix("--"), arg.strip_prefix('-')) {
-            (Some(long), _) => {
-                (flags.iter().find(|flag| flag.get_long() == long.split('=').next()), long.contains('='))
-            }
+            (Some(long), _) => (
+                flags
+                    .iter()
+                    .find(|flag| flag.get_long() == long.split('=').next()),
+                long.contains('='),
+            ),
             (None, Some(short)) => {
                 let first = short.chars().next();
-                (flags.iter().find(|flag| first.is_some() && flag.get_short() == first), short.chars().count() > 1)
+                (
+                    flags
+                        .iter()
+                        .find(|flag| first.is_some() && flag.get_short() == first),
+                    short.chars().count() > 1,
+                )
             }
             (None, None) => return false,
         };
@@ -158,7 +199,13 @@ mod tests {
     fn flags_may_appear_anywhere_and_the_last_one_wins() {
         let args =
             read("stentorctl get -w json a --rev 3 --prefix=false b --prefix --rev=-4 --write-out fields").unwrap();
-        let Some(Args { command: Command::Get(get), globals }) = args else { panic!("{args:?}") };
+        let Some(Args {
+            command: Command::Get(get),
+            globals,
+        }) = args
+        else {
+            panic!("{args:?}")
+        };
         assert_eq!(get.key_and_end, ["a", "b"]);
         assert!(get.prefix && !get.keys_only);
         assert_eq!(get.rev, -4);
@@ -173,26 +220,69 @@ mod tests {
             "stentorctl --endpoints get --consistency s --prefix --limit 2 get a",
         ] {
             let args = read(line).unwrap();
-            let Some(Args { command: Command::Get(get), .. }) = args else { panic!("{line}: {args:?}") };
-            assert_eq!((get.key_and_end, get.limit, get.prefix), (vec!["a".into()], 2, true), "{line}");
+            let Some(Args {
+                command: Command::Get(get),
+                ..
+            }) = args
+            else {
+                panic!("{line}: {args:?}")
+            };
+            assert_eq!(
+                (get.key_and_end, get.limit, get.prefix),
+                (vec!["a".into()], 2, true),
+                "{line}"
+            );
         }
         // `--prefix` takes a value in `make-mirror`, but not in `get`.
         let args = read("stentorctl --prefix /config/ make-mirror a:1").unwrap();
-        assert!(matches!(args, Some(Args { command: Command::MakeMirror(_), .. })), "{args:?}");
+        assert!(
+            matches!(
+                args,
+                Some(Args {
+                    command: Command::MakeMirror(_),
+                    ..
+                })
+            ),
+            "{args:?}"
+        );
         let args = read("stentorctl --cluster --rev 5 -w json endpoint hashkv").unwrap();
-        assert!(matches!(args, Some(Args { command: Command::Endpoint(_), .. })), "{args:?}");
+        assert!(
+            matches!(
+                args,
+                Some(Args {
+                    command: Command::Endpoint(_),
+                    ..
+                })
+            ),
+            "{args:?}"
+        );
         for line in ["stentorctl --nope get a", "stentorctl --keep-alive get a"] {
-            assert!(read(line).unwrap_err().message.unwrap().starts_with("unknown flag: --"), "{line}");
+            assert!(
+                read(line)
+                    .unwrap_err()
+                    .message
+                    .unwrap()
+                    .starts_with("unknown flag: --"),
+                "{line}"
+            );
         }
     }
 
     #[test]
     fn guesses_run_the_command_that_they_mean() {
-        let parsed = |line: &str| format!("{:?}", read(&format!("stentorctl {line}")).unwrap().unwrap());
+        let parsed = |line: &str| {
+            format!(
+                "{:?}",
+                read(&format!("stentorctl {line}")).unwrap().unwrap()
+            )
+        };
         for (guess, meant) in [
             ("rm --prefix a", "del --prefix a"),
             ("--user rm set rm set", "--user rm put rm set"),
-            ("log -p -n 3 /app/ --from 10m", "history --diff --limit 3 /app/ --since 10m"),
+            (
+                "log -p -n 3 /app/ --from 10m",
+                "history --diff --limit 3 /app/ --since 10m",
+            ),
             ("diff --since 10m --until 5m", "diff --from 10m --to 5m"),
             ("members -w table", "member list -w table"),
             ("users add alice", "user add alice"),
@@ -217,17 +307,28 @@ mod tests {
             ("history a b", "unexpected argument \"b\""),
             ("lease restore", "for \"stentorctl lease\"\n"),
         ] {
-            let message = read(&format!("stentorctl {line}")).unwrap_err().message.unwrap();
+            let message = read(&format!("stentorctl {line}"))
+                .unwrap_err()
+                .message
+                .unwrap();
             assert!(message.contains(expected), "{line}: {message}");
         }
     }
 
     #[test]
     fn only_the_long_help_lists_all_global_flags() {
-        let help = |line: &str| command().try_get_matches_from(line.split(' ')).unwrap_err().to_string();
+        let help = |line: &str| {
+            command()
+                .try_get_matches_from(line.split(' '))
+                .unwrap_err()
+                .to_string()
+        };
         for name in ["get", "member remove"] {
             let short = help(&format!("stentorctl {name} -h"));
-            assert!(!short.contains("--dial-timeout") && short.contains("see more with '--help'"), "{short}");
+            assert!(
+                !short.contains("--dial-timeout") && short.contains("see more with '--help'"),
+                "{short}"
+            );
             assert!(help(&format!("stentorctl {name} --help")).contains("--dial-timeout"));
         }
     }
@@ -235,7 +336,13 @@ mod tests {
     #[test]
     fn a_double_dash_ends_flags() {
         let args = read("stentorctl put -- -k -v").unwrap();
-        let Some(Args { command: Command::Put(put), .. }) = args else { panic!("{args:?}") };
+        let Some(Args {
+            command: Command::Put(put),
+            ..
+        }) = args
+        else {
+            panic!("{args:?}")
+        };
         assert_eq!(put.key_and_value, ["-k", "-v"]);
     }
 
@@ -243,12 +350,22 @@ mod tests {
     fn usage_errors_match_etcdctl() {
         let message = |line| read(line).unwrap_err().message.unwrap();
         assert!(message("stentorctl get --nope a").starts_with("unknown flag: --nope\n"));
-        assert!(message("stentorctl get --limt 1 a").starts_with("unknown flag: --limt; did you mean --limit?\n"));
-        assert!(message("stentorctl snapshto").contains("for \"stentorctl\"; did you mean snapshot?\n"));
+        assert!(
+            message("stentorctl get --limt 1 a")
+                .starts_with("unknown flag: --limt; did you mean --limit?\n")
+        );
+        assert!(
+            message("stentorctl snapshto").contains("for \"stentorctl\"; did you mean snapshot?\n")
+        );
         assert!(message("stentorctl get -x a").starts_with("unknown shorthand flag: 'x' in -x\n"));
-        assert!(message("stentorctl nope").starts_with("unknown command \"nope\" for \"stentorctl\"\n"));
+        assert!(
+            message("stentorctl nope").starts_with("unknown command \"nope\" for \"stentorctl\"\n")
+        );
         let expected = "invalid argument \"abc\" for \"--rev\" flag: strconv.ParseInt: parsing \"abc\": invalid syntax";
         assert!(message("stentorctl get a --rev abc").starts_with(expected));
-        assert_eq!(read("stentorctl get --nope a").unwrap_err().exit, Exit::Error);
+        assert_eq!(
+            read("stentorctl get --nope a").unwrap_err().exit,
+            Exit::Error
+        );
     }
 }

@@ -8,7 +8,11 @@ use crate::go;
 pub(crate) fn text(text: &str) -> String {
     let mut out = String::with_capacity(text.len());
     for c in text.chars() {
-        if matches!(c, ' '..='~') { out.push(c) } else { go::quote_char(c, &mut out) }
+        if matches!(c, ' '..='~') {
+            out.push(c)
+        } else {
+            go::quote_char(c, &mut out)
+        }
     }
     out
 }
@@ -17,7 +21,9 @@ pub(crate) fn text(text: &str) -> String {
 pub(crate) fn word(bytes: &[u8]) -> String {
     let quoted = go::quote(bytes);
     match str::from_utf8(bytes) {
-        Ok(text) if quoted.len() == text.len() + 2 && !text.is_empty() && !text.contains(' ') => text.to_owned(),
+        Ok(text) if quoted.len() == text.len() + 2 && !text.is_empty() && !text.contains(' ') => {
+            text.to_owned()
+        }
         _ => quoted,
     }
 }
@@ -27,11 +33,17 @@ pub(crate) fn shell(bytes: &[u8]) -> String {
     let is_plain = |byte: &u8| byte.is_ascii_alphanumeric() || b"/-_.,:=@".contains(byte);
     match str::from_utf8(bytes) {
         Ok(plain) if !plain.is_empty() && bytes.iter().all(is_plain) => plain.to_owned(),
-        Ok(printable) if text(printable) == printable => format!("'{}'", printable.replace('\'', r"'\''")),
+        Ok(printable) if text(printable) == printable => {
+            format!("'{}'", printable.replace('\'', r"'\''"))
+        }
         _ => {
             let mut out = "$'".to_owned();
             for byte in bytes {
-                let _ = if is_plain(byte) { out.write_char(char::from(*byte)) } else { write!(out, "\\{byte:03o}") };
+                let _ = if is_plain(byte) {
+                    out.write_char(char::from(*byte))
+                } else {
+                    write!(out, "\\{byte:03o}")
+                };
             }
             out + "'"
         }
@@ -44,18 +56,34 @@ mod tests {
 
     #[test]
     fn control_characters_are_escaped() {
-        assert_eq!(text("a\x1b[2J\r\u{9b}\u{202e}\x7f \"é\\"), r#"a\x1b[2J\r\u009b\u202e\x7f "é\"#);
+        assert_eq!(
+            text("a\x1b[2J\r\u{9b}\u{202e}\x7f \"é\\"),
+            r#"a\x1b[2J\r\u009b\u202e\x7f "é\"#
+        );
     }
 
     #[test]
     fn words_are_quoted_only_if_necessary() {
         let words = [&b"/a/\xc3\xa9"[..], b"", b"a b", b"a\n", b"\xff", b"\"a\""].map(word);
-        assert_eq!(words, ["/a/é", r#""""#, r#""a b""#, r#""a\n""#, r#""\xff""#, r#""\"a\"""#]);
+        assert_eq!(
+            words,
+            [
+                "/a/é",
+                r#""""#,
+                r#""a b""#,
+                r#""a\n""#,
+                r#""\xff""#,
+                r#""\"a\"""#
+            ]
+        );
     }
 
     #[test]
     fn shells_get_the_original_bytes() {
         let arguments = [&b"/app/"[..], b"", b"it's $HOME", b"a\x1b'\xff"].map(shell);
-        assert_eq!(arguments, ["/app/", "''", r"'it'\''s $HOME'", r"$'a\033\047\377'"]);
+        assert_eq!(
+            arguments,
+            ["/app/", "''", r"'it'\''s $HOME'", r"$'a\033\047\377'"]
+        );
     }
 }

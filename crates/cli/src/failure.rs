@@ -55,7 +55,10 @@ pub(crate) type Result<T, E = Failure> = std::result::Result<T, E>;
 impl Failure {
     pub(crate) fn new(exit: Exit, message: impl Display) -> Failure {
         // The alternate form of the client's errors includes their cause.
-        Failure { exit, message: Some(with_flags(format!("{message:#}"))) }
+        Failure {
+            exit,
+            message: Some(with_flags(format!("{message:#}"))),
+        }
     }
 
     pub(crate) fn error(message: impl Display) -> Failure {
@@ -75,7 +78,10 @@ impl Failure {
     }
 
     pub(crate) fn silent(exit: Exit) -> Failure {
-        Failure { exit, message: None }
+        Failure {
+            exit,
+            message: None,
+        }
     }
 
     /// Adds a description in front of the message: `before (message)`.
@@ -121,7 +127,9 @@ pub(crate) fn io_text(error: &io::Error) -> String {
     let text = error.to_string();
     let text = text.split(" (os error").next().unwrap_or_default();
     let mut chars = text.chars();
-    chars.next().map_or_else(String::new, |first| first.to_lowercase().chain(chars).collect())
+    chars.next().map_or_else(String::new, |first| {
+        first.to_lowercase().chain(chars).collect()
+    })
 }
 
 /// Advice for users without a login. The server only says that the user name is empty.
@@ -140,23 +148,45 @@ pub(crate) fn text(error: &Error) -> String {
 /// Returns the next step after an error whose wording is etcdctl's.
 pub(crate) fn advice(message: &str) -> Option<&'static str> {
     let advice = [
-        (EtcdError::NoSpace.text(), "The quota is full, and it counts history too. `top` shows what fills it."),
-        (EtcdError::Compacted.text(), "`history KEY` shows which versions are kept."),
+        (
+            EtcdError::NoSpace.text(),
+            "The quota is full, and it counts history too. `top` shows what fills it.",
+        ),
+        (
+            EtcdError::Compacted.text(),
+            "`history KEY` shows which versions are kept.",
+        ),
         (
             EtcdError::Timeout.text(),
             "A write may still be applied, for example a large delete. Check before repeating it.",
         ),
-        ("compaction command needs", "It takes a revision or a time: `compaction 1h` keeps the last hour of history."),
-        ("get command needs", "`ls` lists the keys, and `get --prefix ''` reads all of them."),
-        ("bad number of arguments", "Name a key or a prefix. `watch --prefix` watches all keys."),
+        (
+            "compaction command needs",
+            "It takes a revision or a time: `compaction 1h` keeps the last hour of history.",
+        ),
+        (
+            "get command needs",
+            "`ls` lists the keys, and `get --prefix ''` reads all of them.",
+        ),
+        (
+            "bad number of arguments",
+            "Name a key or a prefix. `watch --prefix` watches all keys.",
+        ),
     ];
-    advice.into_iter().find(|(error, _)| message.contains(error)).map(|(_, advice)| advice)
+    advice
+        .into_iter()
+        .find(|(error, _)| message.contains(error))
+        .map(|(_, advice)| advice)
 }
 
 /// Completes the client's advice about TLS, which can't name the flags of this program.
 fn with_flags(message: String) -> String {
     const FLAGS: &str = " (pass your certificates with --cert-dir)";
-    if message.contains("expects TLS") && !message.contains(FLAGS) { message + FLAGS } else { message }
+    if message.contains("expects TLS") && !message.contains(FLAGS) {
+        message + FLAGS
+    } else {
+        message
+    }
 }
 
 #[cfg(test)]
@@ -165,7 +195,9 @@ mod tests {
 
     #[test]
     fn advice_about_tls_names_the_flag_once() {
-        let once = Failure::args("the server expects TLS: use https://").message.unwrap();
+        let once = Failure::args("the server expects TLS: use https://")
+            .message
+            .unwrap();
         assert!(once.contains("--cert-dir"), "{once}");
         assert_eq!(Failure::args(&once).message.unwrap(), once);
     }

@@ -9,7 +9,10 @@ use crate::go;
 ///
 /// A boolean that isn't false by default is declared as a flag with the value name `BOOL`.
 pub(crate) fn like_go(command: clap::Command) -> clap::Command {
-    command.args_override_self(true).mut_args(flag_like_go).mut_subcommands(like_go)
+    command
+        .args_override_self(true)
+        .mut_args(flag_like_go)
+        .mut_subcommands(like_go)
 }
 
 fn flag_like_go(mut flag: Arg) -> Arg {
@@ -24,10 +27,20 @@ fn flag_like_go(mut flag: Arg) -> Arg {
         ArgAction::Set if !flag.is_positional() => flag.allow_hyphen_values(true),
         _ => flag,
     };
-    if flag.get_value_names().is_some_and(|names| names == ["BOOL"]) {
-        flag = flag.num_args(0..=1).require_equals(true).default_missing_value("true");
+    if flag
+        .get_value_names()
+        .is_some_and(|names| names == ["BOOL"])
+    {
+        flag = flag
+            .num_args(0..=1)
+            .require_equals(true)
+            .default_missing_value("true");
     }
-    if flag.get_default_values() == [""] { flag.hide_default_value(true) } else { flag }
+    if flag.get_default_values() == [""] {
+        flag.hide_default_value(true)
+    } else {
+        flag
+    }
 }
 
 /// Parses the value of a signed integer flag.
@@ -42,7 +55,13 @@ pub(crate) fn uint(text: &str) -> Result<u64, String> {
 
 /// Converts a duration such as `10m` to seconds, rounded up. Returns `None` for other text, such as a plain number.
 pub(crate) fn duration_in_seconds(text: &str) -> Option<i64> {
-    i64::try_from(stentor_proto::parse_duration(text).ok()?.as_nanos().div_ceil(1_000_000_000)).ok()
+    i64::try_from(
+        stentor_proto::parse_duration(text)
+            .ok()?
+            .as_nanos()
+            .div_ceil(1_000_000_000),
+    )
+    .ok()
 }
 
 /// Parses the value of a flag that is a number of seconds, or a duration.
@@ -57,7 +76,10 @@ mod tests {
 
     #[test]
     fn seconds_may_have_a_unit() {
-        assert_eq!(["90", "1m30s", "1500ms", "1d"].map(seconds::<u32>), [Ok(90), Ok(90), Ok(2), Ok(86_400)]);
+        assert_eq!(
+            ["90", "1m30s", "1500ms", "1d"].map(seconds::<u32>),
+            [Ok(90), Ok(90), Ok(2), Ok(86_400)]
+        );
         assert!(seconds::<u32>("-1").is_err() && seconds::<i64>("1x").is_err());
     }
 }

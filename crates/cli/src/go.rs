@@ -9,7 +9,8 @@ use stentor_proto::ParseDurationError;
 /// the base.
 pub(crate) fn parse_int(text: &str, base: u32) -> Result<i64, String> {
     let sign = if text.starts_with('-') { -1 } else { 1 };
-    integer(sign, text.strip_prefix(['-', '+']).unwrap_or(text), base).map_err(|why| parse_error("ParseInt", text, why))
+    integer(sign, text.strip_prefix(['-', '+']).unwrap_or(text), base)
+        .map_err(|why| parse_error("ParseInt", text, why))
 }
 
 /// Parses an unsigned integer like [`parse_int`].
@@ -18,11 +19,18 @@ pub(crate) fn parse_uint(text: &str, base: u32) -> Result<u64, String> {
 }
 
 fn integer<T: TryFrom<i128>>(sign: i128, digits: &str, base: u32) -> Result<T, &'static str> {
-    let (base, digits) = if base == 0 { prefix_base(digits) } else { (base, digits) };
+    let (base, digits) = if base == 0 {
+        prefix_base(digits)
+    } else {
+        (base, digits)
+    };
     if digits.is_empty() || !digits.chars().all(|c| c.is_digit(base)) {
         return Err("invalid syntax");
     }
-    i128::from_str_radix(digits, base).ok().and_then(|value| T::try_from(sign * value).ok()).ok_or("value out of range")
+    i128::from_str_radix(digits, base)
+        .ok()
+        .and_then(|value| T::try_from(sign * value).ok())
+        .ok_or("value out of range")
 }
 
 fn parse_error(function: &str, text: &str, why: &str) -> String {
@@ -55,7 +63,11 @@ pub(crate) fn parse_duration(text: &str) -> Result<Duration, String> {
     stentor_proto::parse_duration(text).map_err(|error| match error {
         ParseDurationError::MissingUnit => format!("time: missing unit in duration {}", quoted()),
         ParseDurationError::UnknownUnit(unit) => {
-            format!("time: unknown unit {} in duration {}", quote(unit), quoted())
+            format!(
+                "time: unknown unit {} in duration {}",
+                quote(unit),
+                quoted()
+            )
         }
         _ => format!("time: invalid duration {}", quoted()),
     })
@@ -82,7 +94,11 @@ pub(crate) fn bytes(count: u64) -> String {
     let power = count.ilog(1000);
     let value = (count as f64 / 1000f64.powi(power as i32) * 10.0 + 0.5).floor() / 10.0;
     let unit = UNITS[power as usize % UNITS.len()];
-    if value < 10.0 { format!("{value:.1} {unit}") } else { format!("{value:.0} {unit}") }
+    if value < 10.0 {
+        format!("{value:.1} {unit}")
+    } else {
+        format!("{value:.0} {unit}")
+    }
 }
 
 /// Quotes a string like Go. Escapes unprintable characters and invalid UTF-8.
@@ -128,7 +144,11 @@ pub(crate) fn quote_char(c: char, out: &mut String) {
 
 fn is_printable(c: char) -> bool {
     // Put another character in front, so that combining marks count as printable.
-    !c.is_control() && !format!("a{c}").escape_debug().skip(1).eq(c.escape_unicode())
+    !c.is_control()
+        && !format!("a{c}")
+            .escape_debug()
+            .skip(1)
+            .eq(c.escape_unicode())
 }
 
 /// Parses a Go string literal at the start of `text`, in double quotes or backquotes. Also returns the rest of the
@@ -184,12 +204,19 @@ mod tests {
         assert_eq!(parse_int("7fffffffffffffff", 16), Ok(i64::MAX));
         assert_eq!(parse_int("0x10", 0), Ok(16));
         assert_eq!(parse_int("010", 0), Ok(8));
-        assert_eq!(parse_int("zz", 16).unwrap_err(), r#"strconv.ParseInt: parsing "zz": invalid syntax"#);
+        assert_eq!(
+            parse_int("zz", 16).unwrap_err(),
+            r#"strconv.ParseInt: parsing "zz": invalid syntax"#
+        );
         assert_eq!(
             parse_int("8000000000000000", 16).unwrap_err(),
             r#"strconv.ParseInt: parsing "8000000000000000": value out of range"#
         );
-        assert!(parse_int("", 10).is_err() && parse_int("-", 10).is_err() && parse_int("+-1", 10).is_err());
+        assert!(
+            parse_int("", 10).is_err()
+                && parse_int("-", 10).is_err()
+                && parse_int("+-1", 10).is_err()
+        );
     }
 
     #[test]
@@ -200,7 +227,11 @@ mod tests {
             let expected = format!("strconv.ParseUint: parsing \"{text}\": invalid syntax");
             assert_eq!(parse_uint(text, 16).unwrap_err(), expected);
         }
-        assert!(parse_uint("10000000000000000", 16).unwrap_err().ends_with("value out of range"));
+        assert!(
+            parse_uint("10000000000000000", 16)
+                .unwrap_err()
+                .ends_with("value out of range")
+        );
     }
 
     #[test]
@@ -219,9 +250,19 @@ mod tests {
             assert_eq!(duration(Duration::from_nanos(nanos)), text);
             assert_eq!(parse_duration(text), Ok(Duration::from_nanos(nanos)));
         }
-        assert_eq!(parse_duration("1").unwrap_err(), r#"time: missing unit in duration "1""#);
-        assert_eq!(parse_duration("1x").unwrap_err(), r#"time: unknown unit "x" in duration "1x""#);
-        assert!(parse_duration("").is_err() && parse_duration("-1s").is_err() && parse_duration("1..s").is_err());
+        assert_eq!(
+            parse_duration("1").unwrap_err(),
+            r#"time: missing unit in duration "1""#
+        );
+        assert_eq!(
+            parse_duration("1x").unwrap_err(),
+            r#"time: unknown unit "x" in duration "1x""#
+        );
+        assert!(
+            parse_duration("").is_err()
+                && parse_duration("-1s").is_err()
+                && parse_duration("1..s").is_err()
+        );
     }
 
     #[test]
@@ -245,14 +286,20 @@ mod tests {
             (&b"a b"[..], r#""a b""#),
             (b"say \"hi\"\\", r#""say \"hi\"\\""#),
             (b"\x00\x07\n\x7f", r#""\x00\a\n\x7f""#),
-            ("é e\u{301} \u{200b} \u{10ffff}".as_bytes(), "\"é e\u{301} \\u200b \\U0010ffff\""),
+            (
+                "é e\u{301} \u{200b} \u{10ffff}".as_bytes(),
+                "\"é e\u{301} \\u200b \\U0010ffff\"",
+            ),
             (b"\xffa\xc3", r#""\xffa\xc3""#),
             (b"it's", r#""it's""#),
         ] {
             assert_eq!(quote(bytes), text);
             assert_eq!(unquote(text), Some((bytes.to_vec(), "")), "{text}");
         }
-        assert_eq!(unquote("`raw\\n` rest"), Some((b"raw\\n".to_vec(), " rest")));
+        assert_eq!(
+            unquote("`raw\\n` rest"),
+            Some((b"raw\\n".to_vec(), " rest"))
+        );
         assert_eq!(unquote(r#""open"#), None);
         assert_eq!(unquote(r#""\q""#), None);
         assert_eq!(unquote("'x'"), None);

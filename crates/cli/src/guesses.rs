@@ -9,7 +9,10 @@ const SYNONYMS: &[(&[&str], &[&str])] = &[
     (&["rm", "delete"], &["del"]),
     (&["list", "keys", "dir"], &["ls"]),
     (&["tree"], &["ls", "--recursive"]),
-    (&["log", "logs", "blame", "changes", "versions"], &["history"]),
+    (
+        &["log", "logs", "blame", "changes", "versions"],
+        &["history"],
+    ),
     (&["revert"], &["undo"]),
     (&["tail", "follow"], &["watch"]),
     (&["find", "grep"], &["search"]),
@@ -29,25 +32,58 @@ const ADVICE: &[(&[&str], &str)] = &[
         "`undo REVISION` takes back one change, `restore-keys --prefix PREFIX --at 10m` puts keys back as they were, \
          and `snapshot restore FILE` restores a backup",
     ),
-    (&["who", "audit", "events"], "`history --since 10m` lists changes with their users"),
+    (
+        &["who", "audit", "events"],
+        "`history --since 10m` lists changes with their users",
+    ),
     (
         &["backup", "dump", "export", "save"],
         "`snapshot save FILE` saves a backup, and `get --prefix ''` prints all keys",
     ),
-    (&["size", "space", "disk"], "`status` shows how full the store is, and `top` what fills it"),
-    (&["gc", "prune", "vacuum", "clean"], "`compaction 1h` deletes all history that is older than an hour"),
-    (&["edit", "update", "create", "mk"], "`put KEY VALUE` or `put KEY < FILE` writes a key"),
+    (
+        &["size", "space", "disk"],
+        "`status` shows how full the store is, and `top` what fills it",
+    ),
+    (
+        &["gc", "prune", "vacuum", "clean"],
+        "`compaction 1h` deletes all history that is older than an hour",
+    ),
+    (
+        &["edit", "update", "create", "mk"],
+        "`put KEY VALUE` or `put KEY < FILE` writes a key",
+    ),
     (
         &["cp", "copy", "mv", "rename"],
         "read the key with `get`, write it with `put`, and delete the old one with `del`",
     ),
-    (&["mkdir"], "there are no directories: `put /a/b VALUE` needs no /a/"),
-    (&["rmdir"], "`del --prefix PREFIX` deletes all keys with a prefix"),
-    (&["locks", "elections"], "`ls --recursive NAME/` lists the keys in a queue, and `elect --listen NAME` the leader"),
-    (&["leader", "cluster", "nodes"], "`status` lists the members with their roles"),
-    (&["login", "whoami"], "pass `--user NAME` to each command, or set ETCDCTL_USER"),
-    (&["ui", "console", "web", "dashboard"], "each member serves the console, such as at http://127.0.0.1:2379/ui"),
-    (&["demo", "serve", "start"], "the server is another program: try `stentor demo`"),
+    (
+        &["mkdir"],
+        "there are no directories: `put /a/b VALUE` needs no /a/",
+    ),
+    (
+        &["rmdir"],
+        "`del --prefix PREFIX` deletes all keys with a prefix",
+    ),
+    (
+        &["locks", "elections"],
+        "`ls --recursive NAME/` lists the keys in a queue, and `elect --listen NAME` the leader",
+    ),
+    (
+        &["leader", "cluster", "nodes"],
+        "`status` lists the members with their roles",
+    ),
+    (
+        &["login", "whoami"],
+        "pass `--user NAME` to each command, or set ETCDCTL_USER",
+    ),
+    (
+        &["ui", "console", "web", "dashboard"],
+        "each member serves the console, such as at http://127.0.0.1:2379/ui",
+    ),
+    (
+        &["demo", "serve", "start"],
+        "the server is another program: try `stentor demo`",
+    ),
 ];
 
 /// Flags of other tools, and their names here.
@@ -58,7 +94,17 @@ const FLAGS: &[(&[&str], &str)] = &[
     (&["-f", "--force"], "--yes"),
     (&["--ttl"], "--lease"),
     (&["--revision"], "--rev"),
-    (&["--since", "--from", "--to", "--rev", "--revision", "--before"], "--at"),
+    (
+        &[
+            "--since",
+            "--from",
+            "--to",
+            "--rev",
+            "--revision",
+            "--before",
+        ],
+        "--at",
+    ),
     (&["--at", "--from", "--rev", "--revision"], "--since"),
     (&["--at", "--rev", "--revision"], "--from"),
     (&["--host", "--server", "--url"], "--endpoints"),
@@ -67,24 +113,42 @@ const FLAGS: &[(&[&str], &str)] = &[
 /// Returns the words that stand for the first of `args`, if that is a guess.
 pub(crate) fn synonym(args: &[OsString]) -> Option<&'static [&'static str]> {
     let (name, rest) = args.split_first()?;
-    let (_, words) = SYNONYMS.iter().find(|(guesses, _)| guesses.iter().any(|guess| name == guess))?;
-    let is_for_dump = |arg: &OsString| ["dump", "help", "--help", "-h"].iter().any(|word| arg == word);
+    let (_, words) = SYNONYMS
+        .iter()
+        .find(|(guesses, _)| guesses.iter().any(|guess| name == guess))?;
+    let is_for_dump = |arg: &OsString| {
+        ["dump", "help", "--help", "-h"]
+            .iter()
+            .any(|word| arg == word)
+    };
     if name == "log" && rest.iter().any(is_for_dump) {
         return None;
     }
     // `users add` must not list the users.
-    let has_subcommand = rest.first().is_some_and(|next| !next.as_encoded_bytes().starts_with(b"-"));
-    Some(if has_subcommand && words.ends_with(&["list"]) { &words[..1] } else { words })
+    let has_subcommand = rest
+        .first()
+        .is_some_and(|next| !next.as_encoded_bytes().starts_with(b"-"));
+    Some(if has_subcommand && words.ends_with(&["list"]) {
+        &words[..1]
+    } else {
+        words
+    })
 }
 
 /// Says what to use instead of an unknown command.
 pub(crate) fn advice(name: &str) -> Option<&'static str> {
-    ADVICE.iter().find(|(guesses, _)| guesses.contains(&name)).map(|(_, advice)| *advice)
+    ADVICE
+        .iter()
+        .find(|(guesses, _)| guesses.contains(&name))
+        .map(|(_, advice)| *advice)
 }
 
 /// Returns what an unknown flag is called here, if the command has such a flag.
 pub(crate) fn flag(guess: &str, has_flag: &dyn Fn(&str) -> bool) -> Option<&'static str> {
-    let mut meanings = FLAGS.iter().filter(|(guesses, _)| guesses.contains(&guess)).map(|(_, meant)| *meant);
+    let mut meanings = FLAGS
+        .iter()
+        .filter(|(guesses, _)| guesses.contains(&guess))
+        .map(|(_, meant)| *meant);
     // `-w` is global.
     meanings.find(|meant| meant.strip_prefix("--").is_none_or(has_flag))
 }
@@ -96,8 +160,14 @@ mod tests {
     #[test]
     fn guesses_hide_no_command_and_lead_to_real_ones() {
         let program = crate::args::command();
-        let guesses = SYNONYMS.iter().map(|row| row.0).chain(ADVICE.iter().map(|row| row.0)).flatten();
-        let hidden: Vec<_> = guesses.filter(|guess| program.find_subcommand(guess).is_some()).collect();
+        let guesses = SYNONYMS
+            .iter()
+            .map(|row| row.0)
+            .chain(ADVICE.iter().map(|row| row.0))
+            .flatten();
+        let hidden: Vec<_> = guesses
+            .filter(|guess| program.find_subcommand(guess).is_some())
+            .collect();
         assert_eq!(hidden, [&"log"]);
         for (_, words) in SYNONYMS {
             assert!(program.find_subcommand(words[0]).is_some(), "{words:?}");

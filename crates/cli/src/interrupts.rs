@@ -16,9 +16,15 @@ pub(crate) struct Interrupts {
 impl Interrupts {
     pub(crate) fn listen() -> Result<Interrupts> {
         #[cfg(unix)]
-        return Ok(Interrupts { int: signal(SignalKind::interrupt())?, term: signal(SignalKind::terminate())? });
+        return Ok(Interrupts {
+            int: signal(SignalKind::interrupt())?,
+            term: signal(SignalKind::terminate())?,
+        });
         #[cfg(windows)]
-        return Ok(Interrupts { int: ctrl_c()?, term: ctrl_break()? });
+        return Ok(Interrupts {
+            int: ctrl_c()?,
+            term: ctrl_break()?,
+        });
     }
 
     pub(crate) async fn next(&mut self) {

@@ -74,14 +74,18 @@ fn main() {
 }
 
 fn start() -> Result<()> {
-    let Some(mut args) = args::parse(std::env::args_os())? else { return Ok(()) };
+    let Some(mut args) = args::parse(std::env::args_os())? else {
+        return Ok(());
+    };
     // These commands contact no server, so they must work with invalid settings.
     match args.command {
         Command::Version { .. } => return args::show_version(),
         Command::Completion(completion) => return completion.run(args::command()),
         Command::Options => return args::show_options(),
         Command::Cert(_) if args.globals.cert_dir.is_some() => {
-            return Err(Failure::args("--cert-dir is for connections: name the directory of the CA with --dir"));
+            return Err(Failure::args(
+                "--cert-dir is for connections: name the directory of the CA with --dir",
+            ));
         }
         _ => {}
     }
@@ -89,7 +93,13 @@ fn start() -> Result<()> {
         // A password would be read from standard input, which may be a snapshot.
         args.globals.user = Some(String::new());
     }
-    let session = Session::new(&args.globals, |name| std::env::var(name).ok(), password::ask)?;
-    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
+    let session = Session::new(
+        &args.globals,
+        |name| std::env::var(name).ok(),
+        password::ask,
+    )?;
+    let runtime = tokio::runtime::Builder::new_current_thread()
+        .enable_all()
+        .build()?;
     runtime.block_on(cmd::run(args.command, &session))
 }

@@ -9,13 +9,19 @@ pub(crate) fn string(bytes: Vec<u8>) -> io::Result<OsString> {
     #[cfg(unix)]
     return Ok(std::os::unix::ffi::OsStringExt::from_vec(bytes));
     #[cfg(windows)]
-    return String::from_utf8(bytes).map(OsString::from).map_err(io::Error::other);
+    return String::from_utf8(bytes)
+        .map(OsString::from)
+        .map_err(io::Error::other);
 }
 
 /// Returns standard output without its buffer.
 pub(crate) fn stdout() -> io::Result<File> {
     #[cfg(unix)]
-    return std::os::fd::AsFd::as_fd(&io::stdout()).try_clone_to_owned().map(File::from);
+    return std::os::fd::AsFd::as_fd(&io::stdout())
+        .try_clone_to_owned()
+        .map(File::from);
     #[cfg(windows)]
-    return std::os::windows::io::AsHandle::as_handle(&io::stdout()).try_clone_to_owned().map(File::from);
+    return std::os::windows::io::AsHandle::as_handle(&io::stdout())
+        .try_clone_to_owned()
+        .map(File::from);
 }

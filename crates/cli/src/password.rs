@@ -12,9 +12,15 @@ pub(crate) fn ask(prompt: &str) -> Result<String> {
     if !stdin().is_terminal() {
         return next_line();
     }
-    let terminal = if stderr().is_terminal() { Term::stderr() } else { Term::stdout() };
+    let terminal = if stderr().is_terminal() {
+        Term::stderr()
+    } else {
+        Term::stdout()
+    };
     if !terminal.is_term() {
-        return Err(Failure::args("can't ask for a password, because standard output and error are redirected"));
+        return Err(Failure::args(
+            "can't ask for a password, because standard output and error are redirected",
+        ));
     }
     terminal.write_str(prompt)?;
     Ok(terminal.read_secure_line()?)
@@ -23,11 +29,16 @@ pub(crate) fn ask(prompt: &str) -> Result<String> {
 /// Asks for the new password of a user. If `interactive`, it must be entered twice; otherwise, it is the next line of
 /// standard input.
 pub(crate) fn ask_new(user: &str, interactive: bool) -> Result<String> {
-    let password = if interactive { ask(&format!("Password of {user}: "))? } else { next_line()? };
+    let password = if interactive {
+        ask(&format!("Password of {user}: "))?
+    } else {
+        next_line()?
+    };
     if password.is_empty() {
         return Err(Failure::args("empty password"));
     }
-    if interactive && ask(&format!("Type password of {user} again for confirmation: "))? != password {
+    if interactive && ask(&format!("Type password of {user} again for confirmation: "))? != password
+    {
         return Err(Failure::args("given passwords are different"));
     }
     Ok(password)

@@ -13,8 +13,9 @@ const DELAY: Duration = Duration::from_secs(1);
 const INTERVAL: Duration = Duration::from_secs(10);
 
 fn bar(total: u64, template: &str) -> ProgressBar {
-    ProgressBar::new(total)
-        .with_style(ProgressStyle::with_template(template).unwrap_or_else(|_| ProgressStyle::default_bar()))
+    ProgressBar::new(total).with_style(
+        ProgressStyle::with_template(template).unwrap_or_else(|_| ProgressStyle::default_bar()),
+    )
 }
 
 /// Creates a bar that counts items.
@@ -24,7 +25,11 @@ pub(crate) fn count_bar(total: u64, what: &'static str) -> ProgressBar {
 
 /// Creates a bar that counts bytes, with a length that is set later.
 pub(crate) fn bytes_bar(what: &'static str) -> ProgressBar {
-    bar(0, "{msg} [{bar:40}] {bytes}/{total_bytes} {bytes_per_sec} {eta}").with_message(what)
+    bar(
+        0,
+        "{msg} [{bar:40}] {bytes}/{total_bytes} {bytes_per_sec} {eta}",
+    )
+    .with_message(what)
 }
 
 /// Shows a spinner while a call runs. Without a terminal, prints a line from time to time.

@@ -18,6 +18,9 @@ mod tests {
 
     #[test]
     fn long_lines_are_cut_to_the_terminal_width() {
-        assert_eq!(redraw_text(b"abcdef\ngh\n", 4), "\x1b[H\x1b[Jabcd\x1b[K\ngh\x1b[K\n");
+        assert_eq!(
+            redraw_text(b"abcdef\ngh\n", 4),
+            "\x1b[H\x1b[Jabcd\x1b[K\ngh\x1b[K\n"
+        );
     }
 }

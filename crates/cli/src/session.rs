@@ -95,16 +95,25 @@ impl Globals {
     fn connection_flags(&self) -> Vec<String> {
         let user = self.user.as_ref().and_then(|user| user.split(':').next());
         let flags = [
-            ("endpoints", self.endpoints.as_ref().map(|endpoints| endpoints.join(","))),
+            (
+                "endpoints",
+                self.endpoints.as_ref().map(|endpoints| endpoints.join(",")),
+            ),
             ("cert-dir", self.cert_dir.clone()),
             ("cacert", self.cacert.clone()),
             ("cert", self.cert.clone()),
             ("key", self.key.clone()),
             ("insecure-transport", self.insecure_transport.clone()),
-            ("insecure-skip-tls-verify", self.insecure_skip_tls_verify.clone()),
+            (
+                "insecure-skip-tls-verify",
+                self.insecure_skip_tls_verify.clone(),
+            ),
             ("user", user.map(str::to_owned)),
         ];
-        flags.into_iter().filter_map(|(name, value)| Some(format!("--{name}={}", value?))).collect()
+        flags
+            .into_iter()
+            .filter_map(|(name, value)| Some(format!("--{name}={}", value?)))
+            .collect()
     }
 }
 
@@ -142,7 +151,11 @@ impl Setting {
     fn parse<T, E: Display>(&self, parse: fn(&str) -> Result<T, E>) -> Result<T> {
         let Setting { name, text } = self;
         let quoted = go::quote(text);
-        parse(text).map_err(|cause| Failure::error(format!("invalid argument {quoted} for \"--{name}\" flag: {cause}")))
+        parse(text).map_err(|cause| {
+            Failure::error(format!(
+                "invalid argument {quoted} for \"--{name}\" flag: {cause}"
+            ))
+        })
     }
 
     fn boolean(&self) -> Result<bool> {
@@ -152,12 +165,19 @@ impl Setting {
     /// Parses a duration. As in etcdctl, a negative one means the same as zero.
     fn time_limit(&self) -> Result<Duration> {
         let is_negative = parse_duration(&self.text) == Err(ParseDurationError::Negative);
-        if is_negative { Ok(Duration::ZERO) } else { self.parse(go::parse_duration) }
+        if is_negative {
+            Ok(Duration::ZERO)
+        } else {
+            self.parse(go::parse_duration)
+        }
     }
 
     /// Parses a number of bytes, of which zero means no limit.
     fn size_limit(&self) -> Result<usize> {
-        Ok(usize::try_from(self.parse(parse_size)?).ok().filter(|bytes| *bytes > 0).unwrap_or(usize::MAX))
+        Ok(usize::try_from(self.parse(parse_size)?)
+            .ok()
+            .filter(|bytes| *bytes > 0)
+            .unwrap_or(usize::MAX))
     }
 }
 
@@ -170,30 +190,54 @@ impl Session {
     ) -> Result<Session> {
         // A flag overrides its variable. Empty variables count as unset.
         let setting = |flag: &Option<String>, name: &'static str, default: &str| {
-            let variable = env(&format!("ETCDCTL_{}", name.to_uppercase().replace('-', "_")));
-            let text = flag.clone().or(variable.filter(|text| !text.is_empty())).unwrap_or(default.to_owned());
+            let variable = env(&format!(
+                "ETCDCTL_{}",
+                name.to_uppercase().replace('-', "_")
+            ));
+            let text = flag
+                .clone()
+                .or(variable.filter(|text| !text.is_empty()))
+                .unwrap_or(default.to_owned());
             Setting { name, text }
         };
         // Any flag overrides any variable. Among flags or variables, a single file overrides the directory.
         let cert_dir = setting(&flags.cert_dir, "cert-dir", "").text;
         let tls_file = |flag: &Option<String>, name, file: &str| {
-            let in_dir = if cert_dir.is_empty() { String::new() } else { format!("{cert_dir}/{file}") };
-            let by_flag = (flags.cert_dir.is_some() && !cert_dir.is_empty()).then(|| in_dir.clone());
+            let in_dir = if cert_dir.is_empty() {
+                String::new()
+            } else {
+                format!("{cert_dir}/{file}")
+            };
+            let by_flag =
+                (flags.cert_dir.is_some() && !cert_dir.is_empty()).then(|| in_dir.clone());
             setting(&flag.clone().or(by_flag), name, &in_dir).text
         };
-        let token = Some(setting(&flags.auth_jwt_token, "auth-jwt-token", "").text).filter(|token| !token.is_empty());
-        let user = if token.is_some() { String::new() } else { setting(&flags.user, "user", "").text };
+        let token = Some(setting(&flags.auth_jwt_token, "auth-jwt-token", "").text)
+            .filter(|token| !token.is_empty());
+        let user = if token.is_some() {
+            String::new()
+        } else {
+            setting(&flags.user, "user", "").text
+        };
         // Ignoring these would contact the wrong servers.
-        for (flag, name) in [(&flags.discovery_srv, "discovery-srv"), (&flags.discovery_srv_name, "discovery-srv-name")]
-        {
+        for (flag, name) in [
+            (&flags.discovery_srv, "discovery-srv"),
+            (&flags.discovery_srv_name, "discovery-srv-name"),
+        ] {
             if !setting(flag, name, "").text.is_empty() {
-                return Err(Failure::unsupported(format!("--{name} is not supported yet: use --endpoints instead")));
+                return Err(Failure::unsupported(format!(
+                    "--{name} is not supported yet: use --endpoints instead"
+                )));
             }
         }
         setting(&flags.insecure_discovery, "insecure-discovery", "true").boolean()?;
         let endpoints = match &flags.endpoints {
             Some(given) => given.iter().filter(|e| !e.is_empty()).cloned().collect(),
-            None => setting(&None, "endpoints", "127.0.0.1:2379").text.split(',').map(str::to_owned).collect(),
+            None => setting(&None, "endpoints", "127.0.0.1:2379")
+                .text
+                .split(',')
+                .map(str::to_owned)
+                .collect(),
         };
         let session = Session {
             endpoints,
@@ -201,8 +245,11 @@ impl Session {
                 format: Format::parse(&setting(&flags.write_out, "write-out", "simple").text)?,
                 hex: setting(&flags.hex, "hex", "false").boolean()?,
             },
-            command_timeout: setting(&flags.command_timeout, "command-timeout", "5s").parse(go::parse_duration)?,
-            is_timeout_given: !setting(&flags.command_timeout, "command-timeout", "").text.is_empty(),
+            command_timeout: setting(&flags.command_timeout, "command-timeout", "5s")
+                .parse(go::parse_duration)?,
+            is_timeout_given: !setting(&flags.command_timeout, "command-timeout", "")
+                .text
+                .is_empty(),
             is_long_running: false,
             connection_flags: flags.connection_flags(),
             dial_timeout: setting(&flags.dial_timeout, "dial-timeout", "2s").time_limit()?,
@@ -210,7 +257,11 @@ impl Session {
                 setting(&flags.keepalive_time, "keepalive-time", "10s").time_limit()?,
                 setting(&flags.keepalive_timeout, "keepalive-timeout", "6s").time_limit()?,
             ),
-            credentials: credentials(&user, &setting(&flags.password, "password", "").text, || ask("Password: "))?,
+            credentials: credentials(
+                &user,
+                &setting(&flags.password, "password", "").text,
+                || ask("Password: "),
+            )?,
             token,
             message_limits: (
                 setting(&flags.max_request_bytes, "max-request-bytes", "0").size_limit()?,
@@ -220,9 +271,18 @@ impl Session {
                 cacert: tls_file(&flags.cacert, "cacert", tls::CA_CERTIFICATE),
                 cert: tls_file(&flags.cert, "cert", tls::CERTIFICATE),
                 key: tls_file(&flags.key, "key", tls::KEY),
-                insecure_transport: setting(&flags.insecure_transport, "insecure-transport", "true").boolean()?,
-                insecure_skip_verify: setting(&flags.insecure_skip_tls_verify, "insecure-skip-tls-verify", "false")
-                    .boolean()?,
+                insecure_transport: setting(
+                    &flags.insecure_transport,
+                    "insecure-transport",
+                    "true",
+                )
+                .boolean()?,
+                insecure_skip_verify: setting(
+                    &flags.insecure_skip_tls_verify,
+                    "insecure-skip-tls-verify",
+                    "false",
+                )
+                .boolean()?,
             }
             .checked()?,
         };
@@ -238,17 +298,27 @@ impl Session {
     /// Returns these settings for requests whose work grows with the store. The default timeout then limits only the
     /// time to reach a server. The response may take as long as the server responds to pings.
     pub(crate) fn long_running(&self) -> Session {
-        Session { is_long_running: true, ..self.clone() }
+        Session {
+            is_long_running: true,
+            ..self.clone()
+        }
     }
 
     /// Like [`long_running`](Self::long_running), for a request that may or may not be of that kind.
     pub(crate) fn long_running_if(&self, is_long_running: bool) -> Session {
-        Session { is_long_running, ..self.clone() }
+        Session {
+            is_long_running,
+            ..self.clone()
+        }
     }
 
     /// Returns a command line that reaches the same cluster. The `arguments` are quoted for a shell already.
     pub(crate) fn command(&self, arguments: &str) -> String {
-        let flags: String = self.connection_flags.iter().map(|flag| escape::shell(flag.as_bytes()) + " ").collect();
+        let flags: String = self
+            .connection_flags
+            .iter()
+            .map(|flag| escape::shell(flag.as_bytes()) + " ")
+            .collect();
         format!("stentorctl {flags}{arguments}")
     }
 
@@ -270,8 +340,14 @@ impl Session {
             ("CACERT", self.tls.cacert.clone()),
             ("CERT", self.tls.cert.clone()),
             ("KEY", self.tls.key.clone()),
-            ("INSECURE_TRANSPORT", self.tls.insecure_transport.to_string()),
-            ("INSECURE_SKIP_TLS_VERIFY", self.tls.insecure_skip_verify.to_string()),
+            (
+                "INSECURE_TRANSPORT",
+                self.tls.insecure_transport.to_string(),
+            ),
+            (
+                "INSECURE_SKIP_TLS_VERIFY",
+                self.tls.insecure_skip_verify.to_string(),
+            ),
             ("USER", self.user().unwrap_or_default().to_owned()),
         ];
         for (name, value) in settings {
@@ -286,7 +362,10 @@ impl Session {
             .name("stentorctl")
             .connect_timeout(unless_zero(self.dial_timeout, Duration::MAX))
             .call_timeout(self.command_timeout)
-            .keep_alive(self.keepalive.0, unless_zero(self.keepalive.1, DEFAULT_PING_TIMEOUT));
+            .keep_alive(
+                self.keepalive.0,
+                unless_zero(self.keepalive.1, DEFAULT_PING_TIMEOUT),
+            );
         builder = match (self.is_long_running, self.is_timeout_given) {
             (true, true) => builder.try_timeout(self.command_timeout),
             (true, false) => builder.wait_for_responses(),
@@ -306,23 +385,31 @@ impl Session {
 
     /// Returns the endpoints, of which there must be at least one.
     pub(crate) fn given_endpoints(&self) -> raw::Result<&[String]> {
-        if self.endpoints.is_empty() { Err(Error::NoEndpoint) } else { Ok(&self.endpoints) }
+        if self.endpoints.is_empty() {
+            Err(Error::NoEndpoint)
+        } else {
+            Ok(&self.endpoints)
+        }
     }
 
     /// Creates a client that connects on its first call, and switches to another member after failures.
     pub(crate) fn client(&self) -> Result<stentor_client::Client> {
         // No server was contacted yet, so the settings are invalid.
-        self.builder(self.given_endpoints()?).build().map_err(Failure::args)
+        self.builder(self.given_endpoints()?)
+            .build()
+            .map_err(Failure::args)
     }
 
     /// Like [`client`](Self::client), but reports on standard error when an endpoint fails.
     pub(crate) fn client_reporting_outages(&self) -> Result<stentor_client::Client> {
         let outage = Outage::default();
-        let builder = self.builder(self.given_endpoints()?).on_event(move |event| {
-            if let Some(line) = outage.report(event) {
-                eprintln!("{line}; retrying");
-            }
-        });
+        let builder = self
+            .builder(self.given_endpoints()?)
+            .on_event(move |event| {
+                if let Some(line) = outage.report(event) {
+                    eprintln!("{line}; retrying");
+                }
+            });
         builder.build().map_err(Failure::args)
     }
 
@@ -340,7 +427,13 @@ impl Session {
         credentials: Option<(String, String)>,
         tls: Settings,
     ) -> Session {
-        Session { endpoints, credentials, token: None, tls, ..self.clone() }
+        Session {
+            endpoints,
+            credentials,
+            token: None,
+            tls,
+            ..self.clone()
+        }
     }
 
     /// Returns whether the server identifies this client by a password or token, and not by its certificate.
@@ -359,19 +452,31 @@ impl Session {
 
     /// Returns these settings without a password or token.
     pub(crate) fn without_login(&self) -> Session {
-        Session { credentials: None, token: None, ..self.clone() }
+        Session {
+            credentials: None,
+            token: None,
+            ..self.clone()
+        }
     }
 
     /// Tries each endpoint once, and returns a connection to the first one that responds.
     pub(crate) async fn connect_once(&self, endpoints: &[String]) -> raw::Result<Client> {
         let (request, response) = self.message_limits;
-        Ok(Client::connect_with(self.builder(endpoints)).await?.with_message_limits(request, response))
+        Ok(Client::connect_with(self.builder(endpoints))
+            .await?
+            .with_message_limits(request, response))
     }
 
     /// Like [`connect_once`](Self::connect_once), with the login of another connection.
-    pub(crate) async fn connect_with_login_of(&self, other: &Client, endpoints: &[String]) -> raw::Result<Client> {
+    pub(crate) async fn connect_with_login_of(
+        &self,
+        other: &Client,
+        endpoints: &[String],
+    ) -> raw::Result<Client> {
         let (request, response) = self.message_limits;
-        Ok(Client::with_login_of(other, self.builder(endpoints)).await?.with_message_limits(request, response))
+        Ok(Client::with_login_of(other, self.builder(endpoints))
+            .await?
+            .with_message_limits(request, response))
     }
 
     /// Like [`connect_once`](Self::connect_once), but rotates the endpoints, so that a caller that retries after a
@@ -381,7 +486,9 @@ impl Session {
         // Rotate before the attempt, in case the caller cancels this future.
         endpoints.rotate_left(1.min(order.len()));
         let client = self.connect_once(&order).await?;
-        let taken = order.iter().position(|endpoint| endpoint == client.endpoint().as_str());
+        let taken = order
+            .iter()
+            .position(|endpoint| endpoint == client.endpoint().as_str());
         endpoints.rotate_left(taken.unwrap_or_default());
         Ok(client)
     }
@@ -403,14 +510,21 @@ impl Session {
         let mut endpoints = self.endpoints.clone();
         let mut asked = 0;
         loop {
-            let attempt = async { self.connect_in_turn(&mut endpoints).await?.call(request.clone()).await };
+            let attempt = async {
+                self.connect_in_turn(&mut endpoints)
+                    .await?
+                    .call(request.clone())
+                    .await
+            };
             let error = match attempt.await {
                 Ok(response) => return Ok(response),
                 Err(error) => error,
             };
             asked += 1;
             let is_temporary = error.is_retryable() || matches!(error, Error::DeadlineExceeded);
-            if !is_temporary || asked >= self.endpoints.len() && start.elapsed() >= self.command_timeout {
+            if !is_temporary
+                || asked >= self.endpoints.len() && start.elapsed() >= self.command_timeout
+            {
                 return Err(error.into());
             }
             tokio::time::sleep(PAUSE).await;
@@ -424,7 +538,9 @@ impl Session {
         let mut pause = Duration::from_millis(20);
         loop {
             match tokio::time::timeout_at(deadline, self.connect_once(endpoints)).await {
-                Ok(Err(error @ Error::Unreachable { .. })) if Instant::now() + pause >= deadline => {
+                Ok(Err(error @ Error::Unreachable { .. }))
+                    if Instant::now() + pause >= deadline =>
+                {
                     tokio::time::sleep_until(deadline).await;
                     return Err(error);
                 }
@@ -449,8 +565,11 @@ impl Outage {
         let mut reported = self.0.lock();
         match event {
             ClientEvent::EndpointDown { endpoint, reason } => {
-                let line =
-                    if reason.contains(endpoint.as_str()) { reason.clone() } else { format!("{endpoint}: {reason}") };
+                let line = if reason.contains(endpoint.as_str()) {
+                    reason.clone()
+                } else {
+                    format!("{endpoint}: {reason}")
+                };
                 reported.insert(line.clone()).then_some(line)
             }
             ClientEvent::WatchResumed { .. } => {
@@ -502,35 +621,71 @@ mod tests {
     }
 
     fn session_of(flags: Globals, env: &[(&str, &str)], entered: &str) -> Result<Session> {
-        let env = |name: &str| env.iter().find(|(n, _)| *n == name).map(|(_, v)| (*v).to_owned());
+        let env = |name: &str| {
+            env.iter()
+                .find(|(n, _)| *n == name)
+                .map(|(_, v)| (*v).to_owned())
+        };
         Session::new(&flags, env, |_| Ok(entered.to_owned()))
     }
 
     #[tokio::test]
     async fn a_failure_is_reported_once_per_outage() {
-        let endpoint = stentor_client::Client::builder(["a:1"]).build().unwrap().endpoints().remove(0);
-        let down = ClientEvent::EndpointDown { endpoint: endpoint.clone(), reason: "no leader".to_owned() };
-        let up = ClientEvent::EndpointUp { endpoint: endpoint.clone() };
-        let resumed = ClientEvent::WatchResumed { endpoint, watchers: 1, gap: Duration::ZERO };
+        let endpoint = stentor_client::Client::builder(["a:1"])
+            .build()
+            .unwrap()
+            .endpoints()
+            .remove(0);
+        let down = ClientEvent::EndpointDown {
+            endpoint: endpoint.clone(),
+            reason: "no leader".to_owned(),
+        };
+        let up = ClientEvent::EndpointUp {
+            endpoint: endpoint.clone(),
+        };
+        let resumed = ClientEvent::WatchResumed {
+            endpoint,
+            watchers: 1,
+            gap: Duration::ZERO,
+        };
         let outage = Outage::default();
-        let lines: Vec<_> =
-            [&down, &up, &down, &up, &resumed, &down].into_iter().filter_map(|event| outage.report(event)).collect();
+        let lines: Vec<_> = [&down, &up, &down, &up, &resumed, &down]
+            .into_iter()
+            .filter_map(|event| outage.report(event))
+            .collect();
         assert_eq!(lines, ["a:1: no leader"; 2]);
     }
 
     #[test]
     fn flags_override_the_environment_and_empty_variables_are_ignored() {
-        let env = [("ETCDCTL_ENDPOINTS", "a:1,b:2"), ("ETCDCTL_WRITE_OUT", "json"), ("ETCDCTL_DIAL_TIMEOUT", "")];
-        let s = session(Globals { write_out: Some("fields".into()), ..Default::default() }, &env).unwrap();
+        let env = [
+            ("ETCDCTL_ENDPOINTS", "a:1,b:2"),
+            ("ETCDCTL_WRITE_OUT", "json"),
+            ("ETCDCTL_DIAL_TIMEOUT", ""),
+        ];
+        let s = session(
+            Globals {
+                write_out: Some("fields".into()),
+                ..Default::default()
+            },
+            &env,
+        )
+        .unwrap();
         assert_eq!(s.endpoints, ["a:1", "b:2"]);
         assert_eq!(s.printer.format, Format::Fields);
         assert_eq!(s.dial_timeout, Duration::from_secs(2));
-        assert_eq!(session(Globals::default(), &env).unwrap().printer.format, Format::Json);
+        assert_eq!(
+            session(Globals::default(), &env).unwrap().printer.format,
+            Format::Json
+        );
     }
 
     #[test]
     fn unsupported_settings_are_refused_from_every_source() {
-        for env in [("ETCDCTL_DISCOVERY_SRV", "example.org"), ("ETCDCTL_DISCOVERY_SRV_NAME", "etcd")] {
+        for env in [
+            ("ETCDCTL_DISCOVERY_SRV", "example.org"),
+            ("ETCDCTL_DISCOVERY_SRV_NAME", "etcd"),
+        ] {
             let failure = session(Globals::default(), &[env]).err().unwrap();
             assert_eq!(failure.exit, Exit::BadFeature, "{env:?}");
             assert!(failure.message.unwrap().contains("not supported yet"));
@@ -546,12 +701,21 @@ mod tests {
             ("ETCDCTL_INSECURE_TRANSPORT", "false"),
             ("ETCDCTL_INSECURE_SKIP_TLS_VERIFY", "true"),
         ];
-        let flags = Globals { cacert: Some("mine.pem".into()), ..Default::default() };
+        let flags = Globals {
+            cacert: Some("mine.pem".into()),
+            ..Default::default()
+        };
         let tls = session(flags, &env).unwrap().tls;
-        assert_eq!((tls.cacert.as_str(), tls.cert.as_str(), tls.key.as_str()), ("mine.pem", "c.pem", "k.pem"));
+        assert_eq!(
+            (tls.cacert.as_str(), tls.cert.as_str(), tls.key.as_str()),
+            ("mine.pem", "c.pem", "k.pem")
+        );
         assert!(!tls.insecure_transport && tls.insecure_skip_verify);
         // A certificate without its key.
-        assert_eq!(session(Globals::default(), &env[1..2]).err().unwrap().exit, Exit::BadArgs);
+        assert_eq!(
+            session(Globals::default(), &env[1..2]).err().unwrap().exit,
+            Exit::BadArgs
+        );
     }
 
     #[test]
@@ -561,24 +725,54 @@ mod tests {
             [tls.cacert, tls.cert, tls.key]
         };
         let env = [("ETCDCTL_CERT_DIR", "env"), ("ETCDCTL_CACERT", "env.pem")];
-        assert_eq!(files(Globals::default(), &env), ["env.pem", "env/tls.crt", "env/tls.key"]);
-        let flags = Globals { cert_dir: Some("flag".into()), key: Some("my.key".into()), ..Default::default() };
-        assert_eq!(files(flags, &env), ["flag/ca.crt", "flag/tls.crt", "my.key"]);
+        assert_eq!(
+            files(Globals::default(), &env),
+            ["env.pem", "env/tls.crt", "env/tls.key"]
+        );
+        let flags = Globals {
+            cert_dir: Some("flag".into()),
+            key: Some("my.key".into()),
+            ..Default::default()
+        };
+        assert_eq!(
+            files(flags, &env),
+            ["flag/ca.crt", "flag/tls.crt", "my.key"]
+        );
     }
 
     #[test]
     fn a_token_replaces_the_user_and_stays_with_its_cluster() {
-        let session = session(Globals::default(), &[("ETCDCTL_USER", "a"), ("ETCDCTL_AUTH_JWT_TOKEN", "t")]).unwrap();
-        assert_eq!((session.credentials.as_ref(), session.token.as_deref()), (None, Some("t")));
-        assert!(!session.for_cluster(Vec::new(), None, session.tls.clone()).logs_in());
+        let session = session(
+            Globals::default(),
+            &[("ETCDCTL_USER", "a"), ("ETCDCTL_AUTH_JWT_TOKEN", "t")],
+        )
+        .unwrap();
+        assert_eq!(
+            (session.credentials.as_ref(), session.token.as_deref()),
+            (None, Some("t"))
+        );
+        assert!(
+            !session
+                .for_cluster(Vec::new(), None, session.tls.clone())
+                .logs_in()
+        );
     }
 
     #[test]
     fn timeouts_of_zero_dont_expire_at_once() {
         for zero in ["0", "0s", "-1s"] {
-            let env = [("ETCDCTL_DIAL_TIMEOUT", zero), ("ETCDCTL_KEEPALIVE_TIMEOUT", zero)];
-            let builder = format!("{:?}", session(Globals::default(), &env).unwrap().builder(&[]));
-            assert!(builder.contains("connect_timeout: 9000000000s, keep_alive: (10s, 20s)"), "{builder}");
+            let env = [
+                ("ETCDCTL_DIAL_TIMEOUT", zero),
+                ("ETCDCTL_KEEPALIVE_TIMEOUT", zero),
+            ];
+            let builder = format!(
+                "{:?}",
+                session(Globals::default(), &env).unwrap().builder(&[])
+            );
+            assert!(
+                builder.contains("connect_timeout: 9000000000s, keep_alive: (10s, 20s)"),
+                "{builder}"
+            );
         }
     }
 
@@ -601,20 +795,40 @@ mod tests {
     #[test]
     fn suggested_commands_have_no_password() {
         let endpoints = Some(vec!["a:1".into(), "b:2".into()]);
-        let flags = Globals { endpoints, user: Some("root:secret".into()), ..Default::default() };
-        assert_eq!(session(flags, &[]).unwrap().connection_flags, ["--endpoints=a:1,b:2", "--user=root"]);
+        let flags = Globals {
+            endpoints,
+            user: Some("root:secret".into()),
+            ..Default::default()
+        };
+        assert_eq!(
+            session(flags, &[]).unwrap().connection_flags,
+            ["--endpoints=a:1,b:2", "--user=root"]
+        );
     }
 
     #[test]
     fn passwords_have_four_sources() {
         let user = |user: &str, env: &[(&str, &str)]| {
-            session(Globals { user: Some(user.into()), ..Default::default() }, env).map(|s| s.credentials)
+            session(
+                Globals {
+                    user: Some(user.into()),
+                    ..Default::default()
+                },
+                env,
+            )
+            .map(|s| s.credentials)
         };
         let expected = Some(("root".to_owned(), "a:b".to_owned()));
         assert_eq!(user("root:a:b", &[]).unwrap(), expected);
-        assert_eq!(user("root", &[("ETCDCTL_PASSWORD", "a:b")]).unwrap(), expected);
+        assert_eq!(
+            user("root", &[("ETCDCTL_PASSWORD", "a:b")]).unwrap(),
+            expected
+        );
         assert_eq!(user("root", &[]).unwrap_err().exit, Exit::BadArgs);
-        let named = Globals { user: Some("root".into()), ..Default::default() };
+        let named = Globals {
+            user: Some("root".into()),
+            ..Default::default()
+        };
         assert_eq!(session_of(named, &[], "a:b").unwrap().credentials, expected);
     }
 }

@@ -85,7 +85,10 @@ impl Summary {
         match &self.stated {
             None => Err(SnapshotError::NoHash),
             Some(stated) if *stated == self.actual => Ok(()),
-            Some(stated) => Err(SnapshotError::Damaged { stated: hex(stated), actual: hex(&self.actual) }),
+            Some(stated) => Err(SnapshotError::Damaged {
+                stated: hex(stated),
+                actual: hex(&self.actual),
+            }),
         }
     }
 
@@ -132,7 +135,13 @@ pub fn summarize(file: &mut impl Read, length: u64) -> Result<Summary, SnapshotE
     if has_hash {
         file.read_exact(stated.insert([0; HASH as usize]))?;
     }
-    Ok(Summary { size, actual: hash.finalize().into(), stated, format, head })
+    Ok(Summary {
+        size,
+        actual: hash.finalize().into(),
+        stated,
+        format,
+        head,
+    })
 }
 
 #[cfg(test)]
@@ -157,17 +166,29 @@ mod tests {
 
         body[BUFFER] ^= 1;
         let damaged = summary(&body, &hash).unwrap();
-        assert!(damaged.verify().unwrap_err().to_string().contains("damaged"));
+        assert!(
+            damaged
+                .verify()
+                .unwrap_err()
+                .to_string()
+                .contains("damaged")
+        );
     }
 
     #[test]
     fn truncated_snapshots_are_detected_by_length() {
         for (body, trailer) in [(0, 32), (511, 32), (513, 32), (512, 0), (1024, 0)] {
             let refused = summary(&vec![0; body], &vec![0; trailer]).unwrap_err();
-            assert!(matches!(refused, SnapshotError::Length(_)), "{body}: {refused}");
+            assert!(
+                matches!(refused, SnapshotError::Length(_)),
+                "{body}: {refused}"
+            );
         }
         assert!(summary(b"", b"short").is_err());
         // The file was truncated while it was read.
-        assert!(matches!(summarize(&mut &[0; 100][..], 544), Err(SnapshotError::Io(_))));
+        assert!(matches!(
+            summarize(&mut &[0; 100][..], 544),
+            Err(SnapshotError::Io(_))
+        ));
     }
 }

@@ -10,16 +10,23 @@ pub(crate) struct Table {
 
 impl Table {
     pub(crate) fn new(header: &[&str]) -> Table {
-        Table { rows: vec![header.iter().map(|h| h.to_uppercase()).collect()] }
+        Table {
+            rows: vec![header.iter().map(|h| h.to_uppercase()).collect()],
+        }
     }
 
     pub(crate) fn row(&mut self, cells: Vec<String>) {
-        self.rows.push(cells.into_iter().map(|c| c.trim().to_owned()).collect());
+        self.rows
+            .push(cells.into_iter().map(|c| c.trim().to_owned()).collect());
     }
 
     /// Adds a first column, with one cell for each row.
     pub(crate) fn prepend_column(&mut self, header: &str, cells: impl Iterator<Item = String>) {
-        for (row, cell) in self.rows.iter_mut().zip([header.to_uppercase()].into_iter().chain(cells)) {
+        for (row, cell) in self
+            .rows
+            .iter_mut()
+            .zip([header.to_uppercase()].into_iter().chain(cells))
+        {
             row.insert(0, cell);
         }
     }
@@ -32,7 +39,11 @@ impl Table {
         for row in &self.rows {
             let mut line = String::new();
             for (i, (cell, &width)) in row.iter().zip(&widths).enumerate() {
-                line += &if left.contains(&i) { format!("{cell:<width$}  ") } else { format!("{cell:>width$}  ") };
+                line += &if left.contains(&i) {
+                    format!("{cell:<width$}  ")
+                } else {
+                    format!("{cell:>width$}  ")
+                };
             }
             out.push_str(line.trim_end());
             out.push('\n');
@@ -42,7 +53,14 @@ impl Table {
 
     fn widths(&self) -> Vec<usize> {
         let columns = self.rows.iter().map(Vec::len).max().unwrap_or(0);
-        let width = |i: usize| self.rows.iter().filter_map(|r| r.get(i)).map(|c| c.chars().count()).max().unwrap_or(0);
+        let width = |i: usize| {
+            self.rows
+                .iter()
+                .filter_map(|r| r.get(i))
+                .map(|c| c.chars().count())
+                .max()
+                .unwrap_or(0)
+        };
         (0..columns).map(width).collect()
     }
 }
@@ -57,7 +75,11 @@ impl fmt::Display for Table {
         rule(f, "┌", "┬", "┐")?;
         for (i, row) in self.rows.iter().enumerate() {
             for (cell, &width) in row.iter().zip(&widths) {
-                if i == 0 { write!(f, "│ {cell:^width$} ")? } else { write!(f, "│ {cell:>width$} ")? }
+                if i == 0 {
+                    write!(f, "│ {cell:^width$} ")?
+                } else {
+                    write!(f, "│ {cell:>width$} ")?
+                }
             }
             writeln!(f, "│")?;
             if i == 0 {

@@ -34,11 +34,20 @@ impl Settings {
     /// Returns the TLS settings for these endpoints. Endpoints with `http://` never use TLS, regardless of flags and
     /// environment, as in etcdctl.
     pub(crate) fn of(&self, endpoints: &[String]) -> Option<Tls> {
-        if !endpoints.is_empty() && endpoints.iter().all(|endpoint| endpoint.starts_with("http://")) {
+        if !endpoints.is_empty()
+            && endpoints
+                .iter()
+                .all(|endpoint| endpoint.starts_with("http://"))
+        {
             return None;
         }
-        let asked_for = !self.cacert.is_empty() || !self.cert.is_empty() || !self.insecure_transport;
-        if !asked_for && !endpoints.iter().any(|endpoint| endpoint.starts_with("https://")) {
+        let asked_for =
+            !self.cacert.is_empty() || !self.cert.is_empty() || !self.insecure_transport;
+        if !asked_for
+            && !endpoints
+                .iter()
+                .any(|endpoint| endpoint.starts_with("https://"))
+        {
             return None;
         }
         let tls = match self.cacert.as_str() {
@@ -46,7 +55,11 @@ impl Settings {
             "" => Tls::new().native_roots(),
             file => Tls::new().ca_file(file),
         };
-        Some(if self.cert.is_empty() { tls } else { tls.identity_files(&self.cert, &self.key) })
+        Some(if self.cert.is_empty() {
+            tls
+        } else {
+            tls.identity_files(&self.cert, &self.key)
+        })
     }
 }
 
@@ -72,19 +85,45 @@ mod tests {
         let cacert = none.clone();
         let cert = none.clone();
         let key = none;
-        Settings { cacert, cert, key, insecure_transport: true, insecure_skip_verify: false }
+        Settings {
+            cacert,
+            cert,
+            key,
+            insecure_transport: true,
+            insecure_skip_verify: false,
+        }
     }
 
     #[test]
     fn tls_is_enabled_by_flags_or_endpoint_schemes() {
-        let encrypts = |settings: &Settings, endpoint: &str| settings.of(&[endpoint.to_owned()]).is_some();
+        let encrypts =
+            |settings: &Settings, endpoint: &str| settings.of(&[endpoint.to_owned()]).is_some();
         assert!(!encrypts(&plain(), "a:1") && !encrypts(&plain(), "http://a:1"));
         assert!(encrypts(&plain(), "https://a:1"));
-        assert!(!encrypts(&Settings { insecure_skip_verify: true, ..plain() }, "a:1"), "as in etcdctl");
+        assert!(
+            !encrypts(
+                &Settings {
+                    insecure_skip_verify: true,
+                    ..plain()
+                },
+                "a:1"
+            ),
+            "as in etcdctl"
+        );
         for asking in [
-            Settings { cacert: "ca.pem".into(), ..plain() },
-            Settings { cert: "c.pem".into(), key: "k.pem".into(), ..plain() },
-            Settings { insecure_transport: false, ..plain() },
+            Settings {
+                cacert: "ca.pem".into(),
+                ..plain()
+            },
+            Settings {
+                cert: "c.pem".into(),
+                key: "k.pem".into(),
+                ..plain()
+            },
+            Settings {
+                insecure_transport: false,
+                ..plain()
+            },
         ] {
             assert!(encrypts(&asking, "a:1") && !encrypts(&asking, "http://a:1"));
         }
@@ -92,11 +131,29 @@ mod tests {
 
     #[test]
     fn selects_the_trusted_authorities() {
-        let shown = |settings: Settings| format!("{:?}", settings.of(&["https://a:1".to_owned()]).unwrap());
-        assert!(shown(plain()).contains("native_roots: true"), "{}", shown(plain()));
-        let named = shown(Settings { cacert: "ca.pem".into(), ..plain() });
-        assert!(named.contains("ca.pem") && named.contains("native_roots: false"), "{named}");
-        let anyone = shown(Settings { cacert: "ca.pem".into(), insecure_skip_verify: true, ..plain() });
-        assert!(anyone.contains("accept_any: true") && !anyone.contains("ca.pem"), "{anyone}");
+        let shown =
+            |settings: Settings| format!("{:?}", settings.of(&["https://a:1".to_owned()]).unwrap());
+        assert!(
+            shown(plain()).contains("native_roots: true"),
+            "{}",
+            shown(plain())
+        );
+        let named = shown(Settings {
+            cacert: "ca.pem".into(),
+            ..plain()
+        });
+        assert!(
+            named.contains("ca.pem") && named.contains("native_roots: false"),
+            "{named}"
+        );
+        let anyone = shown(Settings {
+            cacert: "ca.pem".into(),
+            insecure_skip_verify: true,
+            ..plain()
+        });
+        assert!(
+            anyone.contains("accept_any: true") && !anyone.contains("ca.pem"),
+            "{anyone}"
+        );
     }
 }

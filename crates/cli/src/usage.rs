@@ -18,7 +18,10 @@ pub(crate) struct Place {
 /// Prints help if requested. Otherwise returns the error in etcdctl's wording.
 pub(crate) fn help_or_failure(error: &clap::Error, place: &Place) -> Result<()> {
     use ErrorKind::{DisplayHelp, DisplayHelpOnMissingArgumentOrSubcommand, DisplayVersion};
-    if matches!(error.kind(), DisplayHelp | DisplayHelpOnMissingArgumentOrSubcommand | DisplayVersion) {
+    if matches!(
+        error.kind(),
+        DisplayHelp | DisplayHelpOnMissingArgumentOrSubcommand | DisplayVersion
+    ) {
         return show(error.render().to_string());
     }
     Err(Failure::error(explain(error, place)))
@@ -37,11 +40,15 @@ fn explain(error: &clap::Error, place: &Place) -> String {
             _ => None,
         };
         // Filter the suggestions, since clap suggests even `--endpoints` for `--nope`.
-        let meant =
-            meant.filter(|meant| strsim::jaro(name.trim_matches('-'), meant.trim_matches('-')) > MIN_SIMILARITY);
+        let meant = meant.filter(|meant| {
+            strsim::jaro(name.trim_matches('-'), meant.trim_matches('-')) > MIN_SIMILARITY
+        });
         meant.map_or_else(String::new, |meant| format!("; did you mean {meant}?"))
     };
-    let usage = error.get(ContextKind::Usage).map(|usage| format!("\n{usage}")).unwrap_or_default();
+    let usage = error
+        .get(ContextKind::Usage)
+        .map(|usage| format!("\n{usage}"))
+        .unwrap_or_default();
     match error.kind() {
         ErrorKind::UnknownArgument => {
             let flag = context(ContextKind::InvalidArg);
@@ -54,7 +61,10 @@ fn explain(error: &clap::Error, place: &Place) -> String {
             match flag.strip_prefix('-').filter(|f| !f.starts_with('-')) {
                 Some(cluster) => {
                     let first: String = cluster.chars().take(1).collect();
-                    format!("unknown shorthand flag: '{first}' in {flag}{}{usage}", meant.unwrap_or_default())
+                    format!(
+                        "unknown shorthand flag: '{first}' in {flag}{}{usage}",
+                        meant.unwrap_or_default()
+                    )
                 }
                 None => {
                     let meant = meant.unwrap_or_else(|| similar(&flag, ContextKind::SuggestedArg));
@@ -64,18 +74,29 @@ fn explain(error: &clap::Error, place: &Place) -> String {
         }
         ErrorKind::InvalidSubcommand => {
             let name = context(ContextKind::InvalidSubcommand);
-            let advice = guesses::advice(&name).filter(|_| place.names.len() == 1).map(|advice| format!(": {advice}"));
+            let advice = guesses::advice(&name)
+                .filter(|_| place.names.len() == 1)
+                .map(|advice| format!(": {advice}"));
             let advice = advice.unwrap_or_else(|| similar(&name, ContextKind::SuggestedSubcommand));
             let parent = place.names.join(" ");
-            format!("unknown command \"{name}\" for \"{parent}\"{advice}\n\nRun '{parent} --help' for usage.")
+            format!(
+                "unknown command \"{name}\" for \"{parent}\"{advice}\n\nRun '{parent} --help' for usage."
+            )
         }
         ErrorKind::ValueValidation => {
             let flag = context(ContextKind::InvalidArg);
             let flag = flag.split([' ', '[', '=']).next().unwrap_or_default();
             let value = go::quote(context(ContextKind::InvalidValue));
-            let cause = std::error::Error::source(error).map(ToString::to_string).unwrap_or_default();
+            let cause = std::error::Error::source(error)
+                .map(ToString::to_string)
+                .unwrap_or_default();
             format!("invalid argument {value} for \"{flag}\" flag: {cause}{usage}")
         }
-        _ => error.render().to_string().trim_start_matches("error: ").trim_end().to_owned(),
+        _ => error
+            .render()
+            .to_string()
+            .trim_start_matches("error: ")
+            .trim_end()
+            .to_owned(),
     }
 }

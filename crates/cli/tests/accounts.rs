@@ -178,8 +178,15 @@ fn logins_match_etcdctl() {
 fn answer(terminal: &mut File, prompt: &str, password: &str) -> String {
     let shown = read_until(terminal, prompt);
     let deadline = Instant::now() + TIMEOUT;
-    while tcgetattr(&*terminal).unwrap().local_modes.contains(LocalModes::ECHO) {
-        assert!(Instant::now() < deadline, "the terminal still shows what is typed");
+    while tcgetattr(&*terminal)
+        .unwrap()
+        .local_modes
+        .contains(LocalModes::ECHO)
+    {
+        assert!(
+            Instant::now() < deadline,
+            "the terminal still shows what is typed"
+        );
         std::thread::yield_now();
     }
     writeln!(terminal, "{password}").unwrap();
@@ -192,16 +199,31 @@ fn passwords_are_not_shown_while_they_are_typed() {
     let (mut terminal, other_end) = terminal();
     let run = |args: &[&str]| {
         let mut command = Tool::ours().command(&server.address(), args);
-        command.stdin(other_end()).stderr(other_end()).stdout(Stdio::piped()).spawn().unwrap()
+        command
+            .stdin(other_end())
+            .stderr(other_end())
+            .stdout(Stdio::piped())
+            .spawn()
+            .unwrap()
     };
     let adding = run(&["user", "add", "root"]);
     let mut shown = answer(&mut terminal, "Password of root: ", "hidden");
-    shown += &answer(&mut terminal, "Type password of root again for confirmation: ", "hidden");
-    assert_eq!(to_text(&adding.wait_with_output().unwrap().stdout), "User root created\n");
+    shown += &answer(
+        &mut terminal,
+        "Type password of root again for confirmation: ",
+        "hidden",
+    );
+    assert_eq!(
+        to_text(&adding.wait_with_output().unwrap().stdout),
+        "User root created\n"
+    );
     Tool::ours().ok(&server.address(), &["auth", "enable"]);
     let listing = run(&["--user", "root", "user", "list"]);
     shown += &answer(&mut terminal, "Password: ", "hidden");
-    assert_eq!(to_text(&listing.wait_with_output().unwrap().stdout), "root\n");
+    assert_eq!(
+        to_text(&listing.wait_with_output().unwrap().stdout),
+        "root\n"
+    );
     assert!(!shown.contains("hidden"), "{shown}");
 }
 
@@ -217,6 +239,17 @@ fn learners_are_queried_with_the_login_of_another_member() {
     until_done(&c.address(), &["endpoint", "status"]);
     Tool::ours().ok(&endpoints, &["user", "add", "root:secret"]);
     Tool::ours().ok(&endpoints, &["auth", "enable"]);
-    let status = until_done(&endpoints, &["--user=root:secret", "endpoint", "status", "--cluster", "-w", "json"]).out;
+    let status = until_done(
+        &endpoints,
+        &[
+            "--user=root:secret",
+            "endpoint",
+            "status",
+            "--cluster",
+            "-w",
+            "json",
+        ],
+    )
+    .out;
     assert_eq!(status.matches("\"Endpoint\"").count(), 3, "{status}");
 }

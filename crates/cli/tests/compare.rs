@@ -29,14 +29,26 @@ pub(crate) fn normal(tool: &Tool, run: &Run, port: u16, leave: Ignored) -> Run {
     };
     let out = if tool.ours { out } else { watch_json(&out) };
     let err = text(&run.err, port);
-    let err = err.lines().filter(|l| !l.starts_with("{\"level\"")).map(|l| l.replace("etcdctl", "stentorctl"));
+    let err = err
+        .lines()
+        .filter(|l| !l.starts_with("{\"level\""))
+        .map(|l| l.replace("etcdctl", "stentorctl"));
     // Advice that etcdctl doesn't give.
     let err = err.map(|l| l.replace(" (log in with --user NAME)", ""));
     let err = err.filter(|l| !l.starts_with("History before revision"));
     // The help text after this line may differ.
-    let help = |l: &String| l.starts_with("Usage:") || l.starts_with("Did you mean") || l.starts_with("Run '");
-    let err: Vec<String> = err.take_while(|l| !help(l)).filter(|l| !l.is_empty()).collect();
-    Run { code: run.code, out, err: err.join("\n") }
+    let help = |l: &String| {
+        l.starts_with("Usage:") || l.starts_with("Did you mean") || l.starts_with("Run '")
+    };
+    let err: Vec<String> = err
+        .take_while(|l| !help(l))
+        .filter(|l| !l.is_empty())
+        .collect();
+    Run {
+        code: run.code,
+        out,
+        err: err.join("\n"),
+    }
 }
 
 fn text(text: &str, port: u16) -> String {
@@ -49,7 +61,11 @@ fn ports(text: &str, port: u16) -> String {
     let mut parts = text.split(port.as_str());
     let mut out = parts.next().unwrap_or_default().to_owned();
     for part in parts {
-        out.push_str(if part.starts_with(|c: char| c.is_ascii_digit()) { &port } else { ":<port>" });
+        out.push_str(if part.starts_with(|c: char| c.is_ascii_digit()) {
+            &port
+        } else {
+            ":<port>"
+        });
         out.push_str(part);
     }
     out
@@ -58,14 +74,21 @@ fn ports(text: &str, port: u16) -> String {
 #[test]
 fn only_port_numbers_are_normalized() {
     let text = "127.0.0.1:13195 {\"member_id\":13195394291058371180}";
-    assert_eq!(ports(text, 13195), "127.0.0.1:<port> {\"member_id\":13195394291058371180}");
+    assert_eq!(
+        ports(text, 13195),
+        "127.0.0.1:<port> {\"member_id\":13195394291058371180}"
+    );
 }
 
 /// Converts watch responses of etcdctl 3.7 to the format of 3.4 and 3.5, which `stentorctl` uses: no cancel reason, and
 /// `[]` instead of null.
 fn watch_json(out: &str) -> String {
     let cut = out.replace(",\"CancelReason\":\"\"", "");
-    if cut.contains("\"CompactRevision\"") { cut.replace("\"Events\":null", "\"Events\":[]") } else { cut }
+    if cut.contains("\"CompactRevision\"") {
+        cut.replace("\"Events\":null", "\"Events\":[]")
+    } else {
+        cut
+    }
 }
 
 /// Replaces measured durations by `<time>`.
@@ -75,8 +98,12 @@ fn durations(text: &str) -> String {
     while let Some(at) = rest.find(|c: char| c.is_ascii_digit()) {
         out.push_str(&rest[..at]);
         rest = &rest[at..];
-        let number = rest.find(|c: char| !c.is_ascii_digit() && c != '.').unwrap_or(rest.len());
-        let unit = ["ms", "µs"].into_iter().find(|u| rest[number..].starts_with(u));
+        let number = rest
+            .find(|c: char| !c.is_ascii_digit() && c != '.')
+            .unwrap_or(rest.len());
+        let unit = ["ms", "µs"]
+            .into_iter()
+            .find(|u| rest[number..].starts_with(u));
         match unit {
             Some(unit) => {
                 out.push_str("<time>");
@@ -93,5 +120,8 @@ fn durations(text: &str) -> String {
 
 #[test]
 fn durations_are_not_compared() {
-    assert_eq!(durations("took = 1.5ms, 20 kB, 890µs."), "took = <time>, 20 kB, <time>.");
+    assert_eq!(
+        durations("took = 1.5ms, 20 kB, 890µs."),
+        "took = <time>, 20 kB, <time>."
+    );
 }

@@ -17,7 +17,12 @@ fn ok(server: &Server, line: &str) -> String {
 fn shows(server: &Server, line: &str, text: &str) {
     let (terminal, other_end) = terminal();
     let mut command = Tool::ours().command(&server.address(), &line.split(' ').collect::<Vec<_>>());
-    let mut child = command.stdin(Stdio::null()).stdout(other_end()).stderr(other_end()).spawn().unwrap();
+    let mut child = command
+        .stdin(Stdio::null())
+        .stdout(other_end())
+        .stderr(other_end())
+        .spawn()
+        .unwrap();
     drop(command);
     read_until(&terminal, text);
     child.kill().unwrap();
@@ -27,36 +32,80 @@ fn shows(server: &Server, line: &str, text: &str) {
 #[tokio::test]
 async fn ls_lists_one_level_and_counts_across_pages() {
     let server = any_server();
-    assert!(Tool::ours().run(&server.address(), &["ls"], "").err.contains("no keys"));
-    let client = Client::builder([server.address()]).call_timeout(TIMEOUT).connect().await.unwrap();
-    let mut keys: Vec<_> = (0..1_100).map(|number| format!("/app/many/{number:04}")).collect();
-    keys.extend(["/app/", "/app/db", "/app/many", "/app/many0", "/app/z/1", "/apple"].map(str::to_owned));
+    assert!(
+        Tool::ours()
+            .run(&server.address(), &["ls"], "")
+            .err
+            .contains("no keys")
+    );
+    let client = Client::builder([server.address()])
+        .call_timeout(TIMEOUT)
+        .connect()
+        .await
+        .unwrap();
+    let mut keys: Vec<_> = (0..1_100)
+        .map(|number| format!("/app/many/{number:04}"))
+        .collect();
+    keys.extend(
+        [
+            "/app/",
+            "/app/db",
+            "/app/many",
+            "/app/many0",
+            "/app/z/1",
+            "/apple",
+        ]
+        .map(str::to_owned),
+    );
     for keys in keys.chunks(128) {
-        client.txn().then_all(keys.iter().map(|key| txn::put(key.as_str(), "v"))).await.unwrap();
+        client
+            .txn()
+            .then_all(keys.iter().map(|key| txn::put(key.as_str(), "v")))
+            .await
+            .unwrap();
     }
     assert_eq!(ok(&server, "ls"), "/app/  (1105 keys)\n/apple\n");
     assert_eq!(ok(&server, "ls /app"), ok(&server, "ls /"));
-    let level = "/app/\n/app/db\n/app/many\n/app/many/  (1100 keys)\n/app/many0\n/app/z/  (1 key)\n";
+    let level =
+        "/app/\n/app/db\n/app/many\n/app/many/  (1100 keys)\n/app/many0\n/app/z/  (1 key)\n";
     assert_eq!(ok(&server, "ls /app/"), level);
     assert_eq!(ok(&server, "ls /app/z"), "/app/z/1\n");
     keys.sort();
     assert_eq!(ok(&server, "ls -r").lines().collect::<Vec<_>>(), keys);
     let listed: Value = serde_json::from_str(&ok(&server, "ls -w json")).unwrap();
-    assert_eq!(listed["entries"][0], json!({"key": "L2FwcC8=", "is_prefix": true, "keys": 1105}));
+    assert_eq!(
+        listed["entries"][0],
+        json!({"key": "L2FwcC8=", "is_prefix": true, "keys": 1105})
+    );
 }
 
 #[test]
 fn status_asks_every_member_and_names_those_that_are_down() {
     let mut servers = Server::start_cluster(programs::stentor(), 3, &[]).unwrap();
     let shown = ok(&servers[0], "status");
-    assert_eq!(["leader", "follower", "%)  ok"].map(|text| shown.matches(text).count()), [1, 2, 3], "{shown}");
+    assert_eq!(
+        ["leader", "follower", "%)  ok"].map(|text| shown.matches(text).count()),
+        [1, 2, 3],
+        "{shown}"
+    );
 
-    let leader = shown.lines().skip(1).position(|line| line.contains("leader")).unwrap();
+    let leader = shown
+        .lines()
+        .skip(1)
+        .position(|line| line.contains("leader"))
+        .unwrap();
     servers[(leader + 1) % 3].kill();
-    let run = Tool::ours().run(&servers[leader].address(), &["status", "-w=json", "--command-timeout=3s"], "");
+    let run = Tool::ours().run(
+        &servers[leader].address(),
+        &["status", "-w=json", "--command-timeout=3s"],
+        "",
+    );
     let listed: Value = serde_json::from_str(&run.out).unwrap();
     let down = &listed["servers"][(leader + 1) % 3];
-    assert!(run.code == 1 && down["role"].is_null() && down["problem"].is_string(), "{run:?}");
+    assert!(
+        run.code == 1 && down["role"].is_null() && down["problem"].is_string(),
+        "{run:?}"
+    );
 }
 
 #[test]
@@ -66,7 +115,10 @@ fn a_terminal_is_told_what_the_output_leaves_out() {
     ok(server, "set /app/a 1");
     ok(server, "set /app/b 2");
     for (line, remark) in [
-        ("get --prefix /app/ --limit 1", "There are more keys than these 1."),
+        (
+            "get --prefix /app/ --limit 1",
+            "There are more keys than these 1.",
+        ),
         ("get /app/", "add --prefix"),
         ("rm /app/", "add --prefix"),
         ("endpoint health", "The cluster has 2 members."),
@@ -74,7 +126,13 @@ fn a_terminal_is_told_what_the_output_leaves_out() {
     ] {
         shows(server, line, remark);
         // Scripts get only what etcdctl prints.
-        assert_eq!(Tool::ours().run(&server.address(), &line.split(' ').collect::<Vec<_>>(), "").err, "", "{line}");
+        assert_eq!(
+            Tool::ours()
+                .run(&server.address(), &line.split(' ').collect::<Vec<_>>(), "")
+                .err,
+            "",
+            "{line}"
+        );
     }
     shows(server, "watch /app/", "add --prefix");
 }
@@ -87,13 +145,21 @@ fn a_full_store_leads_to_top_and_to_a_compaction() {
     assert!(!ok(&server, "top").contains("NOSPACE"));
     shows(&server, &put, "`top` shows what fills it");
     let full = Tool::ours().run(&server.address(), &["status"], "");
-    assert!(full.code == 1 && full.out.contains("NOSPACE") && full.err.contains("`top`"), "{full:?}");
+    assert!(
+        full.code == 1 && full.out.contains("NOSPACE") && full.err.contains("`top`"),
+        "{full:?}"
+    );
     let top = ok(&server, "top");
     assert!(
-        top.contains("Alarm NOSPACE") && top.contains(" KiB of its quota") && full.out.contains(" KiB of "),
+        top.contains("Alarm NOSPACE")
+            && top.contains(" KiB of its quota")
+            && full.out.contains(" KiB of "),
         "{top}"
     );
-    assert_eq!(ok(&server, "compaction now --physical"), "compacted revision 4\n");
+    assert_eq!(
+        ok(&server, "compaction now --physical"),
+        "compacted revision 4\n"
+    );
 }
 
 #[test]
@@ -103,14 +169,29 @@ fn watch_follows_all_keys_from_one_on_or_since_a_moment() {
         ok(&server, line);
     }
     let watch = |args: &[&str]| Tool::ours().start(&server.address(), args).until("3\n");
-    assert_eq!(watch(&["watch", "--from-key", "b", "--rev=1"]), "PUT\nc\n2\nPUT\nb\n3\n");
-    for line in ["watch --since=1", "watch --prefix --rev=1", "watch --from-key --rev=1", "watch --from-key --since=1"]
-    {
-        assert_eq!(watch(&line.split(' ').collect::<Vec<_>>()), "PUT\na\n1\nPUT\nc\n2\nPUT\nb\n3\n", "{line}");
+    assert_eq!(
+        watch(&["watch", "--from-key", "b", "--rev=1"]),
+        "PUT\nc\n2\nPUT\nb\n3\n"
+    );
+    for line in [
+        "watch --since=1",
+        "watch --prefix --rev=1",
+        "watch --from-key --rev=1",
+        "watch --from-key --since=1",
+    ] {
+        assert_eq!(
+            watch(&line.split(' ').collect::<Vec<_>>()),
+            "PUT\na\n1\nPUT\nc\n2\nPUT\nb\n3\n",
+            "{line}"
+        );
     }
     // An empty variable in a script must not delete all keys.
     for flag in ["--prefix", "--from-key"] {
-        assert_eq!(Tool::ours().run(&server.address(), &["del", flag], "").code, 128, "{flag}");
+        assert_eq!(
+            Tool::ours().run(&server.address(), &["del", flag], "").code,
+            128,
+            "{flag}"
+        );
     }
 }
 
@@ -139,7 +220,10 @@ fn a_restricted_user_is_told_what_to_do() {
         let args: Vec<_> = line.split(' ').chain(["--user=ada:x"]).collect();
         let run = Tool::ours().run(&server.address(), &args, "");
         assert!(run.code == 1 && run.err.contains(advice), "{line}: {run:?}");
-        assert!(run.err.ends_with(" user get ada --detail\n"), "{line}: {run:?}");
+        assert!(
+            run.err.ends_with(" user get ada --detail\n"),
+            "{line}: {run:?}"
+        );
     }
     assert!(ok(&server, "user get ada --detail --user=ada:x").contains("/app/"));
     assert_eq!(ok(&server, "ls /app/ --user=ada:x"), "/app/a\n");

@@ -37,11 +37,16 @@ fn examples(guide: &str) -> Vec<Example> {
     for block in guide.split("```console\n").skip(1) {
         let (block, _) = block.split_once("```").expect("an end of the block");
         let indent = block.len() - block.trim_start_matches(' ').len();
-        let lines = block.lines().map(|line| line.get(indent..).unwrap_or_default());
+        let lines = block
+            .lines()
+            .map(|line| line.get(indent..).unwrap_or_default());
         let mut continued = false;
         for line in lines {
             match (line.strip_prefix("$ "), examples.last_mut()) {
-                (Some(command), _) => examples.push(Example { command: command.to_owned(), ..Example::default() }),
+                (Some(command), _) => examples.push(Example {
+                    command: command.to_owned(),
+                    ..Example::default()
+                }),
                 (None, Some(example)) if continued => example.command += &format!("\n{line}"),
                 // Passwords are read from a file here, without prompts.
                 (None, _) if line.starts_with("Password") && line.ends_with(':') => {}
@@ -66,7 +71,8 @@ fn passwords(command: &str, known: &mut HashMap<String, String>) -> String {
         let at = words.windows(name.len()).position(|found| found == name)?;
         words.get(at + name.len()).map(|word| (*word).to_owned())
     };
-    let mut input = after(&["--user"]).map_or_else(String::new, |user| format!("{}\n", known[&user]));
+    let mut input =
+        after(&["--user"]).map_or_else(String::new, |user| format!("{}\n", known[&user]));
     let changed = after(&["user", "add"]).or_else(|| after(&["user", "passwd"]));
     if let Some(user) = changed.filter(|_| !words.contains(&"--no-password")) {
         let password = format!("password {} of {user}", known.len());
@@ -78,13 +84,21 @@ fn passwords(command: &str, known: &mut HashMap<String, String>) -> String {
 
 /// Runs a command in a shell. Returns its output.
 fn run(command: &str, input: &str, server: &Server) -> String {
-    let tools = Tool::ours().path.parent().expect("a directory").display().to_string();
+    let tools = Tool::ours()
+        .path
+        .parent()
+        .expect("a directory")
+        .display()
+        .to_string();
     let path = std::env::var("PATH").unwrap_or_default();
     let mut child = Command::new("sh")
         .args(["-c", &format!("exec 2>&1\n{command}")])
         .current_dir(server.path(""))
         .env("PATH", format!("{tools}:{path}"))
-        .envs([("ETCDCTL_ENDPOINTS", server.address().as_str()), ("ETCDCTL_COMMAND_TIMEOUT", "60s")])
+        .envs([
+            ("ETCDCTL_ENDPOINTS", server.address().as_str()),
+            ("ETCDCTL_COMMAND_TIMEOUT", "60s"),
+        ])
         .stdin(Stdio::piped())
         .stdout(Stdio::piped())
         .spawn()
@@ -92,13 +106,20 @@ fn run(command: &str, input: &str, server: &Server) -> String {
     child.stdin.take().unwrap().write_all(input.as_bytes()).ok();
     let output = child.wait_with_output().unwrap();
     let text = to_text(&output.stdout);
-    assert_eq!(output.status.success(), !text.contains("Error:"), "{command}: {text}");
+    assert_eq!(
+        output.status.success(),
+        !text.contains("Error:"),
+        "{command}: {text}"
+    );
     text
 }
 
 /// Cuts an output off before a revision or a date.
 fn constant_part(output: &str) -> &str {
-    &output[..output.find("AuthRevision").or_else(|| output.find("valid until")).unwrap_or(output.len())]
+    &output[..output
+        .find("AuthRevision")
+        .or_else(|| output.find("valid until"))
+        .unwrap_or(output.len())]
 }
 
 fn run_authentication_guide(mut server: Server) {
@@ -108,7 +129,10 @@ fn run_authentication_guide(mut server: Server) {
     for Example { command, output } in examples(AUTHENTICATION) {
         if let Some(flags) = command.strip_prefix("stentor ... ") {
             // The flags name files in the directory of the commands.
-            server.wrapper = vec!["env".to_owned(), format!("--chdir={}", server.path("").display())];
+            server.wrapper = vec![
+                "env".to_owned(),
+                format!("--chdir={}", server.path("").display()),
+            ];
             server.flags.extend(flags.split(' ').map(str::to_owned));
             server.https |= flags.contains("--cert-file");
             server.restart().unwrap();
@@ -140,12 +164,21 @@ fn the_history_guide_works() {
     let server = stentor(&[]);
     run(CONFIGURATION, "", &server);
     let examples = examples(HISTORY);
-    assert!(examples.len() >= 5, "the guide has only {} commands", examples.len());
+    assert!(
+        examples.len() >= 5,
+        "the guide has only {} commands",
+        examples.len()
+    );
     for Example { command, output } in examples {
-        let command = command.replace(" 10m", " 4").replace("restore-keys", "restore-keys --yes");
+        let command = command
+            .replace(" 10m", " 4")
+            .replace("restore-keys", "restore-keys --yes");
         let command = command.replace("undo", "undo --yes");
         let shown = run(&command, "", &server);
-        let output: String = output.split_inclusive('\n').filter(|line| !line.contains("[y/N]")).collect();
+        let output: String = output
+            .split_inclusive('\n')
+            .filter(|line| !line.contains("[y/N]"))
+            .collect();
         assert_eq!(without_times(&shown), without_times(&output), "{command}");
     }
 }

@@ -11,7 +11,11 @@ use stentor_harness::programs::{self, Release};
 
 /// Returns the available etcdctl versions, oldest first.
 pub(crate) fn available_etcdctls() -> Vec<Tool> {
-    let tool = |release: Release| Tool { path: release.etcdctl, version: release.number, ours: false };
+    let tool = |release: Release| Tool {
+        path: release.etcdctl,
+        version: release.number,
+        ours: false,
+    };
     Release::available().into_iter().map(tool).collect()
 }
 
@@ -33,7 +37,10 @@ fn start(binary: &Path, flags: &[&str]) -> Server {
     // Ids are derived from the advertised peer URL. All servers use the same, so that their ids are equal.
     let same_ids = |server: &mut Server| {
         let peer = Peer::alone("default", "http://127.0.0.1:2380");
-        server.peer = server.peer.take().map(|own| Peer { listen_url: own.listen_url, ..peer });
+        server.peer = server.peer.take().map(|own| Peer {
+            listen_url: own.listen_url,
+            ..peer
+        });
     };
     Server::start_with(binary, flags, same_ids).unwrap()
 }
@@ -45,8 +52,12 @@ pub(crate) fn two_stentors() -> Vec<Server> {
 
 /// Starts a Stentor server that joins a cluster with the members `cluster`. Doesn't wait for it.
 pub(crate) fn join(name: &str, peer_url: &str, cluster: &str) -> Server {
-    let mut server = Server::new(programs::stentor(), &["--initial-cluster-state=existing"]).unwrap();
-    server.peer = Some(Peer { cluster: cluster.to_owned(), ..Peer::alone(name, peer_url) });
+    let mut server =
+        Server::new(programs::stentor(), &["--initial-cluster-state=existing"]).unwrap();
+    server.peer = Some(Peer {
+        cluster: cluster.to_owned(),
+        ..Peer::alone(name, peer_url)
+    });
     server.spawn().unwrap();
     server
 }
@@ -62,8 +73,13 @@ pub(crate) struct Tool {
 
 impl Tool {
     pub(crate) fn ours() -> Tool {
-        let path = std::env::var_os("STENTOR_TEST_CTL").unwrap_or_else(|| env!("CARGO_BIN_EXE_stentorctl").into());
-        Tool { path: path.into(), version: u32::MAX, ours: true }
+        let path = std::env::var_os("STENTOR_TEST_CTL")
+            .unwrap_or_else(|| env!("CARGO_BIN_EXE_stentorctl").into());
+        Tool {
+            path: path.into(),
+            version: u32::MAX,
+            ours: true,
+        }
     }
 
     pub(crate) fn command(&self, endpoint: &str, args: &[&str]) -> Command {
@@ -101,8 +117,13 @@ pub(crate) fn terminal() -> (File, impl Fn() -> Stdio) {
     let terminal = openpt(OpenptFlags::RDWR | OpenptFlags::NOCTTY).unwrap();
     grantpt(&terminal).unwrap();
     unlockpt(&terminal).unwrap();
-    let path = ptsname(&terminal, Vec::new()).unwrap().into_string().unwrap();
-    (File::from(terminal), move || Stdio::from(File::options().read(true).write(true).open(&path).unwrap()))
+    let path = ptsname(&terminal, Vec::new())
+        .unwrap()
+        .into_string()
+        .unwrap();
+    (File::from(terminal), move || {
+        Stdio::from(File::options().read(true).write(true).open(&path).unwrap())
+    })
 }
 
 /// Reads from a terminal until it shows `text`. Returns all that it has shown.
@@ -118,7 +139,9 @@ pub(crate) fn read_until(terminal: &File, text: &str) -> String {
         }
         send.send(to_text(&shown)).ok();
     });
-    let shown = read.recv_timeout(TIMEOUT).unwrap_or_else(|_| panic!("the terminal doesn't show {text:?}"));
+    let shown = read
+        .recv_timeout(TIMEOUT)
+        .unwrap_or_else(|_| panic!("the terminal doesn't show {text:?}"));
     assert!(shown.ends_with(text), "no {text:?} in {shown:?}");
     shown
 }

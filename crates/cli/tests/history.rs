@@ -82,11 +82,27 @@ REVISION  TIME                        SIZE  LEASE  USER
     );
 
     let listed = store.json("history /app/flags --limit 1");
-    assert_eq!((&listed["versions"][0]["deleted"], &listed["more"]), (&json!(true), &json!(true)));
+    assert_eq!(
+        (&listed["versions"][0]["deleted"], &listed["more"]),
+        (&json!(true), &json!(true))
+    );
     let missing = store.run("history /app");
-    assert!(missing.code == 0 && missing.out.is_empty() && missing.err.contains("add --prefix"), "{missing:?}");
-    assert!(store.run("history /app/db --limit 1").err.contains("There are older changes"));
-    assert!(!store.run("history /app/db --limit 2").err.contains("There are older changes"));
+    assert!(
+        missing.code == 0 && missing.out.is_empty() && missing.err.contains("add --prefix"),
+        "{missing:?}"
+    );
+    assert!(
+        store
+            .run("history /app/db --limit 1")
+            .err
+            .contains("There are older changes")
+    );
+    assert!(
+        !store
+            .run("history /app/db --limit 2")
+            .err
+            .contains("There are older changes")
+    );
     assert_eq!(store.ok("history /app/db --diff --since 4"), changed);
 }
 
@@ -104,13 +120,27 @@ revision 5 at TIME: changed /app/db
     + .pool: 1
 ";
     for keys in ["/app/", "--prefix /app"] {
-        assert_eq!(store.ok(&format!("history {keys} --since 4 --diff")), expected);
+        assert_eq!(
+            store.ok(&format!("history {keys} --since 4 --diff")),
+            expected
+        );
     }
-    let keys =
-        |line| store.ok(line).lines().skip(1).map(|row| words(row).pop().unwrap().to_owned()).collect::<Vec<_>>();
+    let keys = |line| {
+        store
+            .ok(line)
+            .lines()
+            .skip(1)
+            .map(|row| words(row).pop().unwrap().to_owned())
+            .collect::<Vec<_>>()
+    };
     assert_eq!(keys("history --since 6"), ["/other", "/app/tmp"]);
     assert_eq!(keys("history --since 1d").len(), 7);
-    assert!(store.run("history /app/ --since now").err.starts_with("No changes since revision 8 at "));
+    assert!(
+        store
+            .run("history /app/ --since now")
+            .err
+            .starts_with("No changes since revision 8 at ")
+    );
     assert_eq!(store.ok("history /app/ --prefix=false"), "");
 }
 
@@ -118,21 +148,48 @@ revision 5 at TIME: changed /app/db
 fn a_long_history_says_that_it_was_cut_and_where_its_changes_are() {
     let store = Broken(stentor(&[]));
     store.ok("put /config/a 1");
-    let puts: String = (0..120).map(|number| format!("put /noise/{number} x\n")).collect();
-    assert_eq!(Tool::ours().run(&store.0.address(), &["txn"], &format!("\n{puts}\n\n")).code, 0);
+    let puts: String = (0..120)
+        .map(|number| format!("put /noise/{number} x\n"))
+        .collect();
+    assert_eq!(
+        Tool::ours()
+            .run(&store.0.address(), &["txn"], &format!("\n{puts}\n\n"))
+            .code,
+        0
+    );
     let cut = store.run("history");
-    assert!(cut.out.lines().count() == 101 && cut.err.contains("older changes than these 100"), "{cut:?}");
-    assert!(store.run("history --since 1h").err.contains("/config/ (1), /noise/ (120)"));
+    assert!(
+        cut.out.lines().count() == 101 && cut.err.contains("older changes than these 100"),
+        "{cut:?}"
+    );
+    assert!(
+        store
+            .run("history --since 1h")
+            .err
+            .contains("/config/ (1), /noise/ (120)")
+    );
 }
 
 #[test]
 fn undo_takes_back_one_revision_and_keeps_later_changes() {
     let store = Broken::start();
-    assert_eq!(Tool::ours().run(&store.0.address(), &["txn"], "\nput /app/a 1\ndel /app/tmp\n\n\n").code, 0);
+    assert_eq!(
+        Tool::ours()
+            .run(
+                &store.0.address(),
+                &["txn"],
+                "\nput /app/a 1\ndel /app/tmp\n\n\n"
+            )
+            .code,
+        0
+    );
     store.ok("put /app/name later");
     let before = store.keys();
     let endpoint = store.0.address();
-    assert_eq!((store.run("undo 8").code, store.keys()), (128, before.clone()));
+    assert_eq!(
+        (store.run("undo 8").code, store.keys()),
+        (128, before.clone())
+    );
 
     let expected = format!(
         "Undoing revision 8 at TIME.\nBack to revision 7 at TIME:\ndelete   /app/a\n    - 1\ncreate   /app/tmp\n    + x\n\
@@ -160,7 +217,10 @@ fn undo_refuses_to_discard_a_later_change_and_helps_to_find_the_revision() {
         ("undo 8 /other/ --yes", "none of these keys"),
     ] {
         let run = store.run(line);
-        assert!(run.code != 0 && run.err.contains(advice) && store.keys() == keys, "{line}: {run:?}");
+        assert!(
+            run.code != 0 && run.err.contains(advice) && store.keys() == keys,
+            "{line}: {run:?}"
+        );
     }
 }
 
@@ -168,15 +228,31 @@ fn undo_refuses_to_discard_a_later_change_and_helps_to_find_the_revision() {
 fn printed_times_can_be_used_as_moments_in_any_time_zone() {
     let store = Broken::start();
     let in_zone = |line: &str| {
-        let output = Tool::ours().command(&store.0.address(), &words(line)).env("TZ", "XYZ-5:30").output().unwrap();
+        let output = Tool::ours()
+            .command(&store.0.address(), &words(line))
+            .env("TZ", "XYZ-5:30")
+            .output()
+            .unwrap();
         String::from_utf8(output.stdout).unwrap()
     };
     let listed = in_zone("history /app/tmp");
-    let time = listed.lines().nth(1).unwrap().split_whitespace().nth(1).unwrap();
+    let time = listed
+        .lines()
+        .nth(1)
+        .unwrap()
+        .split_whitespace()
+        .nth(1)
+        .unwrap();
     assert_eq!(in_zone(&format!("get --prefix /app/ --at {time}")), BROKEN);
     // East of this zone, the same time of day was earlier.
-    assert_ne!(in_zone(&format!("get --prefix /app/ --at {time}+06:00")), BROKEN);
-    assert_eq!(store.ok(&format!("get --prefix /app/ --at {time}+05:30")), BROKEN);
+    assert_ne!(
+        in_zone(&format!("get --prefix /app/ --at {time}+06:00")),
+        BROKEN
+    );
+    assert_eq!(
+        store.ok(&format!("get --prefix /app/ --at {time}+05:30")),
+        BROKEN
+    );
 }
 
 #[test]
@@ -186,11 +262,20 @@ fn get_reads_compacted_history() {
     assert_eq!(store.ok("get --prefix /app/ --at 4"), GOOD);
     assert_eq!(store.ok("get --from-key /app/ --at now"), BROKEN);
     assert_eq!(store.ok("get /app/flags --at 4 --print-value-only"), "on\n");
-    assert_eq!(store.ok("get /app/e /app/g --at 4 --keys-only"), "/app/flags\n\n");
-    assert!(store.ok("get --prefix /app/ --at 5 --count-only -w fields").ends_with("\"Count\" : 3\n"));
+    assert_eq!(
+        store.ok("get /app/e /app/g --at 4 --keys-only"),
+        "/app/flags\n\n"
+    );
+    assert!(
+        store
+            .ok("get --prefix /app/ --at 5 --count-only -w fields")
+            .ends_with("\"Count\" : 3\n")
+    );
 
-    let (past, current) =
-        (store.json("get --prefix /app/ --limit 2 --at 7"), store.json("get --prefix /app/ --limit 2"));
+    let (past, current) = (
+        store.json("get --prefix /app/ --limit 2 --at 7"),
+        store.json("get --prefix /app/ --limit 2"),
+    );
     for field in ["kvs", "more", "count"] {
         assert_eq!(past[field], current[field], "{field}");
     }
@@ -210,10 +295,16 @@ fn flags_that_history_cannot_honour_are_refused() {
         ("restore-keys a --at 1m -w json", "--yes"),
     ] {
         let run = Tool::ours().run("127.0.0.1:1", &words(line), "");
-        assert!(run.code == 128 && run.err.contains(&format!("`{other}`")), "{line}: {run:?}");
+        assert!(
+            run.code == 128 && run.err.contains(&format!("`{other}`")),
+            "{line}: {run:?}"
+        );
     }
     let run = Tool::ours().run("127.0.0.1:1", &["txn"], "\nget a --at 1m\n\n\n");
-    assert!(run.err.contains("`--at` is not supported in transactions"), "{run:?}");
+    assert!(
+        run.err.contains("`--at` is not supported in transactions"),
+        "{run:?}"
+    );
 }
 
 #[test]
@@ -224,7 +315,10 @@ fn watch_continues_from_compacted_history_to_new_changes() {
     let past = "DELETE\n/app/flags\non\n/app/flags\n\nPUT\n/app/tmp\nx\n";
     assert_eq!(watch.until("x\n"), past);
     store.ok("put /app/tmp last");
-    assert_eq!(watch.until("last\n"), format!("{past}PUT\n/app/tmp\nx\n/app/tmp\nlast\n"));
+    assert_eq!(
+        watch.until("last\n"),
+        format!("{past}PUT\n/app/tmp\nx\n/app/tmp\nlast\n")
+    );
 }
 
 #[test]
@@ -238,17 +332,36 @@ added    /app/tmp  (revision 7 at TIME)
 1 added, 1 changed, 1 removed
 ";
     assert_eq!(store.ok("diff --from 4"), expected);
-    assert!(store.ok("diff /app/db --from now --to 4 --values").contains("    - .pool: 1\n    + .pool: 10\n"));
+    assert!(
+        store
+            .ok("diff /app/db --from now --to 4 --values")
+            .contains("    - .pool: 1\n    + .pool: 10\n")
+    );
     assert_eq!(store.ok("diff /app/ --since 4"), expected);
     assert!(store.run("diff /app --from 4").err.contains("add --prefix"));
-    assert!(store.ok("diff /app/db --from 1").contains("(last in revision 5 at TIME)"));
+    assert!(
+        store
+            .ok("diff /app/db --from 1")
+            .contains("(last in revision 5 at TIME)")
+    );
 
     let found = store.json("diff --prefix /app/ --from 5 --to 6");
-    assert_eq!((&found["from"]["revision"], &found["differences"][0]["change"]), (&json!(5), &json!("removed")));
+    assert_eq!(
+        (
+            &found["from"]["revision"],
+            &found["differences"][0]["change"]
+        ),
+        (&json!(5), &json!("removed"))
+    );
     assert_eq!(found["differences"][0]["before"]["kv"]["value"], "b24=");
 
     store.ok("undo 5 --yes");
-    assert!(store.run("diff /app/db --from 4").err.contains("history --since 4 /app/db"));
+    assert!(
+        store
+            .run("diff /app/db --from 4")
+            .err
+            .contains("history --since 4 /app/db")
+    );
 }
 
 #[test]
@@ -267,7 +380,10 @@ fn control_characters_do_not_reach_the_terminal() {
         "restore-keys /app/\x1b[2J --at 8 --values --yes",
     ] {
         let shown = store.ok(line);
-        assert!(shown.contains("\\x1b") && !shown.contains(|c: char| c.is_control() && c != '\n'), "{shown:?}");
+        assert!(
+            shown.contains("\\x1b") && !shown.contains(|c: char| c.is_control() && c != '\n'),
+            "{shown:?}"
+        );
     }
 }
 
@@ -288,18 +404,42 @@ skip     /app/lock  (has a lease)
         store.ok("restore-keys --prefix /app/ --at 4 --dry-run --yes"),
         format!("{plan}Would restore 3 keys.\n")
     );
-    assert_eq!(store.json("restore-keys --prefix /app/ --at 4 --dry-run")["applied"], 0);
+    assert_eq!(
+        store.json("restore-keys --prefix /app/ --at 4 --dry-run")["applied"],
+        0
+    );
     let refused = store.run("restore-keys --prefix /app/ --at 4");
-    assert_eq!((refused.code, without_times(&refused.out).as_str(), store.keys()), (128, plan, broken.clone()));
+    assert_eq!(
+        (
+            refused.code,
+            without_times(&refused.out).as_str(),
+            store.keys()
+        ),
+        (128, plan, broken.clone())
+    );
 
     let done = store.ok("restore-keys --prefix /app/ --at 4 --yes");
-    let undo = format!("--endpoints={} restore-keys --at 8 --prefix /app/", store.0.address());
-    assert_eq!(done, format!("{plan}Restored 3 keys at revision 9. To undo this:\n  stentorctl {undo}\n"));
+    let undo = format!(
+        "--endpoints={} restore-keys --at 8 --prefix /app/",
+        store.0.address()
+    );
+    assert_eq!(
+        done,
+        format!("{plan}Restored 3 keys at revision 9. To undo this:\n  stentorctl {undo}\n")
+    );
     assert_eq!(store.keys().replace("/app/lock\nme\n", ""), GOOD);
-    assert!(store.ok("restore-keys --prefix /app/ --at 4").ends_with("Nothing to restore.\n"));
+    assert!(
+        store
+            .ok("restore-keys --prefix /app/ --at 4")
+            .ends_with("Nothing to restore.\n")
+    );
 
-    let undone: Value = serde_json::from_str(&Tool::ours().ok("", &words(&format!("{undo} -y -w json")))).unwrap();
-    assert_eq!((&undone["applied"], &undone["revision"], store.keys()), (&json!(3), &json!(10), broken));
+    let undone: Value =
+        serde_json::from_str(&Tool::ours().ok("", &words(&format!("{undo} -y -w json")))).unwrap();
+    assert_eq!(
+        (&undone["applied"], &undone["revision"], store.keys()),
+        (&json!(3), &json!(10), broken)
+    );
 }
 
 #[test]
@@ -307,8 +447,16 @@ fn restore_keys_asks_on_a_terminal_and_keeps_changes_made_meanwhile() {
     let store = Broken::start();
     let restore = |meanwhile: Option<&str>, answer: &str| {
         let (mut terminal, other_end) = terminal();
-        let mut command = Tool::ours().command(&store.0.address(), &words("restore-keys --prefix /app/ --at 4"));
-        let mut child = command.stdin(other_end()).stdout(other_end()).stderr(other_end()).spawn().unwrap();
+        let mut command = Tool::ours().command(
+            &store.0.address(),
+            &words("restore-keys --prefix /app/ --at 4"),
+        );
+        let mut child = command
+            .stdin(other_end())
+            .stdout(other_end())
+            .stderr(other_end())
+            .spawn()
+            .unwrap();
         drop(command);
         read_until(&terminal, "Restore 3 keys, deleting 1? [y/N] ");
         if let Some(line) = meanwhile {
@@ -316,13 +464,19 @@ fn restore_keys_asks_on_a_terminal_and_keeps_changes_made_meanwhile() {
         }
         writeln!(terminal, "{answer}").unwrap();
         if meanwhile.is_some() {
-            let shown = read_until(&terminal, "Error: \"/app/tmp\" was changed after the restore was planned");
+            let shown = read_until(
+                &terminal,
+                "Error: \"/app/tmp\" was changed after the restore was planned",
+            );
             assert!(shown.contains("Stopped after 0 of 3 keys."), "{shown}");
         }
         (child.wait().unwrap().code().unwrap(), store.keys())
     };
     assert_eq!(restore(None, ""), (5, BROKEN.to_owned()));
-    assert_eq!(restore(Some("put /app/tmp theirs"), "y"), (1, BROKEN.replace("\nx\n", "\ntheirs\n")));
+    assert_eq!(
+        restore(Some("put /app/tmp theirs"), "y"),
+        (1, BROKEN.replace("\nx\n", "\ntheirs\n"))
+    );
     assert_eq!(restore(None, "y"), (0, GOOD.to_owned()));
 }
 
@@ -331,38 +485,80 @@ fn an_interrupted_restore_says_how_to_finish_and_undo_it() {
     let store = Broken(stentor(&[]));
     store.ok("put /app/a good");
     // So large that it needs a transaction of its own.
-    assert_eq!(Tool::ours().run(&store.0.address(), &["put", "/app/b"], &"x".repeat(1_200_000)).code, 0);
+    assert_eq!(
+        Tool::ours()
+            .run(
+                &store.0.address(),
+                &["put", "/app/b"],
+                &"x".repeat(1_200_000)
+            )
+            .code,
+        0
+    );
     let good = store.keys();
     store.ok("put /app/a broken");
     store.ok("del /app/b");
     let broken = store.keys();
-    let revision = || store.json("get /app/a")["header"]["revision"].as_i64().unwrap();
+    let revision = || {
+        store.json("get /app/a")["header"]["revision"]
+            .as_i64()
+            .unwrap()
+    };
 
     for signal in [Some("-INT"), Some("-TERM"), Some("-KILL"), None] {
         let proxy = Proxy::start(&store.0.address()).unwrap();
         let base = revision();
         let (mut terminal, other_end) = terminal();
-        let mut command = Tool::ours().command(&proxy.endpoint(), &words("restore-keys --prefix /app/ --at 3"));
-        let mut child = command.stdin(other_end()).stdout(other_end()).stderr(other_end()).spawn().unwrap();
+        let mut command = Tool::ours().command(
+            &proxy.endpoint(),
+            &words("restore-keys --prefix /app/ --at 3"),
+        );
+        let mut child = command
+            .stdin(other_end())
+            .stdout(other_end())
+            .stderr(other_end())
+            .spawn()
+            .unwrap();
         drop(command);
         read_until(&terminal, "[y/N] ");
         proxy.drop_responses(true);
         writeln!(terminal, "y").unwrap();
-        Tool::ours().start(&store.0.address(), &words(&format!("watch /app/a --rev {}", base + 1))).until("good\n");
+        Tool::ours()
+            .start(
+                &store.0.address(),
+                &words(&format!("watch /app/a --rev {}", base + 1)),
+            )
+            .until("good\n");
         match signal {
             Some(signal) => {
-                assert!(Command::new("kill").args([signal, &child.id().to_string()]).status().unwrap().success())
+                assert!(
+                    Command::new("kill")
+                        .args([signal, &child.id().to_string()])
+                        .status()
+                        .unwrap()
+                        .success()
+                )
             }
             None => proxy.cut(),
         }
         proxy.heal();
 
-        let [finish, undo] =
-            [3, base].map(|at| format!("--endpoints={} restore-keys --at {at} --prefix /app/", proxy.endpoint()));
-        let when = if signal == Some("-KILL") { "is interrupted," } else { "of 2 keys. You can" };
+        let [finish, undo] = [3, base].map(|at| {
+            format!(
+                "--endpoints={} restore-keys --at {at} --prefix /app/",
+                proxy.endpoint()
+            )
+        });
+        let when = if signal == Some("-KILL") {
+            "is interrupted,"
+        } else {
+            "of 2 keys. You can"
+        };
         read_until(
             &terminal,
-            &format!("{when} finish it with:\r\n  stentorctl {finish}\r\nor undo it with:\r\n  stentorctl {undo}\r\n"),
+            &format!(
+                "{when} finish it with:\r\n  stentorctl {finish}\r\nor undo it with:\r\n  stentorctl {undo}\r\n"
+            ),
         );
         assert!(!child.wait().unwrap().success());
         assert!(store.keys() == "/app/a\ngood\n", "{signal:?}");
@@ -378,7 +574,11 @@ fn an_uncertain_time_is_read_with_a_warning_but_not_restored() {
     let mut store = Broken::start();
     let (backup, restored) = (store.0.path("backup"), store.0.path("restored"));
     store.ok(&format!("snapshot save {}", backup.display()));
-    let restore = format!("snapshot restore {} --data-dir {}", backup.display(), restored.display());
+    let restore = format!(
+        "snapshot restore {} --data-dir {}",
+        backup.display(),
+        restored.display()
+    );
     Tool::ours().ok("", &words(&restore));
     store.0.kill();
     store.0.set_data_dir(restored);
@@ -387,13 +587,25 @@ fn an_uncertain_time_is_read_with_a_warning_but_not_restored() {
 
     for line in ["get /app/db --at 1d", "diff --from 1d"] {
         let run = store.run(line);
-        assert!(run.code == 0 && run.err.contains("is uncertain"), "{line}: {run:?}");
+        assert!(
+            run.code == 0 && run.err.contains("is uncertain"),
+            "{line}: {run:?}"
+        );
     }
     let refused = store.run("restore-keys --prefix /app/ --at 1d --yes");
     assert!(refused.code == 128 && store.keys() != BROKEN, "{refused:?}");
-    assert!(store.run("compaction 1d").err.contains("nothing was compacted"));
+    assert!(
+        store
+            .run("compaction 1d")
+            .err
+            .contains("nothing was compacted")
+    );
     let advice = refused.err.rsplit_once("  stentorctl ").unwrap().1.trim();
-    assert!(Tool::ours().ok("", &words(advice)).contains("Would restore 1 key."));
+    assert!(
+        Tool::ours()
+            .ok("", &words(advice))
+            .contains("Would restore 1 key.")
+    );
     Tool::ours().ok("", &words(&advice.replace("--dry-run", "--yes")));
     assert_eq!(store.keys(), BROKEN);
 }
@@ -401,9 +613,17 @@ fn an_uncertain_time_is_read_with_a_warning_but_not_restored() {
 #[test]
 fn a_time_before_the_first_key_is_not_restored() {
     let store = Broken::start();
-    assert!(store.run("diff --from 1d").err.contains("The store was empty then"));
+    assert!(
+        store
+            .run("diff --from 1d")
+            .err
+            .contains("The store was empty then")
+    );
     let refused = store.run("restore-keys --prefix /app/ --at 1d --yes");
-    assert!(refused.code == 128 && refused.err.contains("`--at 1`") && store.keys() == BROKEN, "{refused:?}");
+    assert!(
+        refused.code == 128 && refused.err.contains("`--at 1`") && store.keys() == BROKEN,
+        "{refused:?}"
+    );
     store.ok("restore-keys --prefix /app/ --at 1 --yes");
     assert_eq!(store.keys(), "");
 }
@@ -415,8 +635,20 @@ fn history_says_where_it_starts_after_a_compaction() {
     for line in ["put a 1", "put a 2", "put a 3", "compaction 4"] {
         store.ok(line);
     }
-    for line in ["history a", "history a --limit 5", "history a --since 1d", "history --since 2", "history b"] {
-        assert!(store.run(line).err.contains("History starts at revision 4 at "), "{line}");
+    for line in [
+        "history a",
+        "history a --limit 5",
+        "history a --since 1d",
+        "history --since 2",
+        "history b",
+    ] {
+        assert!(
+            store
+                .run(line)
+                .err
+                .contains("History starts at revision 4 at "),
+            "{line}"
+        );
     }
     assert_eq!(store.json("history a")["oldest"]["revision"], 4);
     assert!(store.ok("diff").starts_with("From revision 4 at TIME"));
@@ -429,15 +661,26 @@ fn top_prints_once_without_a_terminal() {
     let prefixes = |line| {
         let table = store.ok(line);
         let rows = table.lines().skip(2).take_while(|row| !row.is_empty());
-        rows.map(|row| row.rsplit("  ").next().unwrap().to_owned()).collect::<Vec<_>>()
+        rows.map(|row| row.rsplit("  ").next().unwrap().to_owned())
+            .collect::<Vec<_>>()
     };
     assert_eq!(prefixes("top"), ["/big/", "/app/"]);
-    assert_eq!(prefixes("top --sort keys --limit 1"), ["/app/", "(other keys)"]);
-    for line in ["top /big/", "top /big/ --prefix", "top --prefix --once /big/"] {
+    assert_eq!(
+        prefixes("top --sort keys --limit 1"),
+        ["/app/", "(other keys)"]
+    );
+    for line in [
+        "top /big/",
+        "top /big/ --prefix",
+        "top --prefix --once /big/",
+    ] {
         assert_eq!(prefixes(line), ["/big/1"], "{line}");
     }
     let total = &store.json("top --exact --prefix /big/")["total"];
-    assert_eq!((&total["keys"], &total["bytes"]), (&json!(1), &json!(1_006)));
+    assert_eq!(
+        (&total["keys"], &total["bytes"]),
+        (&json!(1), &json!(1_006))
+    );
 }
 
 #[test]
@@ -447,13 +690,19 @@ fn search_says_how_far_it_got_and_how_to_continue() {
     assert_eq!(store.ok("search A --match-case"), "");
     assert_eq!(store.ok("search flags --at 4"), "/app/flags\n");
     assert!(
-        store.run("search pool").err.contains("Searched 3 keys at revision 7, and found 0.\nTo search the values too")
+        store
+            .run("search pool")
+            .err
+            .contains("Searched 3 keys at revision 7, and found 0.\nTo search the values too")
     );
     assert_eq!(store.ok("search pool --values"), "/app/db  {\"pool\":1}\n");
     assert_eq!(store.json("search app --limit 1")["complete"], json!(false));
 
     let first = store.run("search app --limit 2");
-    assert!(first.err.contains("About 1 keys were not searched"), "{first:?}");
+    assert!(
+        first.err.contains("About 1 keys were not searched"),
+        "{first:?}"
+    );
     store.ok("del /app/tmp");
     let (_, command) = first.err.trim_end().rsplit_once(" search ").unwrap();
     assert_eq!(store.ok(&format!("search {command}")), "/app/tmp\n");
@@ -464,18 +713,31 @@ fn top_is_updated_on_a_terminal_until_it_is_interrupted() {
     let store = Broken::start();
     let (terminal, other_end) = terminal();
     let mut command = Tool::ours().command(&store.0.address(), &words("top --prefix /app/"));
-    let mut child = command.stdin(Stdio::null()).stdout(other_end()).stderr(other_end()).spawn().unwrap();
+    let mut child = command
+        .stdin(Stdio::null())
+        .stdout(other_end())
+        .stderr(other_end())
+        .spawn()
+        .unwrap();
     drop(command);
     read_until(&terminal, "/app/tmp");
     store.ok("put /app/later 1");
     read_until(&terminal, "/app/later");
-    assert!(Command::new("kill").args(["-INT", &child.id().to_string()]).status().unwrap().success());
+    assert!(
+        Command::new("kill")
+            .args(["-INT", &child.id().to_string()])
+            .status()
+            .unwrap()
+            .success()
+    );
     assert!(child.wait().unwrap().success());
 }
 
 #[test]
 fn etcd_is_reported_as_not_supporting_history() {
-    let Some(server) = etcd_or_skip(&[]) else { return };
+    let Some(server) = etcd_or_skip(&[]) else {
+        return;
+    };
     for line in [
         "history a",
         "diff --from 1m",
@@ -486,6 +748,9 @@ fn etcd_is_reported_as_not_supporting_history() {
         "search a",
     ] {
         let run = Tool::ours().run(&server.address(), &words(line), "");
-        assert!(run.code == 4 && run.err.contains("only Stentor"), "{line}: {run:?}");
+        assert!(
+            run.code == 4 && run.err.contains("only Stentor"),
+            "{line}: {run:?}"
+        );
     }
 }

@@ -16,9 +16,20 @@ fn start(tool: &Tool, server: &Server, line: &str) -> Running {
 fn queue(server: &Server, prefix: &str, count: usize) -> Vec<String> {
     let deadline = Instant::now() + TIMEOUT;
     loop {
-        let args = ["get", prefix, "--prefix", "--keys-only", "--sort-by=CREATE", "--order=ASCEND"];
+        let args = [
+            "get",
+            prefix,
+            "--prefix",
+            "--keys-only",
+            "--sort-by=CREATE",
+            "--order=ASCEND",
+        ];
         let out = Tool::ours().ok(&server.address(), &args);
-        let keys: Vec<_> = out.lines().filter(|line| !line.is_empty()).map(str::to_owned).collect();
+        let keys: Vec<_> = out
+            .lines()
+            .filter(|line| !line.is_empty())
+            .map(str::to_owned)
+            .collect();
         if keys.len() == count {
             return keys;
         }
@@ -43,7 +54,10 @@ fn a_signal_releases_the_lock_to_the_next_waiter() {
     let keys = queue(&server, "l/", 3);
     // An interrupted waiter leaves the queue and reports that it didn't hold the lock.
     let gave_up = interrupt(second, Signal::INT);
-    assert_eq!((gave_up.code, gave_up.out.as_str(), gave_up.err.as_str()), (1, "", "Error: context canceled\n"));
+    assert_eq!(
+        (gave_up.code, gave_up.out.as_str(), gave_up.err.as_str()),
+        (1, "", "Error: context canceled\n")
+    );
     assert_eq!(queue(&server, "l/", 2), [&keys[0][..], &keys[2]]);
     assert_eq!(interrupt(first, Signal::INT).code, 0);
     assert_eq!(third.until("\n\n"), format!("{}\n\n", keys[2]));
@@ -54,27 +68,63 @@ fn a_signal_releases_the_lock_to_the_next_waiter() {
 #[test]
 fn lock_returns_the_exit_code_of_its_command() {
     let server = stentor(&[]);
-    let run = |words: &[&str]| Tool::ours().run(&server.address(), &[&["lock", "l"], words].concat(), "");
-    let done = run(&["--", "sh", "-c", "echo \"$ETCD_LOCK_KEY $ETCD_LOCK_REV\"; exit 3"]);
+    let run =
+        |words: &[&str]| Tool::ours().run(&server.address(), &[&["lock", "l"], words].concat(), "");
+    let done = run(&[
+        "--",
+        "sh",
+        "-c",
+        "echo \"$ETCD_LOCK_KEY $ETCD_LOCK_REV\"; exit 3",
+    ]);
     let (key, revision) = done.out.trim_end().split_once(' ').unwrap();
     assert!(key.starts_with("l/") && revision == "2", "{done:?}");
-    assert_eq!((done.code, done.err.as_str()), (3, "Error: exit status 3\n"));
+    assert_eq!(
+        (done.code, done.err.as_str()),
+        (3, "Error: exit status 3\n")
+    );
     queue(&server, "l/", 0);
-    assert_eq!(run(&["true"]), Run { code: 0, out: String::new(), err: String::new() });
+    assert_eq!(
+        run(&["true"]),
+        Run {
+            code: 0,
+            out: String::new(),
+            err: String::new()
+        }
+    );
     let killed = "Error: signal: killed\n".to_owned();
-    assert_eq!(run(&["--", "sh", "-c", "kill -9 $$"]), Run { code: 255, out: String::new(), err: killed });
+    assert_eq!(
+        run(&["--", "sh", "-c", "kill -9 $$"]),
+        Run {
+            code: 255,
+            out: String::new(),
+            err: killed
+        }
+    );
     let missing = "Error: exec: \"no-such-program\": executable file not found in $PATH\n";
-    assert_eq!(run(&["no-such-program"]), Run { code: 1, out: String::new(), err: missing.to_owned() });
+    assert_eq!(
+        run(&["no-such-program"]),
+        Run {
+            code: 1,
+            out: String::new(),
+            err: missing.to_owned()
+        }
+    );
     // The second holder has a later revision than the first one.
     let mut holding = start(&Tool::ours(), &server, "lock l");
     holding.until("\n\n");
-    let waiting = Tool::ours().start(&server.address(), &["lock", "l", "--", "sh", "-c", "echo $ETCD_LOCK_REV"]);
+    let waiting = Tool::ours().start(
+        &server.address(),
+        &["lock", "l", "--", "sh", "-c", "echo $ETCD_LOCK_REV"],
+    );
     queue(&server, "l/", 2);
     let put = Tool::ours().ok(&server.address(), &["put", "other", "1", "-w", "json"]);
     interrupt(holding, Signal::INT);
     let put: Value = serde_json::from_str(&put).unwrap();
     let revision: i64 = waiting.end().out.trim_end().parse().unwrap();
-    assert!(revision > put["header"]["revision"].as_i64().unwrap(), "{revision} after {put}");
+    assert!(
+        revision > put["header"]["revision"].as_i64().unwrap(),
+        "{revision} after {put}"
+    );
 }
 
 #[test]
@@ -89,10 +139,16 @@ fn lock_fails_immediately_if_the_server_is_unreachable() {
 #[test]
 fn losing_the_lock_ends_the_command() {
     let server = stentor(&[]);
-    for (line, message) in [("lock l", "Error: session expired"), ("elect l p", "Error: elect: session expired")] {
+    for (line, message) in [
+        ("lock l", "Error: session expired"),
+        ("elect l p", "Error: elect: session expired"),
+    ] {
         let holding = start(&Tool::ours(), &server, line);
         let key = queue(&server, "l/", 1).remove(0);
-        Tool::ours().ok(&server.address(), &["lease", "revoke", key.trim_start_matches("l/")]);
+        Tool::ours().ok(
+            &server.address(),
+            &["lease", "revoke", key.trim_start_matches("l/")],
+        );
         let run = holding.end();
         assert!(run.code == 1 && run.err.starts_with(message), "{run:?}");
     }
@@ -110,7 +166,10 @@ fn observers_see_every_leader_in_order() {
     let second_key = queue(&server, "e/", 2).remove(1);
     assert_eq!(interrupt(first, Signal::TERM).code, 0);
     assert_eq!(second.until("two\n"), format!("{second_key}\ntwo\n"));
-    assert_eq!(listening.until("two\n"), format!("{first_key}\none\n{second_key}\ntwo\n"));
+    assert_eq!(
+        listening.until("two\n"),
+        format!("{first_key}\none\n{second_key}\ntwo\n")
+    );
     assert_eq!(interrupt(listening, Signal::INT).code, 0);
     assert_eq!(interrupt(second, Signal::INT).code, 0);
     queue(&server, "e/", 0);
@@ -130,31 +189,68 @@ fn shape(text: &str) -> String {
 
 #[test]
 fn locks_interoperate_with_etcdctl() {
-    let Some(server) = etcd_or_skip(&[]) else { return };
+    let Some(server) = etcd_or_skip(&[]) else {
+        return;
+    };
     let begun = |running: &mut Running| running.find_line("a line", |line| Some(shape(line)));
-    for theirs in available_etcdctls().into_iter().filter(|tool| tool.version >= 35) {
+    for theirs in available_etcdctls()
+        .into_iter()
+        .filter(|tool| tool.version >= 35)
+    {
         for format in ["simple", "json", "fields"] {
             let lock = |tool: &Tool| {
                 let mut holding = start(tool, &server, &format!("lock l -w {format}"));
-                (begun(&mut holding), shape(&interrupt(holding, Signal::INT).out))
+                (
+                    begun(&mut holding),
+                    shape(&interrupt(holding, Signal::INT).out),
+                )
             };
-            assert_eq!(lock(&Tool::ours()), lock(&theirs), "-w {format} compared with {:?}", theirs.path);
+            assert_eq!(
+                lock(&Tool::ours()),
+                lock(&theirs),
+                "-w {format} compared with {:?}",
+                theirs.path
+            );
             let elect = |tool: &Tool| {
                 let mut leading = start(tool, &server, &format!("elect e proposal -w {format}"));
                 let key = begun(&mut leading);
                 let mut listening = start(tool, &server, &format!("elect -l e -w {format}"));
                 let seen = (key, begun(&mut listening));
-                let [listened, led] = [listening, leading].map(|running| interrupt(running, Signal::INT));
+                let [listened, led] =
+                    [listening, leading].map(|running| interrupt(running, Signal::INT));
                 queue(&server, "e/", 0);
-                (seen, shape(&listened.out), listened.code, shape(&led.out), led.code)
+                (
+                    seen,
+                    shape(&listened.out),
+                    listened.code,
+                    shape(&led.out),
+                    led.code,
+                )
             };
-            assert_eq!(elect(&Tool::ours()), elect(&theirs), "-w {format} compared with {:?}", theirs.path);
+            assert_eq!(
+                elect(&Tool::ours()),
+                elect(&theirs),
+                "-w {format} compared with {:?}",
+                theirs.path
+            );
         }
         let run = |tool: &Tool| {
-            let args = ["lock", "l", "--", "sh", "-c", "echo $ETCD_LOCK_KEY $ETCD_LOCK_REV; exit 3"];
+            let args = [
+                "lock",
+                "l",
+                "--",
+                "sh",
+                "-c",
+                "echo $ETCD_LOCK_KEY $ETCD_LOCK_REV; exit 3",
+            ];
             let done = tool.run(&server.address(), &args, "");
             (done.code, shape(&done.out), done.err)
         };
-        assert_eq!(run(&Tool::ours()), run(&theirs), "compared with {:?}", theirs.path);
+        assert_eq!(
+            run(&Tool::ours()),
+            run(&theirs),
+            "compared with {:?}",
+            theirs.path
+        );
     }
 }

@@ -27,7 +27,9 @@ fn until(endpoints: &str, args: &[&str], done: impl Fn(&Run) -> bool) -> Run {
 pub(crate) fn variable<'a>(out: &'a str, name: &str) -> &'a str {
     let lines = || out.lines().filter_map(|line| line.split_once('='));
     let value = lines().find_map(|(variable, value)| (variable == name).then_some(value));
-    value.unwrap_or_else(|| panic!("no {name} in {out}")).trim_matches('"')
+    value
+        .unwrap_or_else(|| panic!("no {name} in {out}"))
+        .trim_matches('"')
 }
 
 #[test]
@@ -46,23 +48,40 @@ fn a_member_can_join_lead_and_leave() {
     until_done(&endpoints, &["member", "promote", "c"]);
     let all = format!("{endpoints},{}", c.address());
     let moved = until_done(&all, &["move-leader", "c"]).out;
-    assert!(moved.starts_with("Leadership transferred from ") && moved.ends_with(&format!(" to {id}\n")), "{moved}");
+    assert!(
+        moved.starts_with("Leadership transferred from ")
+            && moved.ends_with(&format!(" to {id}\n")),
+        "{moved}"
+    );
 
     let elsewhere = Tool::ours().run(&endpoints, &["move-leader", &id], "");
-    let expected = format!("Error: no leader endpoint given at [{}]\n", endpoints.replace(',', " "));
+    let expected = format!(
+        "Error: no leader endpoint given at [{}]\n",
+        endpoints.replace(',', " ")
+    );
     assert_eq!((elsewhere.code, elsewhere.err), (128, expected));
 
     // The response may be lost if the removed member was the leader.
     let removed = |run: &Run| run.code == 0 || run.err.contains("member not found");
     until(&endpoints, &["member", "remove", &id], removed);
     let left = until_done(&endpoints, &["member", "list"]).out;
-    assert_eq!((left.matches("started").count(), left.contains(&id)), (2, false), "{left}");
+    assert_eq!(
+        (left.matches("started").count(), left.contains(&id)),
+        (2, false),
+        "{left}"
+    );
 }
 
 #[test]
 fn adding_a_member_warns_of_members_with_loopback_peer_urls() {
     let server = stentor(&[]);
-    let add = ["member", "add", "b", "--learner", "--peer-urls=http://10.0.0.2:2380"];
+    let add = [
+        "member",
+        "add",
+        "b",
+        "--learner",
+        "--peer-urls=http://10.0.0.2:2380",
+    ];
     let run = until_done(&server.address(), &add);
     assert!(run.err.contains("--peer-urls=URL"), "{run:?}");
 }
@@ -71,8 +90,17 @@ fn adding_a_member_warns_of_members_with_loopback_peer_urls() {
 fn a_timeout_without_a_quorum_is_explained() {
     let mut two = two_stentors();
     two[1].kill();
-    let run =
-        until(&two[0].address(), &["get", "k", "--command-timeout=1s"], |run| run.err.contains("it has no leader"));
-    assert!(run.err.contains("needs 2 of its 2 voters") && run.err.contains(" doctor\n"), "{run:?}");
-    assert!(run.code == 1 && run.err.lines().last().unwrap().starts_with("Error: "), "{run:?}");
+    let run = until(
+        &two[0].address(),
+        &["get", "k", "--command-timeout=1s"],
+        |run| run.err.contains("it has no leader"),
+    );
+    assert!(
+        run.err.contains("needs 2 of its 2 voters") && run.err.contains(" doctor\n"),
+        "{run:?}"
+    );
+    assert!(
+        run.code == 1 && run.err.lines().last().unwrap().starts_with("Error: "),
+        "{run:?}"
+    );
 }

@@ -21,28 +21,54 @@ fn ok(endpoint: &str, line: &str) -> String {
 
 /// Returns the findings of `doctor` other than success. The speed of this machine must not matter.
 fn doctor(endpoint: &str, flags: &str) -> Vec<String> {
-    let run = ours(endpoint, format!("doctor --skip disk,clock -w json {flags}").trim_end());
+    let run = ours(
+        endpoint,
+        format!("doctor --skip disk,clock -w json {flags}").trim_end(),
+    );
     let report: Value = serde_json::from_str(&run.out).unwrap_or_else(|_| panic!("{run:?}"));
-    let line =
-        |it: &Value| format!("{} {} {} {}", it["status"], it["check"], it["members"], it["message"]).replace('"', "");
+    let line = |it: &Value| {
+        format!(
+            "{} {} {} {}",
+            it["status"], it["check"], it["members"], it["message"]
+        )
+        .replace('"', "")
+    };
     let lines = report["findings"].as_array().unwrap().iter().map(line);
-    let lines: Vec<_> = lines.filter(|line| !line.starts_with("ok") && !line.starts_with("skipped")).collect();
-    assert_eq!((run.code == 0, report["passed"] == true), (lines.is_empty(), lines.is_empty()), "{run:?}");
+    let lines: Vec<_> = lines
+        .filter(|line| !line.starts_with("ok") && !line.starts_with("skipped"))
+        .collect();
+    assert_eq!(
+        (run.code == 0, report["passed"] == true),
+        (lines.is_empty(), lines.is_empty()),
+        "{run:?}"
+    );
     lines
 }
 
 #[track_caller]
 fn assert_found(found: &[String], expected: &[&str]) {
-    let matches = found.iter().zip(expected).all(|(line, start)| line.starts_with(start));
+    let matches = found
+        .iter()
+        .zip(expected)
+        .all(|(line, start)| line.starts_with(start));
     assert!(matches && found.len() == expected.len(), "{found:#?}");
 }
 
 /// Starts a server with the certificate `m` of a CA in `dir`.
 fn start_with_tls(dir: &Path, requires_certificates: bool) -> Server {
-    let flags = [("cert-file", "tls.crt"), ("key-file", "tls.key"), ("trusted-ca-file", "ca.crt")];
+    let flags = [
+        ("cert-file", "tls.crt"),
+        ("key-file", "tls.key"),
+        ("trusted-ca-file", "ca.crt"),
+    ];
     let flags = flags.map(|(flag, file)| format!("--{flag}={}/m/{file}", dir.display()));
-    let flags = flags.iter().map(String::as_str).chain(["--client-cert-auth"]);
-    let flags: Vec<_> = flags.take(if requires_certificates { 4 } else { 2 }).collect();
+    let flags = flags
+        .iter()
+        .map(String::as_str)
+        .chain(["--client-cert-auth"]);
+    let flags: Vec<_> = flags
+        .take(if requires_certificates { 4 } else { 2 })
+        .collect();
     Server::start_with(programs::stentor(), &flags, |server| server.https = true).unwrap()
 }
 
@@ -50,27 +76,46 @@ fn start_with_tls(dir: &Path, requires_certificates: bool) -> Server {
 fn certificates_enable_authentication_and_are_renewed_without_a_restart() {
     let temp = tempfile::tempdir().unwrap();
     let dir = temp.path().display();
-    ok("", &format!("cert ca --dir {dir} --members m --clients root,app --valid-for 10d"));
+    ok(
+        "",
+        &format!("cert ca --dir {dir} --members m --clients root,app --valid-for 10d"),
+    );
     let [root, app] = ["root", "app"].map(|user| format!("--cert-dir {dir}/{user}"));
 
     let careless = start_with_tls(temp.path(), false);
     let refused = ours(&careless.address(), &format!("auth enable {root}"));
-    assert!(refused.err.contains("root user does not exist"), "nobody could log in: {refused:?}");
+    assert!(
+        refused.err.contains("root user does not exist"),
+        "nobody could log in: {refused:?}"
+    );
 
     let server = start_with_tls(temp.path(), true);
     let endpoint = server.address();
     assert_eq!(ours(&endpoint, &format!("auth enable {app}")).code, 1);
-    assert_eq!(ok(&endpoint, &format!("auth enable {root}")), "User root created\nAuthentication Enabled\n");
+    assert_eq!(
+        ok(&endpoint, &format!("auth enable {root}")),
+        "User root created\nAuthentication Enabled\n"
+    );
     ok(&endpoint, &format!("user add app --no-password {root}"));
-    assert!(ours(&endpoint, &format!("put a 1 {app}")).err.contains("permission denied"));
+    assert!(
+        ours(&endpoint, &format!("put a 1 {app}"))
+            .err
+            .contains("permission denied")
+    );
     let denied = doctor(&endpoint, &app);
     assert!(
-        denied.contains(&"unknown access [default] this check needs a user with the role root".into()),
+        denied.contains(
+            &"unknown access [default] this check needs a user with the role root".into()
+        ),
         "{denied:#?}"
     );
 
     let flags = format!("{root} --skip compaction,backups");
-    let expiring = ["problem certificates [default]", "problem certificates [default]", "problem certificates [] this"];
+    let expiring = [
+        "problem certificates [default]",
+        "problem certificates [default]",
+        "problem certificates [] this",
+    ];
     assert_found(&doctor(&endpoint, &flags), &expiring);
     // Certificates from before the renewal of the CA keep working.
     ok("", &format!("cert renew --ca m --dir {dir}"));
@@ -83,12 +128,18 @@ fn certificates_enable_authentication_and_are_renewed_without_a_restart() {
 fn a_revoked_certificate_is_refused_and_its_successor_is_accepted() {
     let temp = tempfile::tempdir().unwrap();
     let dir = temp.path().display();
-    ok("", &format!("cert ca --dir {dir} --members m --clients root,app"));
+    ok(
+        "",
+        &format!("cert ca --dir {dir} --members m --clients root,app"),
+    );
     ok("", &format!("cert revoke app --dir {dir}"));
     let flags = [&*format!("--cert-dir={dir}/m")];
     let encrypt = |server: &mut Server| {
         server.https = true;
-        server.peer = Some(Peer::alone("m", &format!("https://127.0.0.1:{}", free_port())));
+        server.peer = Some(Peer::alone(
+            "m",
+            &format!("https://127.0.0.1:{}", free_port()),
+        ));
     };
     let mut server = Server::start_with(programs::stentor(), &flags, encrypt).unwrap();
     let endpoint = server.address();
@@ -104,10 +155,19 @@ fn a_revoked_certificate_is_refused_and_its_successor_is_accepted() {
 fn the_memory_check_uses_tls() {
     let temp = tempfile::tempdir().unwrap();
     let dir = temp.path().display();
-    ok("", &format!("cert ca --dir {dir} --members m --clients root"));
+    ok(
+        "",
+        &format!("cert ca --dir {dir} --members m --clients root"),
+    );
     let server = start_with_tls(temp.path(), true);
-    let report = ok(&server.address(), &format!("check datascale --cert-dir {dir}/root"));
-    assert!(report.contains("PASS: Approximate system memory used : "), "{report}");
+    let report = ok(
+        &server.address(),
+        &format!("check datascale --cert-dir {dir}/root"),
+    );
+    assert!(
+        report.contains("PASS: Approximate system memory used : "),
+        "{report}"
+    );
 }
 
 #[test]
@@ -115,34 +175,73 @@ fn doctor_examines_all_members_and_health_explains_a_lost_majority() {
     let mut members = two_stentors();
     let endpoint = members[0].address();
     let even = "problem voters [] 2 voters";
-    assert_found(&doctor(&endpoint, ""), &[even, "problem compaction [m0,m1]", "problem backups []"]);
-    ok(&members[1].address(), &format!("snapshot save {}", members[1].path("backup").display()));
+    assert_found(
+        &doctor(&endpoint, ""),
+        &[even, "problem compaction [m0,m1]", "problem backups []"],
+    );
+    ok(
+        &members[1].address(),
+        &format!("snapshot save {}", members[1].path("backup").display()),
+    );
     assert_found(&doctor(&endpoint, "--skip compaction"), &[even]);
 
     members[1].kill();
     let health = ours(&endpoint, "endpoint health --cluster --command-timeout=1s");
-    for reason in ["can't reach m1, and the cluster needs 2 of its 2 voters", "onnection refused"] {
+    for reason in [
+        "can't reach m1, and the cluster needs 2 of its 2 voters",
+        "onnection refused",
+    ] {
         assert!(health.err.contains(reason), "{health:?}");
     }
-    let found = doctor(&endpoint, "--command-timeout=1s --skip voters,compaction,quota,certificates,backups");
-    assert_found(&found, &["problem health [m0]", "problem health [m1] cannot reach", "unknown access [m1]"]);
+    let found = doctor(
+        &endpoint,
+        "--command-timeout=1s --skip voters,compaction,quota,certificates,backups",
+    );
+    assert_found(
+        &found,
+        &[
+            "problem health [m0]",
+            "problem health [m1] cannot reach",
+            "unknown access [m1]",
+        ],
+    );
 }
 
 #[test]
 fn doctor_finds_an_open_port_and_examines_a_relay_alone() {
-    let open =
-        |server: &mut Server| server.flags = vec![format!("--listen-client-urls=http://0.0.0.0:{}", server.port)];
+    let open = |server: &mut Server| {
+        server.flags = vec![format!(
+            "--listen-client-urls=http://0.0.0.0:{}",
+            server.port
+        )]
+    };
     let source = Server::start_with(programs::stentor(), &[], open).unwrap();
-    assert_found(&doctor(&source.address(), "--skip compaction,backups"), &["problem access [default] anyone"]);
+    assert_found(
+        &doctor(&source.address(), "--skip compaction,backups"),
+        &["problem access [default] anyone"],
+    );
     let relay = Server::start_relay(programs::stentor(), &source.endpoint(), &[]).unwrap();
     ok(&relay.address(), "put a 1");
     assert_found(&doctor(&relay.address(), ""), &[]);
 }
 
 fn restore(snapshot: &[u8], dir: &Path) -> Output {
-    let mut command = Tool::ours().command("", &["snapshot", "restore", "-", "--data-dir", dir.to_str().unwrap()]);
+    let mut command = Tool::ours().command(
+        "",
+        &[
+            "snapshot",
+            "restore",
+            "-",
+            "--data-dir",
+            dir.to_str().unwrap(),
+        ],
+    );
     // No password may be read from the snapshot.
-    command.env("ETCDCTL_USER", "root").stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped());
+    command
+        .env("ETCDCTL_USER", "root")
+        .stdin(Stdio::piped())
+        .stdout(Stdio::piped())
+        .stderr(Stdio::piped());
     let mut child = command.spawn().unwrap();
     child.stdin.take().unwrap().write_all(snapshot).unwrap();
     child.wait_with_output().unwrap()
@@ -157,15 +256,30 @@ fn snapshots_pass_through_pipes_and_a_cut_one_leaves_nothing() {
     let (reader, writer) = std::io::pipe().unwrap();
     drop(reader);
     let unread = save.stdout(writer).output().unwrap();
-    assert!(!unread.status.success() && to_text(&unread.stderr).contains("incomplete"), "{unread:?}");
+    assert!(
+        !unread.status.success() && to_text(&unread.stderr).contains("incomplete"),
+        "{unread:?}"
+    );
 
     let temp = tempfile::tempdir().unwrap();
     let dir = temp.path().join("new/data");
     for length in [0, 100, snapshot.len() - 32, snapshot.len() - 1] {
         let cut = restore(&snapshot[..length], &dir);
-        assert!(!cut.status.success() && to_text(&cut.stderr).contains("not a complete snapshot"), "{cut:?}");
+        assert!(
+            !cut.status.success() && to_text(&cut.stderr).contains("not a complete snapshot"),
+            "{cut:?}"
+        );
     }
-    let mut waiting = Tool::ours().start("", &["snapshot", "restore", "-", "--data-dir", dir.to_str().unwrap()]);
+    let mut waiting = Tool::ours().start(
+        "",
+        &[
+            "snapshot",
+            "restore",
+            "-",
+            "--data-dir",
+            dir.to_str().unwrap(),
+        ],
+    );
     // This is more than a pipe holds, so the command is reading when it has been written.
     waiting.say(&"x".repeat(1 << 20));
     waiting.signal(Signal::TERM);
@@ -184,11 +298,22 @@ fn limits_and_times_take_units() {
     let server = stentor(&[]);
     let endpoint = server.address();
     let put = format!("put a {}", "x".repeat(1_010));
-    assert!(ours(&endpoint, &format!("{put} --max-request-bytes 1kB")).err.contains("larger than max"));
+    assert!(
+        ours(&endpoint, &format!("{put} --max-request-bytes 1kB"))
+            .err
+            .contains("larger than max")
+    );
     assert_eq!(ok(&endpoint, "get a --dial-timeout=0s"), "");
     ok(&endpoint, &format!("{put} --max-request-bytes 1KiB"));
-    assert!(ours(&endpoint, "get a --max-recv-bytes 1kB").err.contains("too large"));
+    assert!(
+        ours(&endpoint, "get a --max-recv-bytes 1kB")
+            .err
+            .contains("too large")
+    );
     assert!(ok(&endpoint, "lease grant 1d").contains("TTL(86400s)"));
-    assert_eq!(ok("", "--version"), format!("stentorctl {}\n", env!("CARGO_PKG_VERSION")));
+    assert_eq!(
+        ok("", "--version"),
+        format!("stentorctl {}\n", env!("CARGO_PKG_VERSION"))
+    );
     assert!(ok("", "options").contains("--auth-jwt-token"));
 }

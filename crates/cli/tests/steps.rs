@@ -15,20 +15,40 @@ pub(crate) struct Step {
 }
 
 pub(crate) const fn step(args: &'static str) -> Step {
-    Step { args, input: "", since: 34 }
+    Step {
+        args,
+        input: "",
+        since: 34,
+    }
 }
 
 pub(crate) const fn since(since: u32, args: &'static str) -> Step {
-    Step { args, input: "", since }
+    Step {
+        args,
+        input: "",
+        since,
+    }
 }
 
 pub(crate) const fn with_input(args: &'static str, input: &'static str) -> Step {
-    Step { args, input, since: 34 }
+    Step {
+        args,
+        input,
+        since: 34,
+    }
 }
 
 /// Splits a line into words. `''` stands for an empty word, `{id}` for the last granted lease or added member.
 fn words(line: &str, id: &str) -> Vec<String> {
-    line.split(' ').map(|w| if w == "''" { String::new() } else { w.replace("{id}", id) }).collect()
+    line.split(' ')
+        .map(|w| {
+            if w == "''" {
+                String::new()
+            } else {
+                w.replace("{id}", id)
+            }
+        })
+        .collect()
 }
 
 /// Runs all steps on two new servers, one per tool, and compares the results.
@@ -62,7 +82,11 @@ fn compare_but(leave: Ignored, steps: &[Step]) {
                 continue;
             }
             let expected = run(&theirs, &a, &mut id_a);
-            assert_eq!(ours, expected, "`{}` after {:?}, left is ours", step.args, theirs.path);
+            assert_eq!(
+                ours, expected,
+                "`{}` after {:?}, left is ours",
+                step.args, theirs.path
+            );
         }
     }
 }
@@ -99,7 +123,9 @@ fn mask_id(out: &str, id: &str) -> String {
             let varint = varint.escape_ascii().to_string();
             // Both tools pad a member's id to 16 characters.
             let out = out.replace(&format!("Member {id:>16} "), "Member <id> ");
-            out.replace(id, "<id>").replace(&number.to_string(), "<id>").replace(&varint, "<id>")
+            out.replace(id, "<id>")
+                .replace(&number.to_string(), "<id>")
+                .replace(&varint, "<id>")
         }
     }
 }
@@ -138,7 +164,10 @@ fn key_output_matches_etcdctl() {
         since(35, "get '' --prefix --count-only -w fields"),
         step("del '' --from-key"),
         since(37, "put k v"),
-        since(37, "get '' --prefix --min-mod-rev 2 --max-mod-rev 100 -w json"),
+        since(
+            37,
+            "get '' --prefix --min-mod-rev 2 --max-mod-rev 100 -w json",
+        ),
         since(37, "get '' --prefix --min-create-rev 2 --max-create-rev=3"),
         since(37, "get '' --prefix --stream -w json"),
         since(37, "get '' --prefix --stream --keys-only -w fields"),
@@ -283,7 +312,10 @@ fn transaction_output_matches_etcdctl() {
         ];
         steps.extend(forms.map(|(args, since)| Step { args, input, since }));
     }
-    steps.push(Step { since: 35, ..with_input("txn -i", TXNS[0]) });
+    steps.push(Step {
+        since: 35,
+        ..with_input("txn -i", TXNS[0])
+    });
     compare(&steps);
 }
 
@@ -339,7 +371,10 @@ fn member_output_matches_etcdctl() {
             since(36, "move-leader {id}"),
             step("member update {id} --peer-urls=http://127.0.0.1:3,http://127.0.0.1:4"),
             step("member update {id} --peer-urls=http://127.0.0.1:3 -w json"),
-            since(37, "member update {id} --peer-urls=http://127.0.0.1:3 -w json --hex"),
+            since(
+                37,
+                "member update {id} --peer-urls=http://127.0.0.1:3 -w json --hex",
+            ),
             step("member list"),
             step("member remove {id}"),
             step("member remove {id}"),

@@ -18,7 +18,10 @@ fn rows(server: &Server, args: &[&str], summary: &str) -> Vec<String> {
         let out = Tool::ours().ok(&server.address(), &[&["watchers"], args].concat());
         let mut lines = out.lines();
         if lines.next().is_some_and(|first| first.contains(summary)) {
-            return lines.filter(|line| !line.is_empty()).map(str::to_owned).collect();
+            return lines
+                .filter(|line| !line.is_empty())
+                .map(str::to_owned)
+                .collect();
         }
         assert!(Instant::now() < deadline, "no {summary:?} in {out}");
     }
@@ -27,14 +30,30 @@ fn rows(server: &Server, args: &[&str], summary: &str) -> Vec<String> {
 #[test]
 fn lists_the_watchers_of_a_server() {
     let server = stentor(&[]);
-    assert_eq!(rows(&server, &[], "streams 0; watchers 0 ").len(), 1, "the head of a table alone");
+    assert_eq!(
+        rows(&server, &[], "streams 0; watchers 0 ").len(),
+        1,
+        "the head of a table alone"
+    );
     let mut pods = watch(&server, &["/pods/", "--prefix", "--prev-kv"]);
     let _node = watch(&server, &["/nodes/1"]);
-    let all = rows(&server, &[], "watchers 2 (synced 2, unsynced 0, blocked 0), matching 2; none behind;");
-    assert!(all.len() == 3 && all[0].starts_with("STREAM  PEER "), "{all:#?}");
+    let all = rows(
+        &server,
+        &[],
+        "watchers 2 (synced 2, unsynced 0, blocked 0), matching 2; none behind;",
+    );
+    assert!(
+        all.len() == 3 && all[0].starts_with("STREAM  PEER "),
+        "{all:#?}"
+    );
     let row = |rows: &[String], range: &str| {
-        let row = rows.iter().find(|row| row.contains(range)).unwrap_or_else(|| panic!("no {range} in {rows:#?}"));
-        row.split_whitespace().map(str::to_owned).collect::<Vec<_>>()
+        let row = rows
+            .iter()
+            .find(|row| row.contains(range))
+            .unwrap_or_else(|| panic!("no {range} in {rows:#?}"));
+        row.split_whitespace()
+            .map(str::to_owned)
+            .collect::<Vec<_>>()
     };
     let pods_row = row(&all, " \"/pods/\"... ");
     assert!(pods_row[1].starts_with("127.0.0.1:"), "{pods_row:?}");
@@ -42,15 +61,34 @@ fn lists_the_watchers_of_a_server() {
     // Columns after the id: range, state, lag, behind, next revision, events, bytes, options.
     assert_eq!(
         pods_row[3..],
-        ["0", "\"/pods/\"...", "synced", "0", "-", "2", "0", "0", "B", "prev-kv,progress-notify"]
+        [
+            "0",
+            "\"/pods/\"...",
+            "synced",
+            "0",
+            "-",
+            "2",
+            "0",
+            "0",
+            "B",
+            "prev-kv,progress-notify"
+        ]
     );
     assert_eq!(row(&all, " \"/nodes/1\" ")[5], "synced");
 
     Tool::ours().ok(&server.address(), &["put", "/pods/a", "1"]);
     pods.until("1\n");
-    let some = rows(&server, &["--prefix", "/pods/"], "watchers 2 (synced 2, unsynced 0, blocked 0), matching 1;");
+    let some = rows(
+        &server,
+        &["--prefix", "/pods/"],
+        "watchers 2 (synced 2, unsynced 0, blocked 0), matching 1;",
+    );
     assert_eq!(some.len(), 2, "{some:#?}");
-    assert_eq!(row(&some, " \"/pods/\"... ")[8..10], ["3", "1"], "the next revision, and one event");
+    assert_eq!(
+        row(&some, " \"/pods/\"... ")[8..10],
+        ["3", "1"],
+        "the next revision, and one event"
+    );
     assert_eq!(rows(&server, &["/services/"], "matching 0;").len(), 1);
 }
 
@@ -70,10 +108,16 @@ fn a_live_json_view_prints_a_line_per_survey() {
     look("no watcher matches", &<[Value]>::is_empty);
     let mut watching = watch(&server, &["a"]);
     let there = look("watcher", &|watchers| !watchers.is_empty());
-    assert_eq!((&there[0]["key"], &there[0]["state"]), (&"YQ==".into(), &"synced".into()), "{there:?}");
+    assert_eq!(
+        (&there[0]["key"], &there[0]["state"]),
+        (&"YQ==".into(), &"synced".into()),
+        "{there:?}"
+    );
     Tool::ours().ok(&server.address(), &["put", "a", "1"]);
     watching.until("1\n");
-    look("event sent", &|watchers| watchers.iter().any(|watcher| watcher["events"] == 1));
+    look("event sent", &|watchers| {
+        watchers.iter().any(|watcher| watcher["events"] == 1)
+    });
     drop(watching);
     look("end of the watcher", &<[Value]>::is_empty);
 }

@@ -7,19 +7,41 @@ use crate::compare::{Ignored, normal};
 use crate::harness::{Tool, any_server, available_etcdctls, etcd_or_skip};
 
 fn history(server: &Server) {
-    for args in ["put w 1", "put w 2", "put x <&>", "del w", "put w 3", "put zz end"] {
+    for args in [
+        "put w 1",
+        "put w 2",
+        "put x <&>",
+        "del w",
+        "put w 3",
+        "put zz end",
+    ] {
         Tool::ours().ok(&server.address(), &args.split(' ').collect::<Vec<_>>());
     }
 }
 
 fn watched(tool: &Tool, server: &Server, args: &[&str], env: &[(&str, &str)], last: &str) -> Run {
-    let out = Running::start(tool.command(&server.address(), args).envs(env.iter().copied())).until(last);
-    normal(tool, &Run { code: 0, out, err: String::new() }, server.port, Ignored::Nothing)
+    let out = Running::start(
+        tool.command(&server.address(), args)
+            .envs(env.iter().copied()),
+    )
+    .until(last);
+    normal(
+        tool,
+        &Run {
+            code: 0,
+            out,
+            err: String::new(),
+        },
+        server.port,
+        Ignored::Nothing,
+    )
 }
 
 #[test]
 fn watch_output_matches_etcdctl() {
-    let Some(server) = etcd_or_skip(&[]) else { return };
+    let Some(server) = etcd_or_skip(&[]) else {
+        return;
+    };
     history(&server);
     let revision = "--rev=2";
     // The last line of the last event in each format.
@@ -27,16 +49,32 @@ fn watch_output_matches_etcdctl() {
         (&["watch", "w", "--prefix", revision], "3\n", 34),
         (&["watch", "w", "zzz", revision, "--prev-kv"], "end\n", 34),
         (&["watch", "w", revision, "--hex"], "\\x33\n", 34),
-        (&["watch", "w", "zzz", revision, "-w", "fields"], "\"Value\" : \"end\"\n\"Lease\" : 0\n", 34),
-        (&["watch", "w", "zzz", revision, "-w", "fields", "--prev-kv"], "\"Value\" : \"end\"\n\"Lease\" : 0\n", 34),
+        (
+            &["watch", "w", "zzz", revision, "-w", "fields"],
+            "\"Value\" : \"end\"\n\"Lease\" : 0\n",
+            34,
+        ),
+        (
+            &["watch", "w", "zzz", revision, "-w", "fields", "--prev-kv"],
+            "\"Value\" : \"end\"\n\"Lease\" : 0\n",
+            34,
+        ),
         (
             &["watch", "w", "zzz", revision, "-w", "fields", "--hex"],
             "\"Value\" : \"end\"\n\"Lease\" : 0000000000000000\n",
             37,
         ),
-        (&["watch", "w", "zzz", revision, "-w", "protobuf", "--prev-kv"], "*\u{3}end", 34),
+        (
+            &["watch", "w", "zzz", revision, "-w", "protobuf", "--prev-kv"],
+            "*\u{3}end",
+            34,
+        ),
         (&["watch", "w", "zzz", revision, "-w", "json"], "\n", 34),
-        (&["watch", "w", "zzz", revision, "-w", "json", "--prev-kv"], "\n", 34),
+        (
+            &["watch", "w", "zzz", revision, "-w", "json", "--prev-kv"],
+            "\n",
+            34,
+        ),
         (
             &[
                 "watch",
@@ -64,16 +102,25 @@ fn watch_output_matches_etcdctl() {
                 );
             }
         }
-        let env = [("ETCDCTL_WATCH_KEY", "w"), ("ETCDCTL_WATCH_RANGE_END", "zzz")];
+        let env = [
+            ("ETCDCTL_WATCH_KEY", "w"),
+            ("ETCDCTL_WATCH_RANGE_END", "zzz"),
+        ];
         let args = ["watch", revision];
         let ours = watched(&Tool::ours(), &server, &args, &env, "end\n");
-        assert_eq!(ours, watched(&theirs, &server, &args, &env, "end\n"), "keys from the environment");
+        assert_eq!(
+            ours,
+            watched(&theirs, &server, &args, &env, "end\n"),
+            "keys from the environment"
+        );
     }
 }
 
 #[test]
 fn interactive_input_is_parsed_like_etcdctl() {
-    let Some(server) = etcd_or_skip(&[]) else { return };
+    let Some(server) = etcd_or_skip(&[]) else {
+        return;
+    };
     history(&server);
     for theirs in available_etcdctls() {
         let talk = |tool: &Tool| {
@@ -87,10 +134,27 @@ fn interactive_input_is_parsed_like_etcdctl() {
             watching.say(&format!("watch {key} --rev=2 -- echo \"an event\""));
             watching.until("an event\n")
         };
-        assert_eq!(talk(&Tool::ours()), talk(&theirs), "compared with {:?}", theirs.path);
-        for lines in ["w\n", "watch\n", "\n", "progress\n", "watch w --nope\n", "watch w --prefix --rev zz\n"] {
+        assert_eq!(
+            talk(&Tool::ours()),
+            talk(&theirs),
+            "compared with {:?}",
+            theirs.path
+        );
+        for lines in [
+            "w\n",
+            "watch\n",
+            "\n",
+            "progress\n",
+            "watch w --nope\n",
+            "watch w --prefix --rev zz\n",
+        ] {
             let run = |tool: &Tool| {
-                normal(tool, &tool.run(&server.address(), &["watch", "-i"], lines), server.port, Ignored::Nothing)
+                normal(
+                    tool,
+                    &tool.run(&server.address(), &["watch", "-i"], lines),
+                    server.port,
+                    Ignored::Nothing,
+                )
             };
             let (mut ours, mut expected) = (run(&Tool::ours()), run(&theirs));
             // etcdctl 3.4 has different messages in a different order.
@@ -105,7 +169,8 @@ fn interactive_input_is_parsed_like_etcdctl() {
 #[test]
 fn a_compacted_watch_names_the_remedy_which_survives_compaction() {
     let server = any_server();
-    let run = |line: &str| Tool::ours().run(&server.address(), &line.split(' ').collect::<Vec<_>>(), "");
+    let run =
+        |line: &str| Tool::ours().run(&server.address(), &line.split(' ').collect::<Vec<_>>(), "");
     history(&server);
     let proxy = Proxy::start(&server.endpoint()).unwrap();
     let mut watch = Tool::ours().start(&proxy.endpoint(), &["watch", "--prefix", "--follow"]);
@@ -116,13 +181,22 @@ fn a_compacted_watch_names_the_remedy_which_survives_compaction() {
         assert_eq!(run(line).code, 0);
     }
     proxy.set(Mode::Open);
-    assert_eq!(watch.until("last\n"), format!("{existing}DELETE\nx\n\nPUT\nw\nlast\n"));
+    assert_eq!(
+        watch.until("last\n"),
+        format!("{existing}DELETE\nx\n\nPUT\nw\nlast\n")
+    );
     watch.signal(stentor_harness::process::Signal::TERM);
     let warnings = watch.end().err;
-    assert!(warnings.contains("gap between revisions 7 and 10: history before revision 10"), "{warnings}");
+    assert!(
+        warnings.contains("gap between revisions 7 and 10: history before revision 10"),
+        "{warnings}"
+    );
 
     let refused = run("watch w --rev=8").err;
-    assert!(refused.contains("History before revision 10 is compacted. Add --follow"), "{refused}");
+    assert!(
+        refused.contains("History before revision 10 is compacted. Add --follow"),
+        "{refused}"
+    );
     let mut remedy = Tool::ours().start(&server.address(), &["watch", "w", "--rev=8", "--follow"]);
     assert_eq!(remedy.until("last\n"), "PUT\nw\nlast\n");
 }

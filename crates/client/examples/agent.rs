@@ -25,7 +25,9 @@ pub(crate) async fn run(client: &Client, mut report: impl FnMut(String)) -> Resu
 #[tokio::main(flavor = "current_thread")]
 #[allow(dead_code, reason = "a test includes this file for the rest of it")]
 async fn main() -> Result<()> {
-    let endpoints = std::env::args().nth(1).unwrap_or_else(|| "127.0.0.1:2379".to_owned());
+    let endpoints = std::env::args()
+        .nth(1)
+        .unwrap_or_else(|| "127.0.0.1:2379".to_owned());
     let client = Client::connect(endpoints.split(',')).await?;
     run(&client, |line| println!("{line}")).await
 }

@@ -16,16 +16,25 @@ pub(crate) struct Settings {
 
 impl Default for Settings {
     fn default() -> Settings {
-        Settings { limit: 100, greeting: "Welcome".to_owned() }
+        Settings {
+            limit: 100,
+            greeting: "Welcome".to_owned(),
+        }
     }
 }
 
 /// Passes the settings to `apply`, now and after each change, until the client is closed.
-pub(crate) async fn run(client: &Client, mut apply: impl FnMut(Settings)) -> stentor_client::Result<()> {
+pub(crate) async fn run(
+    client: &Client,
+    mut apply: impl FnMut(Settings),
+) -> stentor_client::Result<()> {
     // Fails if the current settings are invalid. Later, a typo is logged, and the last good settings remain.
     let mut settings = client.json::<Settings>("/config/").latest("app").await?;
     loop {
-        let current = settings.borrow_and_update().as_ref().map(|settings| settings.value().clone());
+        let current = settings
+            .borrow_and_update()
+            .as_ref()
+            .map(|settings| settings.value().clone());
         apply(current.unwrap_or_default());
         if settings.changed().await.is_err() {
             return Ok(());
@@ -36,7 +45,9 @@ pub(crate) async fn run(client: &Client, mut apply: impl FnMut(Settings)) -> ste
 #[tokio::main(flavor = "current_thread")]
 #[allow(dead_code, reason = "a test includes this file for the rest of it")]
 async fn main() -> stentor_client::Result<()> {
-    let endpoints = std::env::args().nth(1).unwrap_or_else(|| "127.0.0.1:2379".to_owned());
+    let endpoints = std::env::args()
+        .nth(1)
+        .unwrap_or_else(|| "127.0.0.1:2379".to_owned());
     let client = Client::connect(endpoints.split(',')).await?;
     run(&client, |settings| println!("{settings:?}")).await
 }

@@ -32,7 +32,11 @@ struct State {
 pub(crate) async fn run(client: &Client, shutdown: impl Future + Send + 'static) -> Result<()> {
     let routes = client.json::<String>("/routes/");
     // A missing or invalid value means the default.
-    let scheme = client.json::<String>("/config/").latest("scheme").allow_invalid().await?;
+    let scheme = client
+        .json::<String>("/config/")
+        .latest("scheme")
+        .allow_invalid()
+        .await?;
     let controller = client
         .json::<Site>("/sites/")
         .controller()
@@ -49,14 +53,26 @@ pub(crate) async fn run(client: &Client, shutdown: impl Future + Send + 'static)
 /// A failed run is retried, so errors can simply be returned.
 async fn route(site: Arc<Entry<Site>>, context: Context<State>) -> Result<Next> {
     let State { routes, scheme } = context.state();
-    let scheme = scheme.borrow().as_ref().map_or_else(|| "http".to_owned(), |scheme| scheme.value().clone());
+    let scheme = scheme
+        .borrow()
+        .as_ref()
+        .map_or_else(|| "http".to_owned(), |scheme| scheme.value().clone());
     // The server refuses this write if another program has become the leader, however late it arrives.
-    context.fenced(routes)?.put(site.key(), &format!("{scheme}://{}:{}", site.host, site.port)).await?;
+    context
+        .fenced(routes)?
+        .put(
+            site.key(),
+            &format!("{scheme}://{}:{}", site.host, site.port),
+        )
+        .await?;
     Ok(Next::on_change())
 }
 
 async fn remove_route(site: Arc<Entry<Site>>, context: Context<State>) -> Result<()> {
-    context.fenced(&context.state().routes)?.delete(site.key()).await?;
+    context
+        .fenced(&context.state().routes)?
+        .delete(site.key())
+        .await?;
     Ok(())
 }
 
@@ -74,7 +90,9 @@ async fn remove_orphans(sites: Snapshot<Entry<Site>>, context: Context<State>) -
 #[tokio::main(flavor = "current_thread")]
 #[allow(dead_code, reason = "a test includes this file for the rest of it")]
 async fn main() -> Result<()> {
-    let endpoints = std::env::args().nth(1).unwrap_or_else(|| "127.0.0.1:2379".to_owned());
+    let endpoints = std::env::args()
+        .nth(1)
+        .unwrap_or_else(|| "127.0.0.1:2379".to_owned());
     let client = Client::connect(endpoints.split(',')).await?;
     let ended = run(&client, tokio::signal::ctrl_c()).await;
     if let Err(error) = client.close().await {

@@ -14,7 +14,10 @@ const CALL_TIMEOUT: Duration = Duration::from_secs(120);
 
 /// Copies all keys that `from` sees to `to`. Returns their number and the copied revision.
 pub(crate) async fn run(from: &Client, to: &Client) -> Result<(usize, Revision)> {
-    let (from, to) = (from.with_call_timeout(CALL_TIMEOUT), to.with_call_timeout(CALL_TIMEOUT));
+    let (from, to) = (
+        from.with_call_timeout(CALL_TIMEOUT),
+        to.with_call_timeout(CALL_TIMEOUT),
+    );
     // Reads page by page, so the data doesn't have to fit into memory.
     let mut pages = from.list(KeyRange::all()).pages();
     let mut copied = 0;
@@ -41,7 +44,9 @@ async fn write(page: PutAll) -> Result<()> {
 async fn main() -> std::result::Result<(), Box<dyn std::error::Error>> {
     let arguments: Vec<_> = std::env::args().skip(1).collect();
     let [from, old, to, new] = &arguments[..] else {
-        return Err("usage: copy ENDPOINT[,ENDPOINT...] PREFIX ENDPOINT[,ENDPOINT...] PREFIX".into());
+        return Err(
+            "usage: copy ENDPOINT[,ENDPOINT...] PREFIX ENDPOINT[,ENDPOINT...] PREFIX".into(),
+        );
     };
     let from = Client::connect(from.split(',')).await?.namespaced(old);
     let to = Client::connect(to.split(',')).await?.namespaced(new);

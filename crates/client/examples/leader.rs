@@ -21,19 +21,27 @@ const TTL: Duration = Duration::from_secs(5);
 pub(crate) async fn run(client: &Client, name: &str, last: u32) -> Result<()> {
     let campaign = client.election("/leader/invoices").campaign(name).ttl(TTL);
     // Campaigns again after an outage or a lost leadership. The next leader continues where this one stopped.
-    campaign.lead(async |leadership| send(client, name, last, &leadership).await).await
+    campaign
+        .lead(async |leadership| send(client, name, last, &leadership).await)
+        .await
 }
 
 async fn send(client: &Client, name: &str, last: u32, leadership: &Leadership) -> Result<()> {
     loop {
         let next = client.get(NEXT).await?;
-        let number = next.and_then(|next| next.value_str()?.parse().ok()).unwrap_or(1);
+        let number = next
+            .and_then(|next| next.value_str()?.parse().ok())
+            .unwrap_or(1);
         if number > last {
             return Ok(());
         }
         // Both writes take effect together, and only if this program still leads.
         let invoice = put(format!("/invoices/{number:06}"), name);
-        let sent = leadership.txn().then(invoice).then(put(NEXT, (number + 1).to_string())).await?;
+        let sent = leadership
+            .txn()
+            .then(invoice)
+            .then(put(NEXT, (number + 1).to_string()))
+            .await?;
         if !sent.succeeded {
             // `lead` drops this future, and campaigns again.
             leadership.lost().await;
@@ -45,7 +53,9 @@ async fn send(client: &Client, name: &str, last: u32, leadership: &Leadership) -
 #[allow(dead_code, reason = "a test includes this file for the rest of it")]
 async fn main() -> Result<()> {
     let mut arguments = std::env::args().skip(1);
-    let endpoints = arguments.next().unwrap_or_else(|| "127.0.0.1:2379".to_owned());
+    let endpoints = arguments
+        .next()
+        .unwrap_or_else(|| "127.0.0.1:2379".to_owned());
     let name = arguments.next().unwrap_or_else(|| "somebody".to_owned());
     let client = Client::connect(endpoints.split(',')).await?;
     run(&client, &name, 100).await

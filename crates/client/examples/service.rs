@@ -25,12 +25,21 @@ pub(crate) async fn run(
     mut show: impl FnMut(Vec<String>),
 ) -> stentor_client::Result<()> {
     // Registers the instance again if its lease has expired during an outage.
-    let _registration = client.register(format!("{INSTANCES}{name}"), address).ttl(TTL).await?;
+    let _registration = client
+        .register(format!("{INSTANCES}{name}"), address)
+        .ttl(TTL)
+        .await?;
     let instances = client.reflect(KeyRange::prefix(INSTANCES)).start();
     let (_, mut changes) = instances.subscribe();
     loop {
         changes.changed().await?;
-        show(instances.snapshot().iter().filter_map(|instance| instance.value_str().map(str::to_owned)).collect());
+        show(
+            instances
+                .snapshot()
+                .iter()
+                .filter_map(|instance| instance.value_str().map(str::to_owned))
+                .collect(),
+        );
     }
 }
 

@@ -25,12 +25,25 @@ pub(crate) async fn run(
         inboxes.spawn(inbox(client.clone(), user, after, deliver.clone()));
     }
     // Dropping the set ends the other watches.
-    inboxes.join_next().await.and_then(|ended| ended.ok()).unwrap_or(Ok(()))
+    inboxes
+        .join_next()
+        .await
+        .and_then(|ended| ended.ok())
+        .unwrap_or(Ok(()))
 }
 
-async fn inbox(client: Client, user: usize, after: Revision, deliver: mpsc::UnboundedSender<Message>) -> Result<()> {
+async fn inbox(
+    client: Client,
+    user: usize,
+    after: Revision,
+    deliver: mpsc::UnboundedSender<Message>,
+) -> Result<()> {
     // Resumes where it was. An error means that messages may be missing, since their history was compacted.
-    let mut messages = client.watch(KeyRange::key(format!("/inbox/{user}"))).after(after).await?.into_events();
+    let mut messages = client
+        .watch(KeyRange::key(format!("/inbox/{user}")))
+        .after(after)
+        .await?
+        .into_events();
     while let Some(message) = messages.next().await {
         let text = String::from_utf8_lossy(message?.kv().value()).into_owned();
         if deliver.send((user, text)).is_err() {
@@ -43,9 +56,15 @@ async fn inbox(client: Client, user: usize, after: Revision, deliver: mpsc::Unbo
 #[tokio::main(flavor = "current_thread")]
 #[allow(dead_code, reason = "a test includes this file for the rest of it")]
 async fn main() -> Result<()> {
-    let endpoints = std::env::args().nth(1).unwrap_or_else(|| "127.0.0.1:2379".to_owned());
+    let endpoints = std::env::args()
+        .nth(1)
+        .unwrap_or_else(|| "127.0.0.1:2379".to_owned());
     let client = Client::connect(endpoints.split(',')).await?;
-    let now = client.list(KeyRange::prefix("/inbox/")).limit(1).await?.revision();
+    let now = client
+        .list(KeyRange::prefix("/inbox/"))
+        .limit(1)
+        .await?
+        .revision();
     let (deliver, mut messages) = mpsc::unbounded_channel();
     let show = async {
         while let Some((user, message)) = messages.recv().await {

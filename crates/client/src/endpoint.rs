@@ -35,7 +35,10 @@ const EXPECTED: &str = "expected host:port, http://host:port or https://host:por
 impl Endpoint {
     /// Parses `host:port`, `http://host:port` or `https://host:port`, with or without a trailing slash.
     pub(crate) fn parse(text: &str) -> Result<Endpoint, InvalidEndpoint> {
-        let invalid = |reason: &str| InvalidEndpoint { endpoint: text.to_owned(), reason: reason.to_owned() };
+        let invalid = |reason: &str| InvalidEndpoint {
+            endpoint: text.to_owned(),
+            reason: reason.to_owned(),
+        };
         let (scheme, address) = match text.split_once("://") {
             None => (Scheme::Unstated, text),
             Some(("http", address)) => (Scheme::Http, address),
@@ -48,11 +51,17 @@ impl Endpoint {
             Some(_) => return Err(invalid(EXPECTED)),
         };
         let address = address.strip_suffix('/').unwrap_or(address);
-        let uri: Uri = format!("http://{address}").parse().map_err(|_| invalid(EXPECTED))?;
+        let uri: Uri = format!("http://{address}")
+            .parse()
+            .map_err(|_| invalid(EXPECTED))?;
         if uri.port_u16().is_none() || uri.path() != "/" {
             return Err(invalid(EXPECTED));
         }
-        Ok(Endpoint { given: text.to_owned(), scheme, uri })
+        Ok(Endpoint {
+            given: text.to_owned(),
+            scheme,
+            uri,
+        })
     }
 
     /// Returns the original text of the address.
@@ -76,12 +85,17 @@ impl Endpoint {
     #[cfg(feature = "tls")]
     pub(crate) fn host(&self) -> &str {
         let host = self.uri.host().unwrap_or_default();
-        host.strip_prefix('[').and_then(|host| host.strip_suffix(']')).unwrap_or(host)
+        host.strip_prefix('[')
+            .and_then(|host| host.strip_suffix(']'))
+            .unwrap_or(host)
     }
 
     /// Creates the error for an address that doesn't match the settings of the client.
     pub(crate) fn invalid(&self, reason: impl Into<String>) -> InvalidEndpoint {
-        InvalidEndpoint { endpoint: self.given.clone(), reason: reason.into() }
+        InvalidEndpoint {
+            endpoint: self.given.clone(),
+            reason: reason.into(),
+        }
     }
 }
 
@@ -108,7 +122,10 @@ mod tests {
             assert_eq!(endpoint.authority(), "127.0.0.1:2379");
             assert_eq!(endpoint.to_string(), text);
         }
-        assert_eq!(Endpoint::parse("[::1]:2379").unwrap().authority(), "[::1]:2379");
+        assert_eq!(
+            Endpoint::parse("[::1]:2379").unwrap().authority(),
+            "[::1]:2379"
+        );
     }
 
     #[test]

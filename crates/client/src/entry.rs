@@ -37,7 +37,10 @@ impl<T> Entry<T> {
         match caught_call(|| decode(&pair)) {
             Ok(Ok(value)) => Ok(Entry { pair, value }),
             Ok(Err(error)) => Err(DecodeError::new(pair, error)),
-            Err(panicked) => Err(DecodeError::new(pair, format!("the decoder {panicked}").into())),
+            Err(panicked) => Err(DecodeError::new(
+                pair,
+                format!("the decoder {panicked}").into(),
+            )),
         }
     }
 
@@ -93,11 +96,19 @@ impl DecodeError {
 
 impl fmt::Display for DecodeError {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "invalid value of {}: {}", self.pair().key().escape_ascii(), describe(self.reason()))
+        write!(
+            f,
+            "invalid value of {}: {}",
+            self.pair().key().escape_ascii(),
+            describe(self.reason())
+        )
     }
 }
 
-debug_fields!(DecodeError { pair: 0.pair, reason: 0.reason });
+debug_fields!(DecodeError {
+    pair: 0.pair,
+    reason: 0.reason
+});
 
 impl Error for DecodeError {}
 

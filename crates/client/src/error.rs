@@ -192,7 +192,10 @@ impl Error {
 
     /// Creates the error of an operation that has found an internal invariant violated.
     pub(crate) fn internal() -> Error {
-        Error::with(ErrorKind::Other, "internal error of the client, please report it")
+        Error::with(
+            ErrorKind::Other,
+            "internal error of the client, please report it",
+        )
     }
 
     pub(crate) fn closed() -> Error {
@@ -250,7 +253,11 @@ impl Error {
 
     /// Returns the server's message, if the error comes from the server.
     pub fn server_message(&self) -> Option<&str> {
-        self.0.detail.as_ref().map(Reason::as_str).filter(|_| self.0.from_server)
+        self.0
+            .detail
+            .as_ref()
+            .map(Reason::as_str)
+            .filter(|_| self.0.from_server)
     }
 
     /// Returns whether a write may have been applied although it failed.
@@ -261,7 +268,10 @@ impl Error {
     /// Returns whether the same call may succeed later without any change of configuration.
     pub fn is_retryable(&self) -> bool {
         use ErrorKind as K;
-        matches!(self.0.kind, K::Unavailable | K::DeadlineExceeded | K::Busy | K::Conflict)
+        matches!(
+            self.0.kind,
+            K::Unavailable | K::DeadlineExceeded | K::Busy | K::Conflict
+        )
     }
 
     /// Like [`is_retryable`](Self::is_retryable), but also true if an operator may fix the cause while the client runs.
@@ -290,7 +300,9 @@ impl Error {
         let mut error = match fault {
             Fault::Etcd(etcd) => Error::from_server(kind_of(*etcd), etcd.text()),
             Fault::Dropped => Error::from_server(ErrorKind::Unavailable, fault.reason()),
-            Fault::Server { code, message } => Error::from_server(kind_of_code(*code), message.clone()),
+            Fault::Server { code, message } => {
+                Error::from_server(kind_of_code(*code), message.clone())
+            }
             Fault::NoEndpoint | Fault::InvalidEndpoint(_) => local(ErrorKind::InvalidEndpoint),
             Fault::Closed => local(ErrorKind::Closed),
             Fault::Name => local(ErrorKind::InvalidArgument),
@@ -305,7 +317,10 @@ impl Error {
             Fault::TooLarge(_) => local(ErrorKind::TooLarge),
             Fault::Protocol(_) => local(ErrorKind::Protocol),
         };
-        error.0.is_temporary = matches!(fault.reaction(), Reaction::RetryElsewhere(_) | Reaction::RetryLater);
+        error.0.is_temporary = matches!(
+            fault.reaction(),
+            Reaction::RetryElsewhere(_) | Reaction::RetryLater
+        );
         error
     }
 
@@ -327,7 +342,9 @@ impl Error {
     }
 
     pub(crate) fn ambiguous(mut self) -> Error {
-        self.0.detail.get_or_insert_with(|| "the deadline passed".into());
+        self.0
+            .detail
+            .get_or_insert_with(|| "the deadline passed".into());
         self.0.kind = ErrorKind::Ambiguous;
         self.0.is_temporary = false;
         self
@@ -347,7 +364,9 @@ fn kind_of(error: EtcdError) -> ErrorKind {
         E::NoSpace => ErrorKind::NoSpace,
         E::RequestTooManyRequests => ErrorKind::Busy,
         E::PermissionDenied => ErrorKind::PermissionDenied,
-        E::AuthFailed | E::InvalidAuthToken | E::AuthOldRevision | E::UserEmpty => ErrorKind::Unauthenticated,
+        E::AuthFailed | E::InvalidAuthToken | E::AuthOldRevision | E::UserEmpty => {
+            ErrorKind::Unauthenticated
+        }
         E::UserNotFound => ErrorKind::UserNotFound,
         E::UserAlreadyExist => ErrorKind::UserExists,
         E::RoleNotFound => ErrorKind::RoleNotFound,
@@ -418,7 +437,13 @@ impl fmt::Display for Error {
             Some(revision) => write!(f, "history before revision {revision} has been compacted")?,
             None => write!(f, "{}", self.0.kind)?,
         }
-        if let Some(detail) = self.0.detail.as_ref().map(|it| it.without(omitted)).filter(|it| !it.is_empty()) {
+        if let Some(detail) = self
+            .0
+            .detail
+            .as_ref()
+            .map(|it| it.without(omitted))
+            .filter(|it| !it.is_empty())
+        {
             write!(f, ": {detail}")?;
         }
         if let Some(endpoint) = &self.0.endpoint {
@@ -436,7 +461,9 @@ impl fmt::Display for ErrorKind {
         f.write_str(match self {
             ErrorKind::Compacted => "the revision has been compacted",
             ErrorKind::FutureRevision => "the store has not reached this revision",
-            ErrorKind::HistoryReset => "the store's history was replaced, for example by a restored backup",
+            ErrorKind::HistoryReset => {
+                "the store's history was replaced, for example by a restored backup"
+            }
             ErrorKind::PermissionDenied => "permission denied",
             ErrorKind::Unauthenticated => "not authenticated",
             ErrorKind::InvalidArgument => "invalid argument",
@@ -450,7 +477,9 @@ impl fmt::Display for ErrorKind {
             ErrorKind::NotGranted => "the role or permission is not granted",
             ErrorKind::RootUserMissing => "add a user `root` with the role `root` first",
             ErrorKind::LeaseLost => "the lock or leadership is not held",
-            ErrorKind::Conflict => "other clients changed the keys that were read, in every attempt",
+            ErrorKind::Conflict => {
+                "other clients changed the keys that were read, in every attempt"
+            }
             ErrorKind::TooManyOps => "too many operations in one transaction",
             ErrorKind::TooLarge => "message too large",
             ErrorKind::NoSpace => "the store is out of space",
@@ -467,7 +496,9 @@ impl fmt::Display for ErrorKind {
             ErrorKind::Protocol => "the server's response violates the protocol",
             ErrorKind::Other => "failed",
             ErrorKind::OutsideHistory => "the moment is outside of the kept history",
-            ErrorKind::UnreliableTime => "the revision of that time is uncertain: choose a revision instead",
+            ErrorKind::UnreliableTime => {
+                "the revision of that time is uncertain: choose a revision instead"
+            }
             ErrorKind::UnknownField => "the write would drop an unknown field",
             ErrorKind::OtherCluster => "another cluster has taken the place of this client's",
         })
@@ -484,7 +515,11 @@ debug_fields!(Error {
 
 impl std::error::Error for Error {
     fn source(&self) -> Option<&(dyn std::error::Error + 'static)> {
-        self.0.findings.iter().chain(&self.0.detail).find_map(Reason::source)
+        self.0
+            .findings
+            .iter()
+            .chain(&self.0.detail)
+            .find_map(Reason::source)
     }
 }
 
@@ -494,27 +529,50 @@ mod tests {
 
     #[test]
     fn only_writes_with_an_unknown_outcome_are_ambiguous() {
-        let broke = Fault::Connection { endpoint: "a:1".into(), reason: "reset".into() };
+        let broke = Fault::Connection {
+            endpoint: "a:1".into(),
+            reason: "reset".into(),
+        };
         assert!(broke.may_have_applied());
         assert_eq!(Error::from_fault(&broke).kind(), ErrorKind::Unavailable);
-        let refused = Fault::Unreachable { endpoint: "a:1".into(), reason: "refused".into() };
+        let refused = Fault::Unreachable {
+            endpoint: "a:1".into(),
+            reason: "refused".into(),
+        };
         assert!(!refused.may_have_applied());
         assert_eq!(Error::from_fault(&refused).kind(), ErrorKind::Unavailable);
         assert!(Fault::DeadlineExceeded.may_have_applied());
         assert!(!Fault::Etcd(EtcdError::NoSpace).may_have_applied());
-        assert_eq!(Error::from_fault(&Fault::Etcd(EtcdError::NoSpace)).kind(), ErrorKind::NoSpace);
+        assert_eq!(
+            Error::from_fault(&Fault::Etcd(EtcdError::NoSpace)).kind(),
+            ErrorKind::NoSpace
+        );
     }
 
     #[test]
     fn error_messages_contain_kind_cause_and_endpoint() {
         let endpoint = Endpoint::parse("a:1").unwrap();
         let error =
-            Error::from_server(ErrorKind::PermissionDenied, "etcdserver: permission denied").at(&endpoint).after(2);
-        assert_eq!(error.to_string(), "permission denied: etcdserver: permission denied (endpoint a:1)");
-        assert_eq!(error.server_message(), Some("etcdserver: permission denied"));
+            Error::from_server(ErrorKind::PermissionDenied, "etcdserver: permission denied")
+                .at(&endpoint)
+                .after(2);
+        assert_eq!(
+            error.to_string(),
+            "permission denied: etcdserver: permission denied (endpoint a:1)"
+        );
+        assert_eq!(
+            error.server_message(),
+            Some("etcdserver: permission denied")
+        );
         assert_eq!((error.endpoint(), error.attempts()), (Some(&endpoint), 2));
         let compacted = Error::compacted(Revision::new(7).unwrap());
-        assert_eq!(compacted.to_string(), "history before revision 7 has been compacted");
-        assert_eq!((compacted.server_message(), compacted.compact_revision()), (None, Revision::new(7)));
+        assert_eq!(
+            compacted.to_string(),
+            "history before revision 7 has been compacted"
+        );
+        assert_eq!(
+            (compacted.server_message(), compacted.compact_revision()),
+            (None, Revision::new(7))
+        );
     }
 }

@@ -55,7 +55,9 @@ pub enum Fault {
     },
     /// The server refused the password that the program's source returned, but accepted an earlier one. Source and
     /// server will probably agree again soon.
-    #[error("the server refuses the password from the credentials source, but accepted an earlier one")]
+    #[error(
+        "the server refuses the password from the credentials source, but accepted an earlier one"
+    )]
     OutdatedPassword,
     /// The server refused the call with an error that etcd defines.
     #[error("{0}")]
@@ -80,7 +82,9 @@ pub enum Fault {
         reason: Reason,
     },
     /// The response came from another cluster than the earlier ones.
-    #[error("{endpoint} belongs to cluster {cluster:x}, but this client uses cluster {own:x}: check the endpoints")]
+    #[error(
+        "{endpoint} belongs to cluster {cluster:x}, but this client uses cluster {own:x}: check the endpoints"
+    )]
     OtherCluster {
         /// The endpoint called.
         endpoint: String,
@@ -147,7 +151,10 @@ impl EndpointProblem {
     }
 
     pub(crate) fn reason(&self) -> &Reason {
-        let (Self::Unreachable(reason) | Self::Untrusted(reason) | Self::Unfit(reason) | Self::Replaced(reason)) = self;
+        let (Self::Unreachable(reason)
+        | Self::Untrusted(reason)
+        | Self::Unfit(reason)
+        | Self::Replaced(reason)) = self;
         reason
     }
 
@@ -170,9 +177,10 @@ impl Fault {
     /// Returns whether a write may have been applied although it failed.
     pub fn may_have_applied(&self) -> bool {
         match self {
-            Fault::Connection { .. } | Fault::DeadlineExceeded | Fault::Protocol(_) | Fault::OtherCluster { .. } => {
-                true
-            }
+            Fault::Connection { .. }
+            | Fault::DeadlineExceeded
+            | Fault::Protocol(_)
+            | Fault::OtherCluster { .. } => true,
             Fault::Etcd(error) => matches!(
                 error,
                 EtcdError::Timeout
@@ -215,7 +223,10 @@ impl Fault {
             | Fault::Dropped => true,
             Fault::Etcd(error) => {
                 error.code() as i32 == UNAVAILABLE
-                    || matches!(error, EtcdError::RequestTooManyRequests | EtcdError::NotSupportedForLearner)
+                    || matches!(
+                        error,
+                        EtcdError::RequestTooManyRequests | EtcdError::NotSupportedForLearner
+                    )
             }
             Fault::Server { code, .. } => *code == UNAVAILABLE,
             _ => false,
@@ -237,7 +248,9 @@ impl Fault {
     /// Returns whether the server speaks HTTP/2, but doesn't implement the service.
     pub(crate) fn is_of_another_service(&self) -> bool {
         match self {
-            Fault::Server { code, message } => *code == UNIMPLEMENTED || message.starts_with(NOT_GRPC),
+            Fault::Server { code, message } => {
+                *code == UNIMPLEMENTED || message.starts_with(NOT_GRPC)
+            }
             _ => false,
         }
     }
@@ -246,16 +259,19 @@ impl Fault {
     pub(crate) fn reaction(&self) -> Reaction {
         use EtcdError as E;
         const INTERNAL: i32 = 13;
-        let elsewhere = |problem: fn(Reason) -> EndpointProblem| Reaction::RetryElsewhere(Some(problem(self.reason())));
+        let elsewhere = |problem: fn(Reason) -> EndpointProblem| {
+            Reaction::RetryElsewhere(Some(problem(self.reason())))
+        };
         match self {
-            Fault::Unreachable { .. } | Fault::Connection { .. } | Fault::DeadlineExceeded | Fault::Protocol(_) => {
-                elsewhere(EndpointProblem::Unreachable)
-            }
+            Fault::Unreachable { .. }
+            | Fault::Connection { .. }
+            | Fault::DeadlineExceeded
+            | Fault::Protocol(_) => elsewhere(EndpointProblem::Unreachable),
             Fault::OtherCluster { .. } => elsewhere(EndpointProblem::Unfit),
             Fault::Tls { .. } => elsewhere(EndpointProblem::Untrusted),
-            Fault::Etcd(E::NoLeader | E::Stopped | E::Unhealthy | E::NotCapable | E::NotSupportedForLearner) => {
-                elsewhere(EndpointProblem::Unfit)
-            }
+            Fault::Etcd(
+                E::NoLeader | E::Stopped | E::Unhealthy | E::NotCapable | E::NotSupportedForLearner,
+            ) => elsewhere(EndpointProblem::Unfit),
             // These errors concern the cluster, not the member.
             Fault::Etcd(
                 E::NotLeader
@@ -267,12 +283,16 @@ impl Fault {
                 | E::Canceled
                 | E::DeadlineExceeded,
             ) => Reaction::RetryElsewhere(None),
-            Fault::Credentials { .. } | Fault::OutdatedPassword | Fault::Dropped => Reaction::RetryElsewhere(None),
+            Fault::Credentials { .. } | Fault::OutdatedPassword | Fault::Dropped => {
+                Reaction::RetryElsewhere(None)
+            }
             Fault::Etcd(E::RequestTooManyRequests) => Reaction::RetryLater,
             Fault::Etcd(E::InvalidAuthToken | E::UserEmpty) => Reaction::RetryWithNewToken,
             Fault::Etcd(E::AuthOldRevision) => Reaction::RetryWhenAuthSettles,
             // Usually from a proxy without a backend.
-            Fault::Server { code: UNAVAILABLE, .. } => elsewhere(EndpointProblem::Unfit),
+            Fault::Server {
+                code: UNAVAILABLE, ..
+            } => elsewhere(EndpointProblem::Unfit),
             Fault::Server { code: INTERNAL, .. } => Reaction::RetryElsewhere(None),
             Fault::Etcd(_)
             | Fault::Server { .. }
@@ -295,11 +315,20 @@ impl Fault {
             }
             let reason = transport_failure(status.clone());
             return if is_tls_failure(source) {
-                Fault::Tls { endpoint: endpoint.to_owned(), reason }
+                Fault::Tls {
+                    endpoint: endpoint.to_owned(),
+                    reason,
+                }
             } else if chain(source).any(|e| e.is::<tonic::ConnectError>()) {
-                Fault::Unreachable { endpoint: endpoint.to_owned(), reason }
+                Fault::Unreachable {
+                    endpoint: endpoint.to_owned(),
+                    reason,
+                }
             } else {
-                Fault::Connection { endpoint: endpoint.to_owned(), reason }
+                Fault::Connection {
+                    endpoint: endpoint.to_owned(),
+                    reason,
+                }
             };
         }
         if let Some(error) = EtcdError::from_text(status.message()) {
@@ -312,17 +341,29 @@ impl Fault {
             return Fault::TooLarge(status.message().to_owned());
         }
         if status.message().starts_with(NOT_READY) {
-            return Fault::Unreachable { endpoint: endpoint.to_owned(), reason: status.message().into() };
+            return Fault::Unreachable {
+                endpoint: endpoint.to_owned(),
+                reason: status.message().into(),
+            };
         }
         if made_by_the_library(status) {
-            return Fault::Connection { endpoint: endpoint.to_owned(), reason: status.message().into() };
+            return Fault::Connection {
+                endpoint: endpoint.to_owned(),
+                reason: status.message().into(),
+            };
         }
         if status.message().starts_with(HTTP_FAILURE) {
-            return Fault::Server { code: UNAVAILABLE, message: status.message().to_owned() };
+            return Fault::Server {
+                code: UNAVAILABLE,
+                message: status.message().to_owned(),
+            };
         }
         match status.code() as i32 {
             DEADLINE_EXCEEDED => Fault::DeadlineExceeded,
-            code => Fault::Server { code, message: status.message().to_owned() },
+            code => Fault::Server {
+                code,
+                message: status.message().to_owned(),
+            },
         }
     }
 }
@@ -342,8 +383,11 @@ pub(crate) fn is_tls_failure(error: &(dyn StdError + 'static)) -> bool {
 const DROPPED: &str = "raft proposal dropped";
 
 /// Messages of gRPC libraries for a message above the size limit: tonic on either side, and Go.
-const TOO_LARGE: [&str; 3] =
-    ["decoded message length too large", "encoded message length too large", "larger than max"];
+const TOO_LARGE: [&str; 3] = [
+    "decoded message length too large",
+    "encoded message length too large",
+    "larger than max",
+];
 
 /// Message with which etcd and Stentor refuse a request above the size limit before reading it. Their own clients, and
 /// etcd's proxies, accept responses of any size.
@@ -386,7 +430,8 @@ mod tests {
     use super::*;
 
     /// Message of the gRPC library for a stream that ended without a status.
-    const NO_STATUS: &str = "protocol error: missing grpc-status trailer, stream was terminated without a final status";
+    const NO_STATUS: &str =
+        "protocol error: missing grpc-status trailer, stream was terminated without a final status";
 
     fn classify(status: &Status) -> Fault {
         Fault::from_status(status, "e:1")
@@ -397,7 +442,9 @@ mod tests {
         for &error in EtcdError::ALL {
             assert!(matches!(classify(&Status::from(error)), Fault::Etcd(found) if found == error));
             // etcd sends some errors with a different code than its error table says.
-            assert!(matches!(classify(&Status::unknown(error.text())), Fault::Etcd(found) if found == error));
+            assert!(
+                matches!(classify(&Status::unknown(error.text())), Fault::Etcd(found) if found == error)
+            );
         }
     }
 
@@ -405,15 +452,30 @@ mod tests {
     fn status_codes_alone_are_not_interpreted_as_etcd_errors() {
         // OutOfRange is the code of Compacted, and also the code of the gRPC library for a message above the size
         // limit.
-        let error = classify(&Status::out_of_range("Error, decoded message length too large: found 9 bytes"));
+        let error = classify(&Status::out_of_range(
+            "Error, decoded message length too large: found 9 bytes",
+        ));
         assert!(matches!(error, Fault::TooLarge(_)), "{error:?}");
         // ResourceExhausted is the code of NoSpace, and also the code of Go's gRPC library for a message above the size
         // limit.
-        let error = classify(&Status::resource_exhausted("grpc: trying to send message larger than max (9 vs. 4)"));
-        assert!(matches!(error, Fault::TooLarge(_)) && error.may_have_applied(), "{error:?}");
-        let error = classify(&Status::resource_exhausted("grpc: received message larger than max (9 vs. 4)"));
-        assert!(matches!(error, Fault::TooLarge(_)) && !error.may_have_applied(), "it was not read: {error:?}");
-        assert!(matches!(classify(&Status::out_of_range("else")), Fault::Server { code: 11, .. }));
+        let error = classify(&Status::resource_exhausted(
+            "grpc: trying to send message larger than max (9 vs. 4)",
+        ));
+        assert!(
+            matches!(error, Fault::TooLarge(_)) && error.may_have_applied(),
+            "{error:?}"
+        );
+        let error = classify(&Status::resource_exhausted(
+            "grpc: received message larger than max (9 vs. 4)",
+        ));
+        assert!(
+            matches!(error, Fault::TooLarge(_)) && !error.may_have_applied(),
+            "it was not read: {error:?}"
+        );
+        assert!(matches!(
+            classify(&Status::out_of_range("else")),
+            Fault::Server { code: 11, .. }
+        ));
         let calm = Status::resource_exhausted("h2 protocol error: http2 error");
         assert!(matches!(classify(&calm), Fault::Connection { .. }));
     }
@@ -428,17 +490,36 @@ mod tests {
             "{error:?}"
         );
         assert!(error.is_retryable() && error.may_have_applied());
-        assert!(matches!(classify(&Status::from_error(Box::new(tonic::TimeoutExpired(())))), Fault::DeadlineExceeded));
+        assert!(matches!(
+            classify(&Status::from_error(Box::new(tonic::TimeoutExpired(())))),
+            Fault::DeadlineExceeded
+        ));
     }
 
     #[test]
     fn requests_refused_before_execution_were_not_applied() {
-        for error in [EtcdError::Compacted, EtcdError::NoSpace, EtcdError::EmptyKey, EtcdError::RequestTooManyRequests]
-        {
+        for error in [
+            EtcdError::Compacted,
+            EtcdError::NoSpace,
+            EtcdError::EmptyKey,
+            EtcdError::RequestTooManyRequests,
+        ] {
             assert!(!Fault::Etcd(error).may_have_applied(), "{error:?}");
         }
-        assert!(!Fault::Server { code: 12, message: "unknown service".into() }.may_have_applied());
-        assert!(Fault::Server { code: 2, message: "what?".into() }.may_have_applied());
+        assert!(
+            !Fault::Server {
+                code: 12,
+                message: "unknown service".into()
+            }
+            .may_have_applied()
+        );
+        assert!(
+            Fault::Server {
+                code: 2,
+                message: "what?".into()
+            }
+            .may_have_applied()
+        );
         assert!(Fault::Etcd(EtcdError::Timeout).may_have_applied());
         assert!(Fault::Etcd(EtcdError::NoLeader).is_retryable());
         assert!(!Fault::Etcd(EtcdError::Compacted).is_retryable());
@@ -492,25 +573,86 @@ mod tests {
         let endpoint = "e:1".to_owned();
         let reason = Reason::from("refused");
         let rows = [
-            (Fault::Credentials { reason: reason.clone() }, Read::Elsewhere, false),
-            (Fault::Tls { endpoint: endpoint.clone(), reason: reason.clone() }, Read::ElsewhereAndAgainstIt, false),
-            (Fault::Unreachable { endpoint, reason }, Read::ElsewhereAndAgainstIt, false),
-            (classify(&Status::unknown(format!("{NOT_READY}: transport error"))), Read::ElsewhereAndAgainstIt, false),
+            (
+                Fault::Credentials {
+                    reason: reason.clone(),
+                },
+                Read::Elsewhere,
+                false,
+            ),
+            (
+                Fault::Tls {
+                    endpoint: endpoint.clone(),
+                    reason: reason.clone(),
+                },
+                Read::ElsewhereAndAgainstIt,
+                false,
+            ),
+            (
+                Fault::Unreachable { endpoint, reason },
+                Read::ElsewhereAndAgainstIt,
+                false,
+            ),
+            (
+                classify(&Status::unknown(format!("{NOT_READY}: transport error"))),
+                Read::ElsewhereAndAgainstIt,
+                false,
+            ),
             (classify(&made_here), Read::ElsewhereAndAgainstIt, true),
             (Fault::DeadlineExceeded, Read::ElsewhereAndAgainstIt, true),
-            (classify(&Status::unknown(NO_STATUS)), Read::ElsewhereAndAgainstIt, true),
-            (classify(&Status::internal("Unexpected EOF decoding stream.")), Read::ElsewhereAndAgainstIt, true),
-            (classify(&Status::unavailable("upstream connect error")), Read::ElsewhereAndAgainstIt, true),
-            (classify(&Status::unknown(format!("{HTTP_FAILURE}00"))), Read::ElsewhereAndAgainstIt, true),
-            (classify(&Status::internal("stream error")), Read::Elsewhere, true),
-            (classify(&Status::unimplemented("unknown service")), Read::Final, false),
-            (classify(&Status::resource_exhausted("message larger than max")), Read::Final, true),
-            (classify(&Status::permission_denied("by a proxy")), Read::Final, true),
+            (
+                classify(&Status::unknown(NO_STATUS)),
+                Read::ElsewhereAndAgainstIt,
+                true,
+            ),
+            (
+                classify(&Status::internal("Unexpected EOF decoding stream.")),
+                Read::ElsewhereAndAgainstIt,
+                true,
+            ),
+            (
+                classify(&Status::unavailable("upstream connect error")),
+                Read::ElsewhereAndAgainstIt,
+                true,
+            ),
+            (
+                classify(&Status::unknown(format!("{HTTP_FAILURE}00"))),
+                Read::ElsewhereAndAgainstIt,
+                true,
+            ),
+            (
+                classify(&Status::internal("stream error")),
+                Read::Elsewhere,
+                true,
+            ),
+            (
+                classify(&Status::unimplemented("unknown service")),
+                Read::Final,
+                false,
+            ),
+            (
+                classify(&Status::resource_exhausted("message larger than max")),
+                Read::Final,
+                true,
+            ),
+            (
+                classify(&Status::permission_denied("by a proxy")),
+                Read::Final,
+                true,
+            ),
             (classify(&Status::unknown("anything")), Read::Final, true),
-            (classify(&Status::unknown("raft proposal dropped")), Read::Elsewhere, false),
+            (
+                classify(&Status::unknown("raft proposal dropped")),
+                Read::Elsewhere,
+                false,
+            ),
         ];
         for (fault, due, may_have_applied) in rows {
-            assert_eq!((read(&fault), fault.may_have_applied()), (due, may_have_applied), "{fault:?}");
+            assert_eq!(
+                (read(&fault), fault.may_have_applied()),
+                (due, may_have_applied),
+                "{fault:?}"
+            );
         }
     }
 }

@@ -22,17 +22,26 @@ pub(crate) struct Feed<T> {
 pub(crate) struct Output<T>(mpsc::Sender<T>);
 
 impl<T> Feed<T> {
-    pub(crate) fn spawn<F>(runtime: &Handle, capacity: usize, produce: impl FnOnce(Output<T>) -> F) -> Feed<T>
+    pub(crate) fn spawn<F>(
+        runtime: &Handle,
+        capacity: usize,
+        produce: impl FnOnce(Output<T>) -> F,
+    ) -> Feed<T>
     where
         F: Future<Output = Result<()>> + Send + 'static,
     {
         let (output, items) = mpsc::channel(capacity);
         let task = runtime.spawn(produce(Output(output)).in_current_span());
-        Feed { items, task: Some(AbortOnDropHandle::new(task)) }
+        Feed {
+            items,
+            task: Some(AbortOnDropHandle::new(task)),
+        }
     }
 
     pub(crate) fn poll_next(&mut self, cx: &mut Context<'_>) -> Poll<Option<Result<T>>> {
-        let Some(task) = &mut self.task else { return Poll::Ready(None) };
+        let Some(task) = &mut self.task else {
+            return Poll::Ready(None);
+        };
         if let Some(item) = ready!(self.items.poll_recv(cx)) {
             return Poll::Ready(Some(Ok(item)));
         }
@@ -47,6 +56,10 @@ impl<T> Output<T> {
     /// Passes on an item, and waits until there is room for the next. Fails if the feed was dropped.
     pub(crate) async fn send(&self, item: T) -> Result<()> {
         self.0.send(item).await.map_err(|_| Error::closed())?;
-        self.0.reserve().await.map(drop).map_err(|_| Error::closed())
+        self.0
+            .reserve()
+            .await
+            .map(drop)
+            .map_err(|_| Error::closed())
     }
 }

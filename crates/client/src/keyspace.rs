@@ -51,7 +51,10 @@ pub(crate) struct NewestRevision {
 
 impl NewestRevision {
     pub(crate) fn new(enabled: bool) -> NewestRevision {
-        NewestRevision { enabled, newest: AtomicI64::new(0) }
+        NewestRevision {
+            enabled,
+            newest: AtomicI64::new(0),
+        }
     }
 
     /// Returns the lowest revision that a read sent now may return.

@@ -223,7 +223,9 @@ mod writes;
 
 pub use client::{Client, ClientBuilder};
 #[cfg(feature = "coordination")]
-pub use coordination::{Election, Leadership, LockGuard, Observation, Ownership, OwnershipLoss, Registration};
+pub use coordination::{
+    Election, Leadership, LockGuard, Observation, Ownership, OwnershipLoss, Registration,
+};
 pub use endpoint::Endpoint;
 pub use entry::{DecodeError, Entry};
 pub use error::{Error, ErrorKind, Result};
@@ -235,7 +237,9 @@ pub use reflector::{Reflector, ReflectorStatus, Snapshot, Subscription};
 #[cfg(feature = "tls")]
 pub use transport::Tls;
 pub use transport::{Backoff, Secret};
-pub use watch::{Batch, EventKind, Interruption, Prev, Watch, WatchControl, WatchEvent, WatchEvents, WatchItem};
+pub use watch::{
+    Batch, EventKind, Interruption, Prev, Watch, WatchControl, WatchEvent, WatchEvents, WatchItem,
+};
 
 /// Requests that the methods of [`Client`] return. Their methods set options, and awaiting them sends them.
 ///
@@ -259,7 +263,8 @@ pub mod request {
     #[cfg(feature = "coordination")]
     pub use crate::coordination::{Campaign, Lock, Observe, Register};
     pub use crate::kv::{
-        ConditionalDelete, ConditionalPut, Count, Delete, Get, ListBuilder, Put, PutAll, PutPrev, ReadPoint,
+        ConditionalDelete, ConditionalPut, Count, Delete, Get, ListBuilder, Put, PutAll, PutPrev,
+        ReadPoint,
     };
     pub use crate::lease::{LeaseBuilder, LeaseGrant, TimeToLive};
     pub use crate::reflector::{Latest, ReflectBuilder};
@@ -333,8 +338,8 @@ pub mod admin {
     #[cfg(feature = "backup")]
     pub use crate::cluster::Backup;
     pub use crate::cluster::{
-        Alarm, AlarmKind, HashKv, Member, MemberAdded, MemberId, MemberInfo, MemberStatus, PrefixUsage, Usage,
-        UsageOrder,
+        Alarm, AlarmKind, HashKv, Member, MemberAdded, MemberId, MemberInfo, MemberStatus,
+        PrefixUsage, Usage, UsageOrder,
     };
 }
 

@@ -23,13 +23,22 @@ impl Reason {
 
     /// Describes the source at this position in the chain of an error.
     pub(crate) fn within(error: BoxError, position: usize) -> Reason {
-        let text = chain(&*error).nth(position).map(describe).unwrap_or_default();
-        Reason { text, cause: Some((error.into(), position)) }
+        let text = chain(&*error)
+            .nth(position)
+            .map(describe)
+            .unwrap_or_default();
+        Reason {
+            text,
+            cause: Some((error.into(), position)),
+        }
     }
 
     /// Replaces the text, and keeps the cause.
     pub(crate) fn worded(self, text: impl Into<String>) -> Reason {
-        Reason { text: text.into(), ..self }
+        Reason {
+            text: text.into(),
+            ..self
+        }
     }
 
     /// Puts what has failed in front of the text.
@@ -41,7 +50,9 @@ impl Reason {
     /// Returns the text for a report that prints `cause` by itself. The text has a clause for each endpoint, and those
     /// that end in another cause keep it.
     pub(crate) fn without(&self, cause: Option<&(dyn StdError + 'static)>) -> String {
-        let Some(cause) = cause.map(describe) else { return self.text.clone() };
+        let Some(cause) = cause.map(describe) else {
+            return self.text.clone();
+        };
         let text = format!(": {self}; ").replace(&format!(": {cause}; "), "; ");
         text.trim_matches([':', ';', ' ']).to_owned()
     }
@@ -53,7 +64,9 @@ impl Reason {
 }
 
 /// Returns an error and its sources.
-pub(crate) fn chain<'a>(first: &'a (dyn StdError + 'static)) -> impl Iterator<Item = &'a (dyn StdError + 'static)> {
+pub(crate) fn chain<'a>(
+    first: &'a (dyn StdError + 'static),
+) -> impl Iterator<Item = &'a (dyn StdError + 'static)> {
     std::iter::successors(Some(first), |&error| error.source())
 }
 
@@ -121,14 +134,19 @@ mod tests {
         let refused = Reason::of("refused");
         assert_eq!(refused.without(refused.source()), "");
         let all = refused.worded("a: refused by a proxy; b: refused; use https://; c: refused");
-        assert_eq!(all.without(all.source()), "a: refused by a proxy; b; use https://; c");
+        assert_eq!(
+            all.without(all.source()),
+            "a: refused by a proxy; b; use https://; c"
+        );
         assert_eq!(all.without(None), all.as_str());
     }
 
     #[test]
     fn a_link_to_the_manual_of_rustls_is_left_out() {
         let closed = "peer closed connection without sending TLS close_notify";
-        let error = std::io::Error::other(format!("{closed}: https://docs.rs/rustls/latest/rustls/manual/"));
+        let error = std::io::Error::other(format!(
+            "{closed}: https://docs.rs/rustls/latest/rustls/manual/"
+        ));
         assert_eq!(Reason::of(error).as_str(), closed);
     }
 }

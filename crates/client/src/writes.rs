@@ -30,19 +30,31 @@ tokio::task_local! {
 
 /// Runs a future, and also returns its confirmed writes.
 pub(crate) async fn recorded<T>(future: impl Future<Output = T>) -> (T, Vec<Write>) {
-    WRITES.scope(RefCell::default(), async { (future.await, WRITES.with(RefCell::take)) }).await
+    WRITES
+        .scope(RefCell::default(), async {
+            (future.await, WRITES.with(RefCell::take))
+        })
+        .await
 }
 
 impl Client {
     pub(crate) fn write_id(&self, revision: Revision) -> WriteId {
-        WriteId { client: Arc::as_ptr(&self.shared_core).addr(), revision }
+        WriteId {
+            client: Arc::as_ptr(&self.shared_core).addr(),
+            revision,
+        }
     }
 
     /// Records a call that has created a revision. A call that changed nothing must not be recorded, since its response
     /// has the revision of another client's write.
     pub(crate) fn record_write(&self, revision: Revision, keys: impl Into<Vec<Bytes>>) {
         WRITES
-            .try_with(|writes| writes.borrow_mut().push(Write { id: self.write_id(revision), keys: keys.into() }))
+            .try_with(|writes| {
+                writes.borrow_mut().push(Write {
+                    id: self.write_id(revision),
+                    keys: keys.into(),
+                })
+            })
             .ok();
     }
 }
@@ -63,6 +75,9 @@ pub(crate) fn put_keys(txn: &TxnRequest) -> Vec<Bytes> {
 pub(crate) fn has_written(outcome: &TxnOutcome) -> bool {
     outcome.results.iter().any(|result| match result {
         OpResult::Txn(nested) => has_written(nested),
-        other => matches!(other, OpResult::Put(_) | OpResult::Delete { count: 1.., .. }),
+        other => matches!(
+            other,
+            OpResult::Put(_) | OpResult::Delete { count: 1.., .. }
+        ),
     })
 }

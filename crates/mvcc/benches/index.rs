@@ -26,7 +26,10 @@ fn scattered(n: u64) -> u64 {
 }
 
 fn change(n: u64) -> ChangeId {
-    ChangeId { revision: Revision::new(n as i64 + 2).unwrap_or_default(), sub: 0 }
+    ChangeId {
+        revision: Revision::new(n as i64 + 2).unwrap_or_default(),
+        sub: 0,
+    }
 }
 
 fn filled(keys: u64) -> KeyIndex {
@@ -61,7 +64,9 @@ fn get(bencher: Bencher<'_, '_>, keys: u64) {
         n += 1;
         key(scattered(n) % keys)
     };
-    bencher.with_inputs(next).bench_local_refs(|key| view.get(black_box(key.as_bytes()), at).is_some());
+    bencher
+        .with_inputs(next)
+        .bench_local_refs(|key| view.get(black_box(key.as_bytes()), at).is_some());
 }
 
 #[divan::bench(args = SIZES)]

@@ -31,7 +31,11 @@ impl Attachments {
         attached: &[(LeaseId, Bytes)],
         check: &(dyn Fn() -> Result<(), Error> + Sync),
     ) -> Result<Attachments, Error> {
-        let progress = ProgressLog::new("attaching keys to their leases", "steps", 2 * attached.len() as u64);
+        let progress = ProgressLog::new(
+            "attaching keys to their leases",
+            "steps",
+            2 * attached.len() as u64,
+        );
         let step = |n: usize| {
             if n % MANY_KEYS != MANY_KEYS - 1 {
                 return Ok(());
@@ -48,8 +52,17 @@ impl Attachments {
             Ok::<_, Error>(by_key)
         };
         thread::scope(|scope| {
-            let spawn = || thread::Builder::new().name("open".into()).spawn_scoped(scope, by_key).ok();
-            let other = if attached.len() >= MANY_KEYS { spawn() } else { None };
+            let spawn = || {
+                thread::Builder::new()
+                    .name("open".into())
+                    .spawn_scoped(scope, by_key)
+                    .ok()
+            };
+            let other = if attached.len() >= MANY_KEYS {
+                spawn()
+            } else {
+                None
+            };
             let mut by_lease = HashTrieMapSync::default();
             let mut keys = RedBlackTreeSetSync::default();
             for (n, (lease, key)) in attached.iter().enumerate() {
@@ -59,14 +72,20 @@ impl Attachments {
                 }
                 step(n)?;
             }
-            let by_key = other.map_or_else(by_key, |other| other.join().unwrap_or_else(|e| panic::resume_unwind(e)))?;
+            let by_key = other.map_or_else(by_key, |other| {
+                other.join().unwrap_or_else(|e| panic::resume_unwind(e))
+            })?;
             Ok(Attachments { by_key, by_lease })
         })
     }
 
     /// Returns the lease that a key is attached to.
     pub fn lease_of(&self, key: &[u8]) -> Option<LeaseId> {
-        if self.by_key.is_empty() { None } else { self.by_key.get(key).copied() }
+        if self.by_key.is_empty() {
+            None
+        } else {
+            self.by_key.get(key).copied()
+        }
     }
 
     /// Iterates over the keys attached to a lease, in order.
@@ -76,12 +95,17 @@ impl Attachments {
 
     /// Returns the number of keys attached to a lease.
     pub fn count_of(&self, lease: LeaseId) -> usize {
-        self.by_lease.get(&lease).map_or(0, RedBlackTreeSetSync::size)
+        self.by_lease
+            .get(&lease)
+            .map_or(0, RedBlackTreeSetSync::size)
     }
 
     /// Returns the first key attached to a lease that is not below `start`.
     pub fn first_key_from(&self, lease: LeaseId, start: &[u8]) -> Option<&Bytes> {
-        self.by_lease.get(&lease)?.range::<[u8], _>((Bound::Included(start), Bound::Unbounded)).next()
+        self.by_lease
+            .get(&lease)?
+            .range::<[u8], _>((Bound::Included(start), Bound::Unbounded))
+            .next()
     }
 
     /// Iterates over all attached keys, in no particular order.
@@ -108,8 +132,12 @@ impl Attachments {
         if let Some(lease) = from {
             self.by_key.remove_mut(key);
             let keys = self.by_lease.get_mut(&lease);
-            let keys =
-                keys.ok_or_else(|| Error::bug(format!("lease {} of an attached key has no keys", lease.get())))?;
+            let keys = keys.ok_or_else(|| {
+                Error::bug(format!(
+                    "lease {} of an attached key has no keys",
+                    lease.get()
+                ))
+            })?;
             keys.remove_mut(key);
             if keys.is_empty() {
                 self.by_lease.remove_mut(&lease);
@@ -149,20 +177,37 @@ mod tests {
         assert_eq!(attachments.lease_of(b"k"), Some(two));
         assert!(attachments.keys_of(two).eq(["k"]));
         attachments.attach(b"k", None).unwrap();
-        assert_eq!((attachments.lease_of(b"k"), attachments.keys_of(two).count()), (None, 0));
-        assert!(attachments.by_lease.is_empty(), "leases without keys take no memory");
+        assert_eq!(
+            (attachments.lease_of(b"k"), attachments.keys_of(two).count()),
+            (None, 0)
+        );
+        assert!(
+            attachments.by_lease.is_empty(),
+            "leases without keys take no memory"
+        );
         attachments.attach(b"k", None).unwrap();
     }
 
     #[test]
     fn many_keys_are_attached_at_once_unless_that_is_stopped() {
-        let attached: Vec<_> = (0..6_000).map(|n| (lease_id(1 + n / 2_500), Bytes::from(format!("{n:04}")))).collect();
+        let attached: Vec<_> = (0..6_000)
+            .map(|n| (lease_id(1 + n / 2_500), Bytes::from(format!("{n:04}"))))
+            .collect();
         let attachments = Attachments::of(&attached, &|| Ok(())).unwrap();
-        assert!(attached.iter().all(|(lease, key)| attachments.lease_of(key) == Some(*lease)));
+        assert!(
+            attached
+                .iter()
+                .all(|(lease, key)| attachments.lease_of(key) == Some(*lease))
+        );
         let by_lease = (1..=3).flat_map(|lease| attachments.keys_of(lease_id(lease)));
         assert!(by_lease.eq(attached.iter().map(|(_, key)| key)));
-        assert_eq!([1, 2, 3].map(|lease| attachments.count_of(lease_id(lease))), [2_500, 2_500, 1_000]);
-        assert!(Attachments::of(&attached, &|| Err(stentor_proto::EtcdError::Stopped.into())).is_err());
+        assert_eq!(
+            [1, 2, 3].map(|lease| attachments.count_of(lease_id(lease))),
+            [2_500, 2_500, 1_000]
+        );
+        assert!(
+            Attachments::of(&attached, &|| Err(stentor_proto::EtcdError::Stopped.into())).is_err()
+        );
     }
 
     /// An attached key must not be a slice of its request: the request may contain a value of a megabyte, and the lease
@@ -171,7 +216,9 @@ mod tests {
     fn attached_keys_do_not_keep_their_request_in_memory() {
         let request = Bytes::from(vec![b'k'; 1_000_000]);
         let mut attachments = Attachments::default();
-        attachments.attach(&request.slice(..10), Some(lease_id(1))).unwrap();
+        attachments
+            .attach(&request.slice(..10), Some(lease_id(1)))
+            .unwrap();
         assert!(request.is_unique());
         assert_eq!(attachments.lease_of(b"kkkkkkkkkk"), Some(lease_id(1)));
     }

@@ -34,13 +34,22 @@ impl Sums {
             Op::Put(_, key, value) => (key, crc32c::crc32c_append(1, value)),
             Op::Delete(_, key) => (key, 0),
         };
-        self.extension = self.extension.wrapping_add(term(crc32c::crc32c(key), value));
+        self.extension = self
+            .extension
+            .wrapping_add(term(crc32c::crc32c(key), value));
     }
 
     /// Returns the checksum of a store with these sums and revisions.
     pub(crate) fn checksum(self, revision: Revision, compacted: Option<Revision>) -> u64 {
-        let parts = [self.history, self.extension, revision.get() as u64, compacted.map_or(-1, Revision::get) as u64];
-        parts.into_iter().fold(0, |checksum, part| mix(checksum ^ part))
+        let parts = [
+            self.history,
+            self.extension,
+            revision.get() as u64,
+            compacted.map_or(-1, Revision::get) as u64,
+        ];
+        parts
+            .into_iter()
+            .fold(0, |checksum, part| mix(checksum ^ part))
     }
 }
 
@@ -50,7 +59,9 @@ impl View {
     pub(crate) fn history_sum(&self, revision: Revision) -> Result<u64, Error> {
         let mut later = Sums::default();
         if revision < self.revision() {
-            for record in self.records_between(revision.next().into(), self.revision().next().into())? {
+            for record in
+                self.records_between(revision.next().into(), self.revision().next().into())?
+            {
                 later.add_change(&record?);
             }
         }

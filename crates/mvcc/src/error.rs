@@ -46,15 +46,26 @@ impl Error {
     /// Returns true if stored data is damaged, so that neither a retry nor a restart helps. The texts of these
     /// errors give no advice, since only the application knows whether there are other copies of the data.
     pub fn is_damage(&self) -> bool {
-        matches!(self, Error::Engine(EngineError::Corrupt(_)) | Error::Record { .. } | Error::Inconsistent { .. })
+        matches!(
+            self,
+            Error::Engine(EngineError::Corrupt(_))
+                | Error::Record { .. }
+                | Error::Inconsistent { .. }
+        )
     }
 
     pub(crate) fn missing(at: ChangeId) -> Error {
-        Error::Record { at, cause: "it is missing".to_owned() }
+        Error::Record {
+            at,
+            cause: "it is missing".to_owned(),
+        }
     }
 
     pub(crate) fn unreadable(at: ChangeId, cause: RecordError) -> Error {
-        Error::Record { at, cause: cause.to_string() }
+        Error::Record {
+            at,
+            cause: cause.to_string(),
+        }
     }
 
     /// Reports a violated invariant with [`bug!`](stentor_proto::bug). Returns the error that ends the operation.
@@ -71,6 +82,8 @@ impl Error {
 
     /// Creates the error for records that are corrupt or contradict each other.
     pub fn inconsistent(detail: impl Into<String>) -> Error {
-        Error::Inconsistent { detail: detail.into() }
+        Error::Inconsistent {
+            detail: detail.into(),
+        }
     }
 }

@@ -20,7 +20,14 @@ pub(crate) const DISCARDED: &[u8] = b"discarded";
 pub(crate) const DISCARDED_DELETES: &[u8] = b"discarded/deletes";
 
 /// The keys of all records that belong to the store, and not to an extension.
-pub(crate) const OWN: [&[u8]; 6] = [PROGRESS, COMPACTION, RESTORING, UNFINISHED, DISCARDED, DISCARDED_DELETES];
+pub(crate) const OWN: [&[u8]; 6] = [
+    PROGRESS,
+    COMPACTION,
+    RESTORING,
+    UNFINISHED,
+    DISCARDED,
+    DISCARDED_DELETES,
+];
 
 /// Returns whether a record in [`Family::Meta`] belongs to the store, and not to an extension.
 pub fn is_own(key: &[u8]) -> bool {
@@ -28,7 +35,10 @@ pub fn is_own(key: &[u8]) -> bool {
 }
 
 fn decode<M: Message + Default>(bytes: Option<Bytes>, key: &[u8]) -> Result<Option<M>, Error> {
-    bytes.map(M::decode).transpose().map_err(|e| Error::inconsistent(format!("record {}: {e}", key.escape_ascii())))
+    bytes
+        .map(M::decode)
+        .transpose()
+        .map_err(|e| Error::inconsistent(format!("record {}: {e}", key.escape_ascii())))
 }
 
 pub(crate) fn progress(engine: &dyn Engine) -> Result<Option<Progress>, Error> {
@@ -45,7 +55,10 @@ pub(crate) fn compaction(engine: &dyn Engine) -> Result<Option<Compaction>, Erro
 }
 
 pub(crate) fn applied(progress: Progress) -> LogPosition {
-    LogPosition { term: progress.applied_term, index: progress.applied_index }
+    LogPosition {
+        term: progress.applied_term,
+        index: progress.applied_index,
+    }
 }
 
 pub(crate) fn encode_progress(
@@ -68,6 +81,15 @@ pub(crate) fn encode_progress(
     .encode_to_vec()
 }
 
-pub(crate) fn encode_compaction(revision: Revision, finished: Revision, begun: Revision) -> Vec<u8> {
-    Compaction { revision: revision.get(), finished: finished.get(), begun: begun.get() }.encode_to_vec()
+pub(crate) fn encode_compaction(
+    revision: Revision,
+    finished: Revision,
+    begun: Revision,
+) -> Vec<u8> {
+    Compaction {
+        revision: revision.get(),
+        finished: finished.get(),
+        begun: begun.get(),
+    }
+    .encode_to_vec()
 }

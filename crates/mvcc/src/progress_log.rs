@@ -31,7 +31,14 @@ impl ProgressLog {
 
     /// Begins an operation of about `total` units, or of an unknown size if that is 0. The lines say "still `what`".
     pub fn new(what: &'static str, unit: &'static str, total: u64) -> ProgressLog {
-        ProgressLog { what, unit, total, done: AtomicU64::new(0), begun: Instant::now(), logged: AtomicU64::new(0) }
+        ProgressLog {
+            what,
+            unit,
+            total,
+            done: AtomicU64::new(0),
+            begun: Instant::now(),
+            logged: AtomicU64::new(0),
+        }
     }
 
     /// Records that more units are done. This reads the clock, so add cheap units in batches.
@@ -42,7 +49,15 @@ impl ProgressLog {
             let total = Some(self.total).filter(|total| *total > 0);
             // The total may be an estimate.
             let percent = total.map(|total| (done.saturating_mul(100) / total).min(99));
-            info!(percent, done, total, unit = self.unit, elapsed_s = elapsed.as_secs(), "still {}", self.what);
+            info!(
+                percent,
+                done,
+                total,
+                unit = self.unit,
+                elapsed_s = elapsed.as_secs(),
+                "still {}",
+                self.what
+            );
         }
     }
 
@@ -54,11 +69,13 @@ impl ProgressLog {
         let (running, ended) = mpsc::channel::<()>();
         let begun = Instant::now();
         // The thread ends with the operation. If it can't be started, only the log lines are lost.
-        let _ = std::thread::Builder::new().name("progress".to_owned()).spawn(move || {
-            while ended.recv_timeout(Self::INTERVAL) == Err(RecvTimeoutError::Timeout) {
-                info!(elapsed_s = begun.elapsed().as_secs(), "still {what}");
-            }
-        });
+        let _ = std::thread::Builder::new()
+            .name("progress".to_owned())
+            .spawn(move || {
+                while ended.recv_timeout(Self::INTERVAL) == Err(RecvTimeoutError::Timeout) {
+                    info!(elapsed_s = begun.elapsed().as_secs(), "still {what}");
+                }
+            });
         operation();
         drop(running);
     }
@@ -66,7 +83,8 @@ impl ProgressLog {
     /// Returns true once in each interval after the first.
     fn is_due(&self, elapsed: Duration) -> bool {
         let intervals = elapsed.as_secs() / Self::INTERVAL.as_secs();
-        self.logged.load(Relaxed) < intervals && self.logged.fetch_max(intervals, Relaxed) < intervals
+        self.logged.load(Relaxed) < intervals
+            && self.logged.fetch_max(intervals, Relaxed) < intervals
     }
 }
 
@@ -78,7 +96,9 @@ mod tests {
     fn each_interval_after_the_first_has_one_line() {
         let progress = ProgressLog::new("testing", "steps", 0);
         let seconds = [0, 4, 5, 5, 9, 31, 34, 35].into_iter();
-        let logged: Vec<_> = seconds.filter(|at| progress.is_due(Duration::from_secs(*at))).collect();
+        let logged: Vec<_> = seconds
+            .filter(|at| progress.is_due(Duration::from_secs(*at)))
+            .collect();
         assert_eq!(logged, [5, 31, 35]);
     }
 }

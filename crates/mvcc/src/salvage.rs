@@ -59,18 +59,37 @@ pub fn salvage<E: Extension>(
     let gaps = remains.copy(Family::History, engine)?;
     let mut progress = meta::progress(engine)?.unwrap_or_default();
     let compaction = meta::compaction(engine)?.unwrap_or_default();
-    let complete_from = Revision::new(compaction.finished.max(compaction.begun)).unwrap_or_default();
-    let losses = Losses { has_lost_records, ..Losses::default() };
-    let mut survey =
-        Survey { remains, complete_from, found: Vec::new(), found_bytes: 0, indexed: Revision::ZERO, losses };
+    let complete_from =
+        Revision::new(compaction.finished.max(compaction.begun)).unwrap_or_default();
+    let losses = Losses {
+        has_lost_records,
+        ..Losses::default()
+    };
+    let mut survey = Survey {
+        remains,
+        complete_from,
+        found: Vec::new(),
+        found_bytes: 0,
+        indexed: Revision::ZERO,
+        losses,
+    };
 
-    let recorded = Revision::new(progress.revision.max(compaction.revision)).unwrap_or_default().max(Revision::FIRST);
+    let recorded = Revision::new(progress.revision.max(compaction.revision))
+        .unwrap_or_default()
+        .max(Revision::FIRST);
     let applied = meta::applied(progress);
     // A later compaction has removed the state at that position, so the log would repeat writes that the store has.
     let is_compacted = compaction.revision > progress.revision;
-    let until = if is_compacted || (has_lost_records && !can_replay(applied)) { Revision::MAX } else { recorded };
+    let until = if is_compacted || (has_lost_records && !can_replay(applied)) {
+        Revision::MAX
+    } else {
+        recorded
+    };
     let mut runs = survey.read_history(engine, until)?;
-    let revision = survey.found.last().map_or(recorded, |last| last.revision.max(recorded));
+    let revision = survey
+        .found
+        .last()
+        .map_or(recorded, |last| last.revision.max(recorded));
     if is_compacted || revision > recorded {
         progress = Progress::default();
     }
@@ -80,7 +99,8 @@ pub fn salvage<E: Extension>(
         gaps.iter().for_each(|gap| survey.explain(gap, revision));
     }
     let extension = E::load(engine)?;
-    progress.logical_bytes = survey.keep_only(&newest, engine, &|lease| extension.has_lease(lease))?;
+    progress.logical_bytes =
+        survey.keep_only(&newest, engine, &|lease| extension.has_lease(lease))?;
     progress.revision = revision.get();
     let mut batch = Batch::default();
     batch.put(Family::Meta, meta::PROGRESS, progress.encode_to_vec());
@@ -119,8 +139,13 @@ impl Survey {
             sorter.add(&record)?;
             self.found.push(record.id);
             self.found_bytes += record.logical_bytes();
-            if let Some(lost) = record.previous.filter(|id| id.revision >= self.complete_from && !self.has(*id)) {
-                self.losses.changes.insert(lost, Bytes::copy_from_slice(record.key()));
+            if let Some(lost) = record
+                .previous
+                .filter(|id| id.revision >= self.complete_from && !self.has(*id))
+            {
+                self.losses
+                    .changes
+                    .insert(lost, Bytes::copy_from_slice(record.key()));
             }
         }
         Ok(sorter.finish())
@@ -129,7 +154,9 @@ impl Survey {
     /// Returns the checkpoint of the index, if it is intact.
     fn read_checkpoint(&mut self, store: &Path, revision: Revision) -> Option<Run> {
         let file = File::open(blob(store, index_checkpoint::NAME)).ok()?;
-        let checkpoint = index_checkpoint::read(Box::new(file), revision, Some(revision), self.complete_from).ok()?;
+        let checkpoint =
+            index_checkpoint::read(Box::new(file), revision, Some(revision), self.complete_from)
+                .ok()?;
         let (run, _) = merged(vec![checkpoint.run]).ok()?;
         self.indexed = checkpoint.revision;
         Some(run)
@@ -143,14 +170,16 @@ impl Survey {
             let key = || Bytes::copy_from_slice(&item.key);
             let newest = item.changes[0];
             for change in &item.changes {
-                let is_needed = change.id.revision >= self.complete_from || (*change == newest && !newest.tombstone);
+                let is_needed = change.id.revision >= self.complete_from
+                    || (*change == newest && !newest.tombstone);
                 if is_needed && !self.has(change.id) {
                     self.losses.changes.insert(change.id, key());
                 }
             }
             // A change that is only in history was compacted. It has reappeared because the engine lost its deletion.
-            let is_revived =
-                newest.id.revision <= self.indexed && self.has(newest.id) && item.changes.get(1) != Some(&newest);
+            let is_revived = newest.id.revision <= self.indexed
+                && self.has(newest.id)
+                && item.changes.get(1) != Some(&newest);
             if newest.tombstone || is_revived {
                 continue;
             }
@@ -158,25 +187,51 @@ impl Survey {
             if readable != Some(&newest) {
                 self.losses.stale.insert(key());
             }
-            values.extend(readable.filter(|change| !change.tombstone).map(|change| change.id));
+            values.extend(
+                readable
+                    .filter(|change| !change.tombstone)
+                    .map(|change| change.id),
+            );
         }
         Ok(values)
     }
 
     /// Notes the revisions that are lost in a gap, and whether all their keys are known.
     fn explain(&mut self, gap: &Gap, newest: Revision) {
-        let first = self.found.partition_point(|id| id.to_bytes()[..] <= gap.start[..]);
-        let last = self.found.partition_point(|id| id.to_bytes()[..] < gap.end[..]);
+        let first = self
+            .found
+            .partition_point(|id| id.to_bytes()[..] <= gap.start[..]);
+        let last = self
+            .found
+            .partition_point(|id| id.to_bytes()[..] < gap.end[..]);
         let mut lost: Option<RangeInclusive<Revision>> = None;
         for at in first..=last {
-            let from = at.checked_sub(1).map_or(Revision::FIRST.next().into(), |before| self.found[before].next());
-            let to = self.found.get(at).copied().unwrap_or(newest.next().into()).max(from);
-            let end = if to.sub == 0 { to.revision.previous() } else { to.revision };
+            let from = at
+                .checked_sub(1)
+                .map_or(Revision::FIRST.next().into(), |before| {
+                    self.found[before].next()
+                });
+            let to = self
+                .found
+                .get(at)
+                .copied()
+                .unwrap_or(newest.next().into())
+                .max(from);
+            let end = if to.sub == 0 {
+                to.revision.previous()
+            } else {
+                to.revision
+            };
             let unknown = self.first_unknown(from, to);
             if unknown.is_some() {
                 self.losses.unknown_until = Some(end);
             }
-            let known = self.losses.changes.range(from..to).next().map(|(id, _)| *id);
+            let known = self
+                .losses
+                .changes
+                .range(from..to)
+                .next()
+                .map(|(id, _)| *id);
             if let Some(start) = known.into_iter().chain(unknown).min() {
                 lost = Some(lost.map_or(start.revision, |lost| *lost.start())..=end);
             }
@@ -216,12 +271,16 @@ impl Survey {
             let mut batch = Batch::default();
             if puts.contains(&record.id) && lease.is_none_or(has_lease) {
                 bytes += record.logical_bytes();
-                self.losses.doubtful.extend((Some(record.id.revision) <= self.losses.unknown_until).then_some(key));
+                self.losses
+                    .doubtful
+                    .extend((Some(record.id.revision) <= self.losses.unknown_until).then_some(key));
                 if record.previous.take().is_some() {
                     batch.put(Family::History, record.id.to_bytes(), record.encode());
                 }
             } else {
-                self.losses.stale.extend(puts.contains(&record.id).then_some(key));
+                self.losses
+                    .stale
+                    .extend(puts.contains(&record.id).then_some(key));
                 batch.delete(Family::History, record.id.to_bytes());
             }
             engine.write(batch, Durability::Buffered)?;

@@ -42,7 +42,9 @@ impl Scrub {
     /// Returns the errors of [`verify`]. Damage is also reported to [`Store::on_damage`](crate::Store::on_damage). The
     /// step can be repeated.
     pub fn step(&mut self, engine: &dyn Engine, max_bytes: usize) -> Result<bool, Error> {
-        self.0 = self.next(engine, max_bytes).inspect_err(|error| engine.damage().raise(error))?;
+        self.0 = self
+            .next(engine, max_bytes)
+            .inspect_err(|error| engine.damage().raise(error))?;
         Ok(!matches!(self.0, Stage::Done))
     }
 

@@ -83,13 +83,19 @@ pub(crate) fn allows(more: u64) -> bool {
 
 /// Fails with `Canceled` unless the limit [`allows`] this much more work.
 pub(crate) fn check(more: u64) -> Result<(), EtcdError> {
-    if allows(more) { Ok(()) } else { Err(EtcdError::Canceled) }
+    if allows(more) {
+        Ok(())
+    } else {
+        Err(EtcdError::Canceled)
+    }
 }
 
 #[cfg(test)]
 mod tests {
     use stentor_proto::etcdserverpb::range_request::{SortOrder, SortTarget};
-    use stentor_proto::etcdserverpb::{DeleteRangeRequest, PutRequest, RangeRequest, ResponseHeader};
+    use stentor_proto::etcdserverpb::{
+        DeleteRangeRequest, PutRequest, RangeRequest, ResponseHeader,
+    };
 
     use super::*;
     use crate::engine::memory::MemoryEngine;
@@ -102,15 +108,32 @@ mod tests {
     fn emptied() -> (Store, RangeRequest) {
         let store = Store::open(MemoryEngine::default(), Default::default()).unwrap();
         for n in 0..KEYS {
-            store.put(PutRequest { key: format!("k{n}").into(), ..Default::default() }).unwrap();
+            store
+                .put(PutRequest {
+                    key: format!("k{n}").into(),
+                    ..Default::default()
+                })
+                .unwrap();
         }
         let revision = store.view().revision().get();
         store.delete_range(everything()).unwrap();
-        (store, RangeRequest { key: "k".into(), range_end: "l".into(), revision, ..Default::default() })
+        (
+            store,
+            RangeRequest {
+                key: "k".into(),
+                range_end: "l".into(),
+                revision,
+                ..Default::default()
+            },
+        )
     }
 
     fn everything() -> DeleteRangeRequest {
-        DeleteRangeRequest { key: "k".into(), range_end: "l".into(), ..Default::default() }
+        DeleteRangeRequest {
+            key: "k".into(),
+            range_end: "l".into(),
+            ..Default::default()
+        }
     }
 
     #[test]
@@ -125,12 +148,21 @@ mod tests {
         let (store, old) = emptied();
         let sort_target = SortTarget::Value.into();
         let sort_order = SortOrder::Descend.into();
-        let sorted = RangeRequest { sort_target, sort_order, ..old.clone() };
+        let sorted = RangeRequest {
+            sort_target,
+            sort_order,
+            ..old.clone()
+        };
         for request in [old, sorted] {
-            let read = || Encoder::range(&store.view(), &request, &ResponseHeader::default())?.into_vec();
+            let read =
+                || Encoder::range(&store.view(), &request, &ResponseHeader::default())?.into_vec();
             for most in [1_000, 200_000] {
                 let (result, work) = measure(|| within(most, read));
-                assert!(matches!(result, Err(Error::Refused(EtcdError::Canceled))) && work < most + 50_000, "{work}");
+                assert!(
+                    matches!(result, Err(Error::Refused(EtcdError::Canceled)))
+                        && work < most + 50_000,
+                    "{work}"
+                );
             }
             let (result, work) = measure(read);
             assert!(result.is_ok() && work > KEYS * KEY, "{work}");

@@ -18,7 +18,11 @@ fn key(n: u64) -> String {
 }
 
 fn put(n: u64) -> PutRequest {
-    PutRequest { key: key(n).into(), value: vec![b'v'; 256].into(), ..Default::default() }
+    PutRequest {
+        key: key(n).into(),
+        value: vec![b'v'; 256].into(),
+        ..Default::default()
+    }
 }
 
 fn filled(directory: &TempDir) -> Store {
@@ -53,7 +57,12 @@ fn gets_allocate_a_bounded_number_of_times() {
     let directory = tempfile::tempdir().unwrap();
     let store = filled(&directory);
     let view = store.view();
-    let requests: Vec<_> = (0..KEYS).map(|n| RangeRequest { key: key(n * 7).into(), ..Default::default() }).collect();
+    let requests: Vec<_> = (0..KEYS)
+        .map(|n| RangeRequest {
+            key: key(n * 7).into(),
+            ..Default::default()
+        })
+        .collect();
     let each = allocations_each(KEYS, |n| {
         let found = view.range(&requests[n as usize]).unwrap();
         assert_eq!(found.count, 1);

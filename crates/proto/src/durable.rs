@@ -8,12 +8,18 @@ use std::path::Path;
 
 /// Syncs a directory or a file. Does nothing on Windows, which can sync only files that are open for writing.
 pub fn sync(path: &Path) -> io::Result<()> {
-    if cfg!(windows) { Ok(()) } else { File::open(path)?.sync_all() }
+    if cfg!(windows) {
+        Ok(())
+    } else {
+        File::open(path)?.sync_all()
+    }
 }
 
 /// Returns the directory that contains a path, which is `.` for a bare name.
 pub fn parent(path: &Path) -> &Path {
-    path.parent().filter(|parent| !parent.as_os_str().is_empty()).unwrap_or(Path::new("."))
+    path.parent()
+        .filter(|parent| !parent.as_os_str().is_empty())
+        .unwrap_or(Path::new("."))
 }
 
 /// Renames a file or a directory, and syncs the new name. Sync the content first, or a crash may leave that name on

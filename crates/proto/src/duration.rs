@@ -59,7 +59,11 @@ pub fn parse_duration(text: &str) -> Result<Duration, ParseDurationError> {
             .ok_or(ParseDurationError::TooLong)?;
         rest = tail;
     }
-    if is_negative && nanos > 0 { Err(ParseDurationError::Negative) } else { Ok(Duration::from_nanos(nanos)) }
+    if is_negative && nanos > 0 {
+        Err(ParseDurationError::Negative)
+    } else {
+        Ok(Duration::from_nanos(nanos))
+    }
 }
 
 pub(crate) fn is_of_number(c: char) -> bool {
@@ -74,12 +78,22 @@ pub(crate) fn is_decimal(number: &str) -> bool {
 /// Multiplies a decimal number by a unit, and rounds down. Returns `None` if the result is too large.
 pub(crate) fn multiply(number: &str, unit: u64) -> Option<u64> {
     let (whole, fraction) = number.split_once('.').unwrap_or((number, ""));
-    let whole = if whole.is_empty() { 0 } else { whole.parse::<u64>().ok()? };
+    let whole = if whole.is_empty() {
+        0
+    } else {
+        whole.parse::<u64>().ok()?
+    };
     // All units are below 10^15, so further digits have no effect.
     let fraction = fraction.get(..15).unwrap_or(fraction);
-    let numerator = if fraction.is_empty() { 0 } else { fraction.parse::<u128>().ok()? };
+    let numerator = if fraction.is_empty() {
+        0
+    } else {
+        fraction.parse::<u128>().ok()?
+    };
     let part = numerator * u128::from(unit) / 10_u128.pow(fraction.len() as u32);
-    whole.checked_mul(unit)?.checked_add(u64::try_from(part).ok()?)
+    whole
+        .checked_mul(unit)?
+        .checked_add(u64::try_from(part).ok()?)
 }
 
 fn unit_nanos(unit: &str) -> Result<u64, ParseDurationError> {
@@ -123,7 +137,11 @@ mod tests {
             ("0s", 0),
             ("-0s", 0),
         ] {
-            assert_eq!(parse_duration(text), Ok(Duration::from_nanos(nanos)), "{text:?}");
+            assert_eq!(
+                parse_duration(text),
+                Ok(Duration::from_nanos(nanos)),
+                "{text:?}"
+            );
         }
     }
 

@@ -138,6 +138,9 @@ mod tests {
             assert_eq!(EtcdError::from_text(error.text()), Some(error));
             assert_eq!(error.to_string(), error.text());
         }
-        assert_eq!(EtcdError::from_text("etcdserver: key is not provided "), None);
+        assert_eq!(
+            EtcdError::from_text("etcdserver: key is not provided "),
+            None
+        );
     }
 }

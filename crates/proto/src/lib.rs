@@ -60,7 +60,13 @@ pub use range::{KeyInterval, RangeEnd};
 pub use revision::Revision;
 pub use size::{ParseSizeError, parse_size};
 
-#[allow(missing_docs, unreachable_pub, clippy::all, clippy::unwrap_used, rust_2018_idioms)]
+#[allow(
+    missing_docs,
+    unreachable_pub,
+    clippy::all,
+    clippy::unwrap_used,
+    rust_2018_idioms
+)]
 mod generated {
     pub mod mvccpb {
         include!("generated/mvccpb.rs");

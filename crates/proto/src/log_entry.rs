@@ -41,7 +41,9 @@ pub enum LogEntryError {
     )]
     TooNew(u8),
     /// The entry has an operation from a newer version.
-    #[error("the log has an entry of a type that this version doesn't support: run a newer version")]
+    #[error(
+        "the log has an entry of a type that this version doesn't support: run a newer version"
+    )]
     UnknownKind,
     /// The entry is truncated or corrupt.
     #[error("the log has an entry that can't be read ({0})")]
@@ -80,7 +82,11 @@ pub fn split(mut bytes: Bytes) -> Result<(ProposalId, Bytes), LogEntryError> {
 /// [`LogEntryError::Malformed`], [`LogEntryError::UnknownKind`].
 pub fn decode(rest: Bytes) -> Result<LogEntry, LogEntryError> {
     let entry = LogEntry::decode(rest).map_err(|e| LogEntryError::Malformed(e.to_string()))?;
-    entry.op.as_ref().and_then(introduced_in).ok_or(LogEntryError::UnknownKind)?;
+    entry
+        .op
+        .as_ref()
+        .and_then(introduced_in)
+        .ok_or(LogEntryError::UnknownKind)?;
     Ok(entry)
 }
 
@@ -139,7 +145,12 @@ mod tests {
 
     #[test]
     fn log_entries_survive_encoding_and_invalid_ones_are_refused() {
-        let put = PutRequest { key: "k".into(), value: "v".into(), lease: 3, ..Default::default() };
+        let put = PutRequest {
+            key: "k".into(),
+            value: "v".into(),
+            lease: 3,
+            ..Default::default()
+        };
         let entry = LogEntry {
             time_unix_ms: 17,
             user: "alice".into(),
@@ -148,21 +159,42 @@ mod tests {
             records_user: true,
             op: Some(Op::Put(put)),
         };
-        let id = ProposalId { member_id: 7, number: u64::MAX };
+        let id = ProposalId {
+            member_id: 7,
+            number: u64::MAX,
+        };
         let bytes = encode(id, &entry);
-        assert_eq!(bytes[..HEAD], *b"\x01\0\0\0\0\0\0\0\x07\xff\xff\xff\xff\xff\xff\xff\xff");
+        assert_eq!(
+            bytes[..HEAD],
+            *b"\x01\0\0\0\0\0\0\0\x07\xff\xff\xff\xff\xff\xff\xff\xff"
+        );
         let (found, rest) = split(bytes.clone()).unwrap();
         assert_eq!((found, decode(rest.clone())), (id, Ok(entry)));
-        assert!(matches!(decode(rest.slice(..rest.len() - 1)), Err(LogEntryError::Malformed(_))));
-        assert_eq!(split(Bytes::from_static(&[2, 1])), Err(LogEntryError::TooNew(2)));
+        assert!(matches!(
+            decode(rest.slice(..rest.len() - 1)),
+            Err(LogEntryError::Malformed(_))
+        ));
+        assert_eq!(
+            split(Bytes::from_static(&[2, 1])),
+            Err(LogEntryError::TooNew(2))
+        );
         // prost decodes an unknown operation as an empty message.
         assert_eq!(decode(Bytes::new()), Err(LogEntryError::UnknownKind));
         for op in [Op::Member(Default::default()), Op::Auth(Default::default())] {
-            let entry = LogEntry { op: Some(op), ..LogEntry::default() };
-            assert_eq!(decode(entry.encode_to_vec().into()), Err(LogEntryError::UnknownKind));
+            let entry = LogEntry {
+                op: Some(op),
+                ..LogEntry::default()
+            };
+            assert_eq!(
+                decode(entry.encode_to_vec().into()),
+                Err(LogEntryError::UnknownKind)
+            );
         }
         for cut in [0, 1, HEAD - 1] {
-            assert!(matches!(split(bytes.slice(..cut)), Err(LogEntryError::Malformed(_))));
+            assert!(matches!(
+                split(bytes.slice(..cut)),
+                Err(LogEntryError::Malformed(_))
+            ));
         }
     }
 }

@@ -30,17 +30,26 @@ const NOTHING: &[u8] = b"\x01";
 impl KeyInterval {
     /// Selects a single key.
     pub fn key(key: impl Into<Bytes>) -> KeyInterval {
-        KeyInterval { start: key.into(), end: RangeEnd::Single }
+        KeyInterval {
+            start: key.into(),
+            end: RangeEnd::Single,
+        }
     }
 
     /// Selects the keys from `start` (inclusive) to `end` (exclusive). Empty if `end` is not above `start`.
     pub fn interval(start: impl Into<Bytes>, end: impl Into<Bytes>) -> KeyInterval {
-        KeyInterval { start: start.into(), end: RangeEnd::Before(end.into()) }
+        KeyInterval {
+            start: start.into(),
+            end: RangeEnd::Before(end.into()),
+        }
     }
 
     /// Selects every key at or above `start`.
     pub fn from_key(start: impl Into<Bytes>) -> KeyInterval {
-        KeyInterval { start: start.into(), end: RangeEnd::Unbounded }
+        KeyInterval {
+            start: start.into(),
+            end: RangeEnd::Unbounded,
+        }
     }
 
     /// Selects every key.
@@ -138,7 +147,10 @@ impl KeyInterval {
 
     /// Returns whether a key could be in both ranges.
     pub fn overlaps(&self, other: &KeyInterval) -> bool {
-        !self.is_empty() && !other.is_empty() && !self.ends_before(&other.start) && !other.ends_before(&self.start)
+        !self.is_empty()
+            && !other.is_empty()
+            && !self.ends_before(&other.start)
+            && !other.ends_before(&self.start)
     }
 }
 
@@ -163,12 +175,22 @@ mod tests {
         assert_eq!(end(b"a"), "b");
         assert_eq!(end(b"a\xff\xff"), "b");
         assert_eq!(end(b"\xff\xff"), "\0");
-        assert_eq!(KeyInterval::prefix("").to_wire(), ("\0".into(), "\0".into()));
+        assert_eq!(
+            KeyInterval::prefix("").to_wire(),
+            ("\0".into(), "\0".into())
+        );
     }
 
     #[test]
     fn empty_ranges_stay_empty_on_the_wire() {
-        for (start, end) in [("b", ""), ("b", "\0"), ("", ""), ("\0", "\0"), ("b", "a"), ("b", "b")] {
+        for (start, end) in [
+            ("b", ""),
+            ("b", "\0"),
+            ("", ""),
+            ("\0", "\0"),
+            ("b", "a"),
+            ("b", "b"),
+        ] {
             let (key, range_end) = KeyInterval::interval(start, end).to_wire();
             let read = KeyInterval::from_wire(key, range_end);
             assert!(read.is_empty(), "{start:?} to {end:?} became {read:?}");
@@ -177,10 +199,16 @@ mod tests {
 
     #[test]
     fn ranges_overlap_if_they_share_a_key() {
-        let keys: Vec<Bytes> = ["a", "a\0", "aa", "b", "c"].into_iter().map(Bytes::from).collect();
+        let keys: Vec<Bytes> = ["a", "a\0", "aa", "b", "c"]
+            .into_iter()
+            .map(Bytes::from)
+            .collect();
         let mut ranges: Vec<KeyInterval> = keys.iter().cloned().map(KeyInterval::key).collect();
         ranges.extend(keys.iter().cloned().map(KeyInterval::from_key));
-        ranges.extend(keys.iter().flat_map(|a| keys.iter().map(|b| KeyInterval::interval(a.clone(), b.clone()))));
+        ranges.extend(keys.iter().flat_map(|a| {
+            keys.iter()
+                .map(|b| KeyInterval::interval(a.clone(), b.clone()))
+        }));
         for a in &ranges {
             for b in &ranges {
                 // Any two of these ranges that overlap have one of the keys in common.

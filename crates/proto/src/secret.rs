@@ -8,13 +8,20 @@ use crate::etcdserverpb::{
 #[cfg(feature = "internal")]
 use crate::storagepb::Login;
 
-debug_fields!(User { name, roles, options });
+debug_fields!(User {
+    name,
+    roles,
+    options
+});
 debug_fields!(AuthenticateRequest { name });
 debug_fields!(AuthenticateResponse { header });
 debug_fields!(AuthUserAddRequest { name, options });
 debug_fields!(AuthUserChangePasswordRequest { name });
 #[cfg(feature = "internal")]
-debug_fields!(Login { user, auth_revision });
+debug_fields!(Login {
+    user,
+    auth_revision
+});
 
 #[cfg(test)]
 mod tests {
@@ -25,14 +32,48 @@ mod tests {
         let name = "alice".to_owned();
         let secret = "secret".to_owned();
         let texts = [
-            format!("{:?}", AuthenticateRequest { name: name.clone(), password: secret.clone() }),
-            format!("{:?}", AuthenticateResponse { header: None, token: secret.clone() }),
-            format!("{:?}", AuthUserChangePasswordRequest { name, password: secret.clone(), ..Default::default() }),
-            format!("{:?}", User { password: secret.clone().into(), ..Default::default() }),
+            format!(
+                "{:?}",
+                AuthenticateRequest {
+                    name: name.clone(),
+                    password: secret.clone()
+                }
+            ),
+            format!(
+                "{:?}",
+                AuthenticateResponse {
+                    header: None,
+                    token: secret.clone()
+                }
+            ),
+            format!(
+                "{:?}",
+                AuthUserChangePasswordRequest {
+                    name,
+                    password: secret.clone(),
+                    ..Default::default()
+                }
+            ),
+            format!(
+                "{:?}",
+                User {
+                    password: secret.clone().into(),
+                    ..Default::default()
+                }
+            ),
             #[cfg(feature = "internal")]
-            format!("{:?}", Login { token: secret.clone(), ..Default::default() }),
+            format!(
+                "{:?}",
+                Login {
+                    token: secret.clone(),
+                    ..Default::default()
+                }
+            ),
         ];
         assert!(texts[0].contains("alice"));
-        assert!(texts.iter().all(|text| !text.contains(&secret)), "{texts:?}");
+        assert!(
+            texts.iter().all(|text| !text.contains(&secret)),
+            "{texts:?}"
+        );
     }
 }

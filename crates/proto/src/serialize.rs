@@ -16,7 +16,9 @@ pub fn base64<S: Serializer>(bytes: &[u8], to: S) -> Result<S::Ok, S::Error> {
 }
 
 pub(crate) fn watcher_state<S: Serializer>(state: &i32, to: S) -> Result<S::Ok, S::Error> {
-    to.serialize_str(state_name(WatcherState::try_from(*state).unwrap_or_default()))
+    to.serialize_str(state_name(
+        WatcherState::try_from(*state).unwrap_or_default(),
+    ))
 }
 
 /// Returns the name of a state in every output format.

@@ -51,7 +51,9 @@ pub fn parse_size(text: &str) -> Result<u64, ParseSizeError> {
         "ti" => 1 << 40,
         _ => return Err(ParseSizeError::UnknownUnit(unit.to_owned())),
     };
-    multiply(number, bytes).filter(|size| i64::try_from(*size).is_ok()).ok_or(ParseSizeError::TooLarge)
+    multiply(number, bytes)
+        .filter(|size| i64::try_from(*size).is_ok())
+        .ok_or(ParseSizeError::TooLarge)
 }
 
 #[cfg(test)]

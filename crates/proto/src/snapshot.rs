@@ -24,7 +24,8 @@ pub const HASH: u64 = 32;
 /// Name of the file that says which member a data directory belongs to.
 pub const MEMBER_FILE: &str = "identity";
 /// Content of that file in a directory with a snapshot to restore, until the server has restored it.
-pub const RESTORE_NOTE: &str = "This is a data directory of Stentor, with a snapshot that its first start restores.\n";
+pub const RESTORE_NOTE: &str =
+    "This is a data directory of Stentor, with a snapshot that its first start restores.\n";
 /// Maximum size of the header message in bytes.
 const MAX_HEADER: u32 = 64 << 10;
 
@@ -83,7 +84,10 @@ pub fn read_header(reader: &mut impl io::Read) -> Result<SnapshotHeader, HeaderE
     match header.format {
         FORMAT => Ok(header),
         0 => Err(HeaderError::Damaged("its header names no format")),
-        found => Err(HeaderError::TooNew { found, supported: FORMAT }),
+        found => Err(HeaderError::TooNew {
+            found,
+            supported: FORMAT,
+        }),
     }
 }
 
@@ -108,10 +112,15 @@ pub fn encode_restore(restore: &Restore) -> Vec<u8> {
 /// assert_eq!(read_restore(&mut file)?, None);
 /// # Ok::<(), stentor_proto::snapshot::HeaderError>(())
 /// ```
-pub fn read_restore(reader: &mut (impl io::Read + io::Seek)) -> Result<Option<Restore>, HeaderError> {
+pub fn read_restore(
+    reader: &mut (impl io::Read + io::Seek),
+) -> Result<Option<Restore>, HeaderError> {
     let begin = reader.stream_position()?;
     let mut magic = Vec::new();
-    reader.by_ref().take(RESTORE_MAGIC.len() as u64).read_to_end(&mut magic)?;
+    reader
+        .by_ref()
+        .take(RESTORE_MAGIC.len() as u64)
+        .read_to_end(&mut magic)?;
     if magic != RESTORE_MAGIC {
         reader.seek(io::SeekFrom::Start(begin))?;
         return Ok(None);
@@ -128,7 +137,10 @@ fn encode(magic: &[u8], message: &impl Message) -> Vec<u8> {
 }
 
 /// Decodes what follows the magic bytes.
-fn decode<M: Message + Default>(magic: &[u8], reader: &mut impl io::Read) -> Result<M, HeaderError> {
+fn decode<M: Message + Default>(
+    magic: &[u8],
+    reader: &mut impl io::Read,
+) -> Result<M, HeaderError> {
     let mut length = [0; 4];
     read(reader, &mut length)?;
     let len = u32::from_be_bytes(length);
@@ -139,7 +151,9 @@ fn decode<M: Message + Default>(magic: &[u8], reader: &mut impl io::Read) -> Res
     read(reader, &mut message)?;
     let mut sum = [0; 4];
     read(reader, &mut sum)?;
-    let crc = [magic, &length, &message].iter().fold(0, |crc, part| crc32c::crc32c_append(crc, part));
+    let crc = [magic, &length, &message]
+        .iter()
+        .fold(0, |crc, part| crc32c::crc32c_append(crc, part));
     if crc != u32::from_be_bytes(sum) {
         return Err(HeaderError::Damaged("the checksum of its header is wrong"));
     }
@@ -150,10 +164,16 @@ fn check_magic(magic: &[u8]) -> Result<(), HeaderError> {
     if magic == MAGIC {
         return Ok(());
     }
-    let found = magic.strip_prefix(ANY_VERSION).and_then(|rest| rest.first()).filter(|byte| byte.is_ascii_digit());
+    let found = magic
+        .strip_prefix(ANY_VERSION)
+        .and_then(|rest| rest.first())
+        .filter(|byte| byte.is_ascii_digit());
     match found {
         // A version of two or more digits is newer as well.
-        Some(digit) => Err(HeaderError::TooNew { found: u32::from(digit - b'0').max(FORMAT + 1), supported: FORMAT }),
+        Some(digit) => Err(HeaderError::TooNew {
+            found: u32::from(digit - b'0').max(FORMAT + 1),
+            supported: FORMAT,
+        }),
         None => Err(HeaderError::NotASnapshot),
     }
 }
@@ -190,14 +210,21 @@ mod tests {
             for bit in 0..8 {
                 let mut bad = good.clone();
                 bad[at] ^= 1 << bit;
-                assert!(read_header(&mut &bad[..]).is_err(), "bit {bit} of byte {at}");
+                assert!(
+                    read_header(&mut &bad[..]).is_err(),
+                    "bit {bit} of byte {at}"
+                );
             }
         }
     }
 
     #[test]
     fn restore_options_are_complete_or_refused() {
-        let restore = Restore { bump_revision: 7, token: "t".into(), ..Restore::default() };
+        let restore = Restore {
+            bump_revision: 7,
+            token: "t".into(),
+            ..Restore::default()
+        };
         let good = [&encode_restore(&restore)[..], MAGIC].concat();
         let read = |bytes: &[u8]| {
             let mut file = io::Cursor::new(bytes.to_vec());
@@ -209,21 +236,42 @@ mod tests {
         for at in 0..len {
             let cut = read(&good[..at]);
             // A file that ends within the magic bytes could also be a snapshot, so it has no restore options.
-            assert!(cut == Ok((None, 0)) && at < RESTORE_MAGIC.len() || cut.is_err(), "cut at {at}: {cut:?}");
+            assert!(
+                cut == Ok((None, 0)) && at < RESTORE_MAGIC.len() || cut.is_err(),
+                "cut at {at}: {cut:?}"
+            );
             let mut bad = good.clone();
             bad[at] ^= 1;
             let changed = read(&bad);
-            assert!(changed == Ok((None, 0)) && at < RESTORE_MAGIC.len() || changed.is_err(), "byte {at}: {changed:?}");
+            assert!(
+                changed == Ok((None, 0)) && at < RESTORE_MAGIC.len() || changed.is_err(),
+                "byte {at}: {changed:?}"
+            );
         }
     }
 
     #[test]
     fn later_formats_are_reported() {
-        let later = encode_header(&SnapshotHeader { format: 2, ..header() });
+        let later = encode_header(&SnapshotHeader {
+            format: 2,
+            ..header()
+        });
         let error = read_header(&mut &later[..]).unwrap_err();
-        assert!(matches!(error, HeaderError::TooNew { found: 2, supported: FORMAT }), "{error}");
+        assert!(
+            matches!(
+                error,
+                HeaderError::TooNew {
+                    found: 2,
+                    supported: FORMAT
+                }
+            ),
+            "{error}"
+        );
         let error = read_header(&mut &b"STENTORSNAP2\nand whatever follows"[..]).unwrap_err();
-        assert!(matches!(error, HeaderError::TooNew { found: 2, .. }), "{error}");
+        assert!(
+            matches!(error, HeaderError::TooNew { found: 2, .. }),
+            "{error}"
+        );
         assert!(error.to_string().contains("use the version that wrote it"));
         let error = read_header(&mut &b"STENTORSNAPS of something else"[..]).unwrap_err();
         assert!(matches!(error, HeaderError::NotASnapshot), "{error}");

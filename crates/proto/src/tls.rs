@@ -9,11 +9,14 @@ use std::sync::Arc;
 use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
 use rustls::client::{VerifierBuilderError, WebPkiServerVerifier, verify_server_name};
 use rustls::crypto::{self, CryptoProvider, WebPkiSupportedAlgorithms};
-use rustls::pki_types::{CertificateDer, CertificateRevocationListDer, ServerName, SubjectPublicKeyInfoDer, UnixTime};
+use rustls::pki_types::{
+    CertificateDer, CertificateRevocationListDer, ServerName, SubjectPublicKeyInfoDer, UnixTime,
+};
 use rustls::server::danger::{ClientCertVerified, ClientCertVerifier};
 use rustls::server::{ParsedCertificate, WebPkiClientVerifier};
 use rustls::{
-    CertificateError, DigitallySignedStruct, DistinguishedName, Error, OtherError, RootCertStore, SignatureScheme,
+    CertificateError, DigitallySignedStruct, DistinguishedName, Error, OtherError, RootCertStore,
+    SignatureScheme,
 };
 
 /// The certificates that one side of a connection trusts.
@@ -37,7 +40,11 @@ impl Trust {
         for certificate in &certificates {
             roots.add(certificate.clone())?;
         }
-        Ok(Trust { roots, certificates, crls: Vec::new() })
+        Ok(Trust {
+            roots,
+            certificates,
+            crls: Vec::new(),
+        })
     }
 }
 
@@ -62,9 +69,15 @@ pub trait Policy: Debug + Send + Sync + 'static {
     /// Returns the reason for refusing the certificate.
     fn check_chain(&self, _certificate: &CertificateDer<'_>, chain: Chain) -> Result<(), Error> {
         chain.verified.or_else(|refusal| {
-            let concerns_issuer = matches!(refusal, Error::InvalidCertificate(CertificateError::UnknownIssuer))
-                || cause(&refusal) == Some(&webpki::Error::CaUsedAsEndEntity);
-            if concerns_issuer && chain.is_listed { Ok(()) } else { Err(refusal) }
+            let concerns_issuer = matches!(
+                refusal,
+                Error::InvalidCertificate(CertificateError::UnknownIssuer)
+            ) || cause(&refusal) == Some(&webpki::Error::CaUsedAsEndEntity);
+            if concerns_issuer && chain.is_listed {
+                Ok(())
+            } else {
+                Err(refusal)
+            }
         })
     }
 
@@ -117,10 +130,22 @@ pub fn server_verifier(
     policy: impl Policy,
     provider: &Arc<CryptoProvider>,
 ) -> Result<Arc<dyn ServerCertVerifier>, VerifierBuilderError> {
-    let Some(Trust { roots, certificates, crls }) = trust else {
-        return Ok(Verifier::new(None::<Arc<WebPkiServerVerifier>>, Vec::new(), policy, provider));
+    let Some(Trust {
+        roots,
+        certificates,
+        crls,
+    }) = trust
+    else {
+        return Ok(Verifier::new(
+            None::<Arc<WebPkiServerVerifier>>,
+            Vec::new(),
+            policy,
+            provider,
+        ));
     };
-    let chains = WebPkiServerVerifier::builder_with_provider(roots.into(), provider.clone()).with_crls(crls).build()?;
+    let chains = WebPkiServerVerifier::builder_with_provider(roots.into(), provider.clone())
+        .with_crls(crls)
+        .build()?;
     Ok(Verifier::new(Some(chains), certificates, policy, provider))
 }
 
@@ -133,8 +158,14 @@ pub fn client_verifier(
     policy: impl Policy,
     provider: &Arc<CryptoProvider>,
 ) -> Result<Arc<dyn ClientCertVerifier>, VerifierBuilderError> {
-    let Trust { roots, certificates, crls } = trust;
-    let chains = WebPkiClientVerifier::builder_with_provider(roots.into(), provider.clone()).with_crls(crls).build()?;
+    let Trust {
+        roots,
+        certificates,
+        crls,
+    } = trust;
+    let chains = WebPkiClientVerifier::builder_with_provider(roots.into(), provider.clone())
+        .with_crls(crls)
+        .build()?;
     Ok(Verifier::new(chains, certificates, policy, provider))
 }
 
@@ -146,7 +177,9 @@ pub fn is_version_1(refusal: &Error) -> bool {
 /// Returns the error of webpki for which rustls has no variant.
 fn cause(refusal: &Error) -> Option<&webpki::Error> {
     match refusal {
-        Error::InvalidCertificate(CertificateError::Other(OtherError(cause))) => cause.downcast_ref(),
+        Error::InvalidCertificate(CertificateError::Other(OtherError(cause))) => {
+            cause.downcast_ref()
+        }
         _ => None,
     }
 }
@@ -168,7 +201,12 @@ impl<C> Verifier<C> {
         provider: &CryptoProvider,
     ) -> Arc<Self> {
         let algorithms = provider.signature_verification_algorithms;
-        Arc::new(Verifier { chains, listed, policy: Box::new(policy), algorithms })
+        Arc::new(Verifier {
+            chains,
+            listed,
+            policy: Box::new(policy),
+            algorithms,
+        })
     }
 
     /// Decides on a certificate whose chain webpki has `verified`. Only servers have a `name`.
@@ -181,13 +219,21 @@ impl<C> Verifier<C> {
         now: UnixTime,
     ) -> Result<(), Error> {
         let is_listed = self.listed.contains(certificate);
-        self.policy.check_chain(certificate, Chain { verified, is_listed })?;
+        self.policy.check_chain(
+            certificate,
+            Chain {
+                verified,
+                is_listed,
+            },
+        )?;
         if let Some(name) = name
             && !self.policy.waives_name(certificate, name)
         {
             verify_server_name(&ParsedCertificate::try_from(certificate)?, name)?;
         }
-        Ok(self.policy.check_requirements(certificate, intermediates, now)?)
+        Ok(self
+            .policy
+            .check_requirements(certificate, intermediates, now)?)
     }
 
     fn check_tls12_signature(
@@ -200,10 +246,18 @@ impl<C> Verifier<C> {
             return crypto::verify_tls12_signature(message, certificate, signed, &self.algorithms);
         };
         // rustls verifies with a bare key only for TLS 1.3.
-        let key = webpki::RawPublicKeyEntity::try_from(&key).map_err(|_| CertificateError::BadEncoding)?;
-        let of_scheme = self.algorithms.mapping.iter().filter(|(scheme, _)| *scheme == signed.scheme);
+        let key = webpki::RawPublicKeyEntity::try_from(&key)
+            .map_err(|_| CertificateError::BadEncoding)?;
+        let of_scheme = self
+            .algorithms
+            .mapping
+            .iter()
+            .filter(|(scheme, _)| *scheme == signed.scheme);
         let mut algorithms = of_scheme.flat_map(|(_, algorithms)| *algorithms);
-        if algorithms.any(|algorithm| key.verify_signature(*algorithm, message, signed.signature()).is_ok()) {
+        if algorithms.any(|algorithm| {
+            key.verify_signature(*algorithm, message, signed.signature())
+                .is_ok()
+        }) {
             Ok(HandshakeSignatureValid::assertion())
         } else {
             Err(CertificateError::BadSignature.into())
@@ -217,7 +271,9 @@ impl<C> Verifier<C> {
         signed: &DigitallySignedStruct,
     ) -> Result<HandshakeSignatureValid, Error> {
         match self.policy.public_key(certificate)? {
-            Some(key) => crypto::verify_tls13_signature_with_raw_key(message, &key, signed, &self.algorithms),
+            Some(key) => {
+                crypto::verify_tls13_signature_with_raw_key(message, &key, signed, &self.algorithms)
+            }
             None => crypto::verify_tls13_signature(message, certificate, signed, &self.algorithms),
         }
     }
@@ -235,11 +291,15 @@ impl ServerCertVerifier for Verifier<Option<Arc<WebPkiServerVerifier>>> {
         use CertificateError::{NotValidForName, NotValidForNameContext};
 
         if let Some(chains) = &self.chains {
-            let verified = match chains.verify_server_cert(certificate, intermediates, name, ocsp, now) {
-                // rustls checks the name last, so the chain is valid. The policy has a say about the name.
-                Ok(_) | Err(Error::InvalidCertificate(NotValidForName | NotValidForNameContext { .. })) => Ok(()),
-                Err(refusal) => Err(refusal),
-            };
+            let verified =
+                match chains.verify_server_cert(certificate, intermediates, name, ocsp, now) {
+                    // rustls checks the name last, so the chain is valid. The policy has a say about the name.
+                    Ok(_)
+                    | Err(Error::InvalidCertificate(
+                        NotValidForName | NotValidForNameContext { .. },
+                    )) => Ok(()),
+                    Err(refusal) => Err(refusal),
+                };
             self.check(certificate, intermediates, verified, Some(name), now)?;
         }
         Ok(ServerCertVerified::assertion())
@@ -279,7 +339,10 @@ impl ClientCertVerifier for Verifier<Arc<dyn ClientCertVerifier>> {
         intermediates: &[CertificateDer<'_>],
         now: UnixTime,
     ) -> Result<ClientCertVerified, Error> {
-        let verified = self.chains.verify_client_cert(certificate, intermediates, now).map(|_| ());
+        let verified = self
+            .chains
+            .verify_client_cert(certificate, intermediates, now)
+            .map(|_| ());
         self.check(certificate, intermediates, verified, None, now)?;
         Ok(ClientCertVerified::assertion())
     }

@@ -22,7 +22,10 @@ pub(crate) async fn main() -> Result<(), Box<dyn Error>> {
         listeners.push((name, listener));
     }
     let member = |name: &str| {
-        Server::builder().name(name).data_dir(directory.path().join(name)).initial_cluster(members.clone())
+        Server::builder()
+            .name(name)
+            .data_dir(directory.path().join(name))
+            .initial_cluster(members.clone())
     };
 
     // No member is ready without a majority, so all are started before any is awaited.
@@ -37,7 +40,11 @@ pub(crate) async fn main() -> Result<(), Box<dyn Error>> {
     // Every member sees a write, whichever one has received it.
     let client = servers[0].client();
     let first = client.put("/jobs/1", "queued").await?;
-    let job = servers[2].client().get("/jobs/1").await?.ok_or("the job is missing")?;
+    let job = servers[2]
+        .client()
+        .get("/jobs/1")
+        .await?
+        .ok_or("the job is missing")?;
     println!("c has {:?}", job.value_str());
 
     // Two members are still a majority. If c leads, it hands over before it stops.
@@ -46,10 +53,19 @@ pub(crate) async fn main() -> Result<(), Box<dyn Error>> {
 
     // The restarted member resumes from its directory, and gets the changes that it missed.
     let restarted = member("c").start().await?;
-    let mut events = restarted.client().watch(KeyRange::prefix("/jobs/")).from(first).await?.into_events();
+    let mut events = restarted
+        .client()
+        .watch(KeyRange::prefix("/jobs/"))
+        .from(first)
+        .await?
+        .into_events();
     for expected in ["queued", "done"] {
         let event = events.next().await.ok_or("the watch has ended")??;
-        println!("revision {}: {:?}", event.revision(), event.kv().value_str());
+        println!(
+            "revision {}: {:?}",
+            event.revision(),
+            event.kv().value_str()
+        );
         assert_eq!(event.kv().value_str(), Some(expected));
     }
 

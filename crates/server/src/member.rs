@@ -44,9 +44,15 @@ pub type ServePeers = Box<dyn Fn(&transport::Server, &App) + Send + Sync>;
 /// The data from which a member starts.
 pub(crate) enum Origin<'a> {
     /// A store and a Raft log. `joined` is for a member that has joined a cluster and has no data yet.
-    Raft { storage: Storage, joined: Option<&'a Joined> },
+    Raft {
+        storage: Storage,
+        joined: Option<&'a Joined>,
+    },
     /// A journal, and the cache that matches it.
-    Journal { attached: Box<Attached>, received: Arc<dyn Received> },
+    Journal {
+        attached: Box<Attached>,
+        received: Arc<dyn Received>,
+    },
 }
 
 /// A running member of a cluster. Dropping it stops the member and aborts its connections.
@@ -90,8 +96,20 @@ impl Member {
     ///
     /// # Errors
     /// Returns a [`StartError`] if the member can't be started.
-    pub fn new(storage: Storage, config: &Config, environment: Environment) -> Result<Member, StartError> {
-        Member::open(Origin::Raft { storage, joined: None }, config, environment, Metrics::new(config.metrics))
+    pub fn new(
+        storage: Storage,
+        config: &Config,
+        environment: Environment,
+    ) -> Result<Member, StartError> {
+        Member::open(
+            Origin::Raft {
+                storage,
+                joined: None,
+            },
+            config,
+            environment,
+            Metrics::new(config.metrics),
+        )
     }
 
     /// Opens the store and the log, and starts the background tasks. Call this in the runtime that serves the member.
@@ -106,37 +124,61 @@ impl Member {
         let stop_on_error = stop.clone().drop_guard();
         let of_node = metrics.node.clone();
         let (received, (node, mut tasks)) = match origin {
-            Origin::Raft { storage, joined } => {
-                (storage.received.clone(), Node::start(storage, &config.node, environment, of_node, joined, stop)?)
-            }
-            Origin::Journal { attached, received } => {
-                (received, Node::start_on_journal(*attached, &config.node, environment, of_node, stop)?)
-            }
+            Origin::Raft { storage, joined } => (
+                storage.received.clone(),
+                Node::start(storage, &config.node, environment, of_node, joined, stop)?,
+            ),
+            Origin::Journal { attached, received } => (
+                received,
+                Node::start_on_journal(*attached, &config.node, environment, of_node, stop)?,
+            ),
         };
         let hub = Hub::new(node.store().mvcc(), config.hub());
         // Clients are disconnected before the node stops, so that their running calls can finish.
         let serving = stop.child_token();
         let background = Background::new(stop.clone());
-        let coordination = Coordination::new(&node, hub.clone(), background.clone(), serving.clone());
-        let (routes, health) = grpc::routes(&node, config, &metrics, hub.clone(), coordination, &serving);
+        let coordination =
+            Coordination::new(&node, hub.clone(), background.clone(), serving.clone());
+        let (routes, health) =
+            grpc::routes(&node, config, &metrics, hub.clone(), coordination, &serving);
 
-        let sampler =
-            Sampler::new(hub.clone(), config.slow_watcher_time, metrics.clone(), node.local.environment.clone());
+        let sampler = Sampler::new(
+            hub.clone(),
+            config.slow_watcher_time,
+            metrics.clone(),
+            node.local.environment.clone(),
+        );
         let workers = node.local.environment.workers;
         let mut spawn = |workers: Workers, name, work: BoxFuture<'static, ()>| {
-            workers.spawn(name, work).map(|worker| tasks.push(worker)).map_err(StartError::Thread)
+            workers
+                .spawn(name, work)
+                .map(|worker| tasks.push(worker))
+                .map_err(StartError::Thread)
         };
-        spawn(Workers::Tasks, "waking", wake_streams(hub.clone(), stop.clone()).boxed())?;
+        spawn(
+            Workers::Tasks,
+            "waking",
+            wake_streams(hub.clone(), stop.clone()).boxed(),
+        )?;
         let checking = track_permissions(node.accounts.permission_changes(), hub.clone());
         spawn(Workers::Tasks, "permissions", until(stop, checking))?;
         let maintaining = maintain_memory(node.store().clone(), hub.clone(), metrics.clone());
-        spawn(workers, "watchers", until(stop, futures::future::join(sampler.run(), maintaining)))?;
+        spawn(
+            workers,
+            "watchers",
+            until(stop, futures::future::join(sampler.run(), maintaining)),
+        )?;
         if let Some(prefix) = config.prefix_metrics.clone() {
-            let exporting = prefix_usage::export(node.local.clone(), hub.clone(), prefix, metrics.clone());
+            let exporting =
+                prefix_usage::export(node.local.clone(), hub.clone(), prefix, metrics.clone());
             spawn(workers, "prefixes", until(stop, exporting))?;
         }
         if let Some(scheduler) = Scheduler::new(&node, config, &metrics.snapshots) {
-            spawn(Workers::Tasks, "snapshots", until(stop, scheduler.run().boxed()))?;
+            spawn(
+                Workers::Tasks,
+                "snapshots",
+                until(stop, scheduler.run().boxed()),
+            )?;
         }
         spawn(Workers::Tasks, "coordination", background.ended().boxed())?;
 
@@ -148,8 +190,17 @@ impl Member {
             stays_read_only: config.read_only_after_disk_failure,
         });
         // A relay doesn't know the limit of its source.
-        let max_txn_ops = if config.relay.is_some() { usize::MAX } else { config.node.max_txn_ops };
-        let interceptor = interceptor(&node, config.learner_serves, max_txn_ops, metrics.clients.clone());
+        let max_txn_ops = if config.relay.is_some() {
+            usize::MAX
+        } else {
+            config.node.max_txn_ops
+        };
+        let interceptor = interceptor(
+            &node,
+            config.learner_serves,
+            max_txn_ops,
+            metrics.clients.clone(),
+        );
         let console = config.console.map(console::router).unwrap_or_default();
         let gateway = match config.serves_json {
             true => gateway::router::<LocalGrpc>(config.max_message_bytes()).merge(console),
@@ -167,8 +218,16 @@ impl Member {
             client_rules: config.browser_rules.clone(),
             metrics_rules: config.metrics_browser_rules(),
             gateway,
-            clients: transport::Server::new(config.client_transport(), metrics.transport.clone(), serving),
-            peers: transport::Server::new(config.peer_transport(), metrics.transport.clone(), stop.clone()),
+            clients: transport::Server::new(
+                config.client_transport(),
+                metrics.transport.clone(),
+                serving,
+            ),
+            peers: transport::Server::new(
+                config.peer_transport(),
+                metrics.transport.clone(),
+                stop.clone(),
+            ),
             metrics,
             stop: stop_on_error.disarm(),
             audit_log: None,
@@ -179,7 +238,11 @@ impl Member {
     /// [`Member::with_audit_log`], which then also records forwarded calls.
     #[must_use]
     pub fn with_requests(self, requests: &Requests) -> Member {
-        Member { routes: requests.wrap(self.routes, &self.probe.hub), requests: Some(requests.clone()), ..self }
+        Member {
+            routes: requests.wrap(self.routes, &self.probe.hub),
+            requests: Some(requests.clone()),
+            ..self
+        }
     }
 
     /// Records the calls of clients on later listeners in an audit log.
@@ -187,7 +250,12 @@ impl Member {
     pub fn with_audit_log(self, log: AuditLog) -> Member {
         let interceptor = log.observe(self.interceptor, self.node.accounts.clone());
         let routes = log.wrap(self.routes, self.requests.clone());
-        Member { routes, interceptor, audit_log: Some(log), ..self }
+        Member {
+            routes,
+            interceptor,
+            audit_log: Some(log),
+            ..self
+        }
     }
 
     /// Serves clients on a listener. [`Member::set_serving`] announces this to health checks.
@@ -226,13 +294,17 @@ impl Member {
 
     /// Makes gRPC health checks report that clients are served.
     pub async fn set_serving(&self) {
-        self.health.set_service_status("", ServingStatus::Serving).await;
+        self.health
+            .set_service_status("", ServingStatus::Serving)
+            .await;
     }
 
     /// Makes gRPC health checks and /livez fail, for good.
     pub(crate) async fn set_stopping(&self) {
         self.probe.is_stopping.store(true, Ordering::Relaxed);
-        self.health.set_service_status("", ServingStatus::NotServing).await;
+        self.health
+            .set_service_status("", ServingStatus::NotServing)
+            .await;
     }
 
     /// Stops serving clients, and then stops the node. Returns whether all running calls were completed.
@@ -262,7 +334,10 @@ impl Member {
 
 /// Returns a task that runs `work` until the member stops.
 fn until(stop: &CancellationToken, work: impl Future + Send + 'static) -> BoxFuture<'static, ()> {
-    stop.clone().run_until_cancelled_owned(work).map(drop).boxed()
+    stop.clone()
+        .run_until_cancelled_owned(work)
+        .map(drop)
+        .boxed()
 }
 
 /// Lets idle watch streams check their permissions after each change.
@@ -299,15 +374,29 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn every_method_of_the_table_has_a_route() {
         let config = Config::from_flags(&[]).unwrap();
-        let environment = Environment { workers: Workers::Tasks, ..Environment::system() };
+        let environment = Environment {
+            workers: Workers::Tasks,
+            ..Environment::system()
+        };
         let member = Member::new(Disks::new().storage().unwrap(), &config, environment).unwrap();
         let routes = member.routes.clone();
         let is_routed = async |path: &str| {
-            let request = Request::post(path).header("content-type", "application/grpc").body(Body::empty()).unwrap();
-            let response = routes.clone().into_axum_router().oneshot(request).await.unwrap();
+            let request = Request::post(path)
+                .header("content-type", "application/grpc")
+                .body(Body::empty())
+                .unwrap();
+            let response = routes
+                .clone()
+                .into_axum_router()
+                .oneshot(request)
+                .await
+                .unwrap();
             // The fallback for unknown methods has no message.
             let headers = response.headers();
-            headers.get("grpc-status").is_none_or(|status| status != "12") || headers.contains_key("grpc-message")
+            headers
+                .get("grpc-status")
+                .is_none_or(|status| status != "12")
+                || headers.contains_key("grpc-message")
         };
         assert!(!is_routed("/etcdserverpb.KV/Unknown").await);
         // A relay adds its own service.

@@ -33,7 +33,10 @@ mod tests {
 
     #[test]
     fn version_parses_as_clients_do() {
-        let numbers: Vec<u32> = ETCD_VERSION.split('.').map(|part| part.parse().unwrap()).collect();
+        let numbers: Vec<u32> = ETCD_VERSION
+            .split('.')
+            .map(|part| part.parse().unwrap())
+            .collect();
         assert_eq!(numbers.len(), 3);
         assert!(numbers >= vec![3, 6, 0]);
         assert!(ETCD_VERSION.starts_with(&format!("{CLUSTER_VERSION}.")));

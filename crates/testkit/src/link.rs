@@ -11,7 +11,9 @@ use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize};
 use std::time::Duration;
 
 use parking_lot::Mutex;
-use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _, DuplexStream, ReadHalf, WriteHalf};
+use tokio::io::{
+    AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _, DuplexStream, ReadHalf, WriteHalf,
+};
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep, sleep_until};
 
@@ -109,7 +111,8 @@ impl Link {
 
     /// Ends all faults. If data was being dropped, this cuts the connections, since they can't continue after a gap.
     pub fn heal(&self) {
-        if self.0.drops_requests.swap(false, Relaxed) | self.0.drops_responses.swap(false, Relaxed) {
+        if self.0.drops_requests.swap(false, Relaxed) | self.0.drops_responses.swap(false, Relaxed)
+        {
             self.cut();
         }
         *self.0.cut_after.lock() = None;
@@ -138,7 +141,10 @@ impl Link {
     ///
     /// # Errors
     /// The link refuses connections, or `dial` fails.
-    pub fn connect<S: Stream>(&self, dial: impl FnOnce() -> io::Result<S>) -> io::Result<DuplexStream> {
+    pub fn connect<S: Stream>(
+        &self,
+        dial: impl FnOnce() -> io::Result<S>,
+    ) -> io::Result<DuplexStream> {
         let admission = self.admit()?;
         let (client, near) = tokio::io::duplex(self.0.piece_bytes());
         tokio::spawn(admission.carry(Box::new(near), Box::new(dial()?)));
@@ -157,7 +163,10 @@ impl Link {
             return Err(io::ErrorKind::ConnectionRefused.into());
         }
         self.0.open.fetch_add(1, Relaxed);
-        Ok(Admission { link: self.0.clone(), cuts })
+        Ok(Admission {
+            link: self.0.clone(),
+            cuts,
+        })
     }
 }
 
@@ -175,7 +184,11 @@ pub struct Admission {
 
 impl Admission {
     /// Forwards data in both directions, until one side closes the connection or it is cut.
-    pub fn carry(mut self, client: Box<dyn Stream>, server: Box<dyn Stream>) -> impl Future<Output = ()> + Send {
+    pub fn carry(
+        mut self,
+        client: Box<dyn Stream>,
+        server: Box<dyn Stream>,
+    ) -> impl Future<Output = ()> + Send {
         self.link.accepted.fetch_add(1, Relaxed);
         let (from_client, to_client) = tokio::io::split(client);
         let (from_server, to_server) = tokio::io::split(server);
@@ -243,8 +256,11 @@ impl Faults {
                 () = self.delay(sent, length) => {}
                 () = read_on => {}
             }
-            let cut_at =
-                if direction == Direction::Responses { self.cut_within(length) } else { self.sever_within(&piece) };
+            let cut_at = if direction == Direction::Responses {
+                self.cut_within(length)
+            } else {
+                self.sever_within(&piece)
+            };
             // If the receiver has closed the connection, its last data may still be under way. The other direction
             // delivers that, and then ends the connection.
             let _ = to.write_all(&piece[..cut_at.unwrap_or(length)]).await;
@@ -259,8 +275,14 @@ impl Faults {
     }
 
     /// Returns the next data with the time of its arrival, or `None` at the end. Cancel safe.
-    async fn read(&self, from: &mut ReadHalf<Box<dyn Stream>>, buffer: &mut [u8]) -> Option<(Instant, Vec<u8>)> {
-        let Ok(length @ 1..) = from.read(&mut buffer[..self.piece_bytes()]).await else { return None };
+    async fn read(
+        &self,
+        from: &mut ReadHalf<Box<dyn Stream>>,
+        buffer: &mut [u8],
+    ) -> Option<(Instant, Vec<u8>)> {
+        let Ok(length @ 1..) = from.read(&mut buffer[..self.piece_bytes()]).await else {
+            return None;
+        };
         Some((Instant::now(), buffer[..length].to_vec()))
     }
 
@@ -270,7 +292,11 @@ impl Faults {
 
     /// Returns how many bytes are buffered and forwarded at once.
     fn piece_bytes(&self) -> usize {
-        if matches!(self.mode(), Mode::Throttled(_)) { THROTTLED_BYTES } else { BUFFER_BYTES }
+        if matches!(self.mode(), Mode::Throttled(_)) {
+            THROTTLED_BYTES
+        } else {
+            BUFFER_BYTES
+        }
     }
 
     /// Waits until this many bytes may be forwarded.
@@ -279,7 +305,12 @@ impl Faults {
             return;
         }
         self.count_disruption();
-        let mode = self.mode.subscribe().wait_for(|mode| !matches!(mode, Mode::Held | Mode::Down)).await.map(|m| *m);
+        let mode = self
+            .mode
+            .subscribe()
+            .wait_for(|mode| !matches!(mode, Mode::Held | Mode::Down))
+            .await
+            .map(|m| *m);
         match mode {
             Ok(Mode::Slow(delay)) => sleep_until(sent + delay).await,
             Ok(Mode::Throttled(rate)) => sleep(Duration::from_secs(bytes as u64) / rate).await,
@@ -297,7 +328,10 @@ impl Faults {
 
     /// Returns how many bytes of a request arrive, if the connection is to be severed then.
     fn sever_within(&self, request: &[u8]) -> Option<usize> {
-        let (_, lost) = self.sever.lock().take_if(|(marker, _)| String::from_utf8_lossy(request).contains(*marker))?;
+        let (_, lost) = self
+            .sever
+            .lock()
+            .take_if(|(marker, _)| String::from_utf8_lossy(request).contains(*marker))?;
         Some(request.len().saturating_sub(lost))
     }
 
@@ -321,7 +355,11 @@ mod tests {
     }
 
     async fn arrives(from: &mut DuplexStream, to: &mut DuplexStream) -> bool {
-        from.write_u8(7).await.is_ok() && matches!(timeout(Duration::from_secs(60), to.read_u8()).await, Ok(Ok(7)))
+        from.write_u8(7).await.is_ok()
+            && matches!(
+                timeout(Duration::from_secs(60), to.read_u8()).await,
+                Ok(Ok(7))
+            )
     }
 
     #[tokio::test(start_paused = true)]
@@ -329,10 +367,15 @@ mod tests {
         let link = Link::default();
         let (mut client, mut server) = open(&link).await;
         link.drop_responses(true);
-        assert!(arrives(&mut client, &mut server).await && !arrives(&mut server, &mut client).await);
+        assert!(
+            arrives(&mut client, &mut server).await && !arrives(&mut server, &mut client).await
+        );
         link.heal();
         assert!(client.read_u8().await.is_err());
-        assert_eq!((link.connections(), link.accepted(), link.disruptions()), (0, 1, 2));
+        assert_eq!(
+            (link.connections(), link.accepted(), link.disruptions()),
+            (0, 1, 2)
+        );
     }
 
     #[tokio::test(start_paused = true)]
@@ -355,7 +398,10 @@ mod tests {
         let start = Instant::now();
         client.write_all(&vec![7; 10 * BUFFER_BYTES]).await.unwrap();
         drop(client);
-        assert_eq!(server.read_to_end(&mut Vec::new()).await.unwrap(), 10 * BUFFER_BYTES);
+        assert_eq!(
+            server.read_to_end(&mut Vec::new()).await.unwrap(),
+            10 * BUFFER_BYTES
+        );
         assert_eq!(start.elapsed(), Duration::from_secs(1));
     }
 

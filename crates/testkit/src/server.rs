@@ -79,7 +79,13 @@ impl TestServer {
     pub async fn start_with(flags: &[&str]) -> Result<TestServer, TestError> {
         let flags = flags.iter().map(|&flag| flag.to_owned()).collect();
         let (port, link, disks, running) = Default::default();
-        let server = TestServer { flags, port, link, disks, running };
+        let server = TestServer {
+            flags,
+            port,
+            link,
+            disks,
+            running,
+        };
         server.run().await?;
         Ok(server)
     }
@@ -89,7 +95,10 @@ impl TestServer {
         let disks = self.disks.lock().clone();
         let running = builder.spawn_task(disks, self.port.clone(), environment());
         let running = running.map_err(|error| TestError::Flags(error.to_string()))?;
-        running.ready().await.map_err(|error| TestError::Start(error.to_string()))?;
+        running
+            .ready()
+            .await
+            .map_err(|error| TestError::Start(error.to_string()))?;
         *self.running.lock() = Some(running);
         Ok(())
     }
@@ -97,14 +106,18 @@ impl TestServer {
     /// Creates a client with the default settings of [`ClientBuilder`].
     pub fn client(&self) -> Client {
         // The address and the seed are valid by construction.
-        self.builder().build().unwrap_or_else(|error| unreachable!("a client of the test server: {error:#}"))
+        self.builder()
+            .build()
+            .unwrap_or_else(|error| unreachable!("a client of the test server: {error:#}"))
     }
 
     /// Returns a builder for a client of this server. Its random jitter is the same in every run.
     pub fn builder(&self) -> ClientBuilder {
         let link = self.link.clone();
         let port = self.port.clone();
-        Client::builder([ADDRESS]).seed(1).connector(move |_| std::future::ready(link.connect(|| port.connect())))
+        Client::builder([ADDRESS])
+            .seed(1)
+            .connector(move |_| std::future::ready(link.connect(|| port.connect())))
     }
 
     /// Breaks every connection. Clients can reconnect immediately.
@@ -168,7 +181,9 @@ impl TestServer {
 
     /// Stops the server until [`restart`](Self::restart). Every connection breaks, and new ones are refused.
     pub async fn halt(&self) {
-        let Some(running) = self.running.lock().take() else { return };
+        let Some(running) = self.running.lock().take() else {
+            return;
+        };
         self.link.cut();
         // A server that has failed is stopped too.
         let _ = running.shutdown().await;
@@ -179,9 +194,19 @@ impl TestServer {
     ///
     /// # Errors
     /// [`TestError::Stopped`], [`TestError::Refused`].
-    pub async fn put(&self, key: impl IntoBytes, value: impl IntoBytes) -> Result<Revision, TestError> {
-        let request = PutRequest { key: key.into_bytes(), value: value.into_bytes(), ..PutRequest::default() };
-        let response = self.direct(async |channel| KvClient::new(channel).put(request).await).await?;
+    pub async fn put(
+        &self,
+        key: impl IntoBytes,
+        value: impl IntoBytes,
+    ) -> Result<Revision, TestError> {
+        let request = PutRequest {
+            key: key.into_bytes(),
+            value: value.into_bytes(),
+            ..PutRequest::default()
+        };
+        let response = self
+            .direct(async |channel| KvClient::new(channel).put(request).await)
+            .await?;
         Ok(revision_of(response.header))
     }
 
@@ -190,8 +215,13 @@ impl TestServer {
     /// # Errors
     /// [`TestError::Stopped`], [`TestError::Refused`].
     pub async fn delete(&self, key: impl IntoBytes) -> Result<Revision, TestError> {
-        let request = DeleteRangeRequest { key: key.into_bytes(), ..DeleteRangeRequest::default() };
-        let response = self.direct(async |channel| KvClient::new(channel).delete_range(request).await).await?;
+        let request = DeleteRangeRequest {
+            key: key.into_bytes(),
+            ..DeleteRangeRequest::default()
+        };
+        let response = self
+            .direct(async |channel| KvClient::new(channel).delete_range(request).await)
+            .await?;
         Ok(revision_of(response.header))
     }
 
@@ -201,8 +231,12 @@ impl TestServer {
     /// [`TestError::Stopped`]; [`TestError::Refused`] if it was compacted already.
     pub async fn compact(&self) -> Result<Revision, TestError> {
         let revision = self.revision();
-        let request = CompactionRequest { revision: revision.get(), physical: true };
-        self.direct(async |channel| KvClient::new(channel).compact(request).await).await?;
+        let request = CompactionRequest {
+            revision: revision.get(),
+            physical: true,
+        };
+        self.direct(async |channel| KvClient::new(channel).compact(request).await)
+            .await?;
         Ok(revision)
     }
 
@@ -212,7 +246,9 @@ impl TestServer {
     /// [`TestError::Stopped`]; [`TestError::Refused`] if the lease doesn't exist.
     pub async fn expire_lease(&self, id: i64) -> Result<(), TestError> {
         let request = LeaseRevokeRequest { id };
-        self.direct(async |channel| LeaseClient::new(channel).lease_revoke(request).await).await.map(drop)
+        self.direct(async |channel| LeaseClient::new(channel).lease_revoke(request).await)
+            .await
+            .map(drop)
     }
 
     /// Saves the current state of the store, for [`restore`](Self::restore).
@@ -220,7 +256,12 @@ impl TestServer {
     /// # Errors
     /// [`TestError::Stopped`], [`TestError::Refused`].
     pub fn save(&self) -> Result<SavedStore, TestError> {
-        let node = self.running.lock().as_ref().and_then(Server::node).ok_or(TestError::Stopped)?;
+        let node = self
+            .running
+            .lock()
+            .as_ref()
+            .and_then(Server::node)
+            .ok_or(TestError::Stopped)?;
         let store = node.store();
         let refused = |error: stentor_mvcc::Error| TestError::Refused(error.to_string());
         let mut reader = store.snapshot("testkit").map_err(refused)?;
@@ -241,7 +282,8 @@ impl TestServer {
         let failed = |error: &dyn fmt::Display| TestError::Start(error.to_string());
         let disks = Disks::new();
         let engine = MemoryEngine::open(&disks.engine()).map_err(|error| failed(&error))?;
-        snapshot::restore(&mut &saved.0[..], &engine, &RestoreOptions::default()).map_err(|error| failed(&error))?;
+        snapshot::restore(&mut &saved.0[..], &engine, &RestoreOptions::default())
+            .map_err(|error| failed(&error))?;
         drop(engine);
         disks.close();
         *self.disks.lock() = disks;
@@ -263,9 +305,9 @@ impl TestServer {
             return Err(TestError::Stopped);
         }
         let port = self.port.clone();
-        let channel = Endpoint::from_static(ADDRESS).connect_with_connector_lazy(tower::service_fn(move |_| {
-            std::future::ready(port.connect().map(TokioIo::new))
-        }));
+        let channel = Endpoint::from_static(ADDRESS).connect_with_connector_lazy(
+            tower::service_fn(move |_| std::future::ready(port.connect().map(TokioIo::new))),
+        );
         call(channel)
             .await
             .map(tonic::Response::into_inner)
@@ -292,17 +334,23 @@ fn environment() -> Environment {
 }
 
 fn revision_of(header: Option<ResponseHeader>) -> Revision {
-    header.and_then(|header| Revision::new(header.revision)).unwrap_or(Revision::FIRST)
+    header
+        .and_then(|header| Revision::new(header.revision))
+        .unwrap_or(Revision::FIRST)
 }
 
 impl fmt::Debug for TestServer {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("TestServer").field("revision", &self.revision()).finish_non_exhaustive()
+        f.debug_struct("TestServer")
+            .field("revision", &self.revision())
+            .finish_non_exhaustive()
     }
 }
 
 impl fmt::Debug for SavedStore {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("SavedStore").field("bytes", &self.0.len()).finish()
+        f.debug_struct("SavedStore")
+            .field("bytes", &self.0.len())
+            .finish()
     }
 }

@@ -11,7 +11,8 @@ use stentor_proto::Revision;
 use stentor_proto::etcdserverpb::WatchCreateRequest;
 use stentor_proto::mvccpb::KeyValue;
 use stentor_watch::engine::{
-    FillOutcome, History, HistoryView, Hub, HubOptions, Outbox, StoreRevisions, StreamOptions, WatchStream,
+    FillOutcome, History, HistoryView, Hub, HubOptions, Outbox, StoreRevisions, StreamOptions,
+    WatchStream,
 };
 
 #[global_allocator]
@@ -36,7 +37,9 @@ impl History for Recorded {
 
 impl HistoryView for Recorded {
     fn revision(&self) -> Revision {
-        self.0.last().map_or(Revision::FIRST, |record| record.id.revision)
+        self.0
+            .last()
+            .map_or(Revision::FIRST, |record| record.id.revision)
     }
 
     fn compacted(&self) -> Option<Revision> {
@@ -49,7 +52,10 @@ impl HistoryView for Recorded {
         to: Revision,
         take: &mut dyn FnMut(Record) -> ControlFlow<()>,
     ) -> Result<(), Error> {
-        let wanted = self.0.iter().filter(|record| (from..to.next().into()).contains(&record.id));
+        let wanted = self
+            .0
+            .iter()
+            .filter(|record| (from..to.next().into()).contains(&record.id));
         // Ignores whether the caller stopped early.
         let _ = wanted.cloned().try_for_each(take);
         Ok(())
@@ -72,7 +78,10 @@ fn pair(revision: i64, value_size: usize) -> KeyValue {
 }
 
 fn record(revision: i64) -> Record {
-    let id = ChangeId { revision: Revision::new(revision).unwrap_or_default(), sub: 0 };
+    let id = ChangeId {
+        revision: Revision::new(revision).unwrap_or_default(),
+        sub: 0,
+    };
     Record::put(id, 0, None, &pair(revision, 256))
 }
 
@@ -123,27 +132,40 @@ fn drain(stream: &mut WatchStream, sink: &mut Sink) {
 
 /// Opens streams with an equal share of `watchers`, and takes the responses to their creation.
 fn watching(hub: &Arc<Hub>, watchers: usize, key: impl Fn(usize) -> String) -> Vec<WatchStream> {
-    let mut streams: Vec<_> = (0..STREAMS).map(|_| WatchStream::open(hub, StreamOptions::default())).collect();
+    let mut streams: Vec<_> = (0..STREAMS)
+        .map(|_| WatchStream::open(hub, StreamOptions::default()))
+        .collect();
     for n in 0..watchers {
-        let request = WatchCreateRequest { key: key(n).into(), ..Default::default() };
+        let request = WatchCreateRequest {
+            key: key(n).into(),
+            ..Default::default()
+        };
         if let Some(stream) = streams.get_mut(n % STREAMS) {
             stream.create(request);
         }
     }
     let mut sink = Sink::default();
-    streams.iter_mut().for_each(|stream| drain(stream, &mut sink));
+    streams
+        .iter_mut()
+        .for_each(|stream| drain(stream, &mut sink));
     streams
 }
 
 fn empty() -> Arc<Hub> {
-    let tip = StoreRevisions { revision: Revision::FIRST, compacted: None };
+    let tip = StoreRevisions {
+        revision: Revision::FIRST,
+        compacted: None,
+    };
     Hub::with_history(Arc::new(Recorded([].into())), tip, HubOptions::default())
 }
 
 /// Encodes a change. This happens once per change, regardless of the number of watchers.
 #[divan::bench(args = [256, 4_096])]
 fn encode_change(bencher: Bencher<'_, '_>, value_size: usize) {
-    let id = ChangeId { revision: Revision::FIRST, sub: 0 };
+    let id = ChangeId {
+        revision: Revision::FIRST,
+        sub: 0,
+    };
     let pair = pair(2, value_size);
     bencher.bench_local(|| Record::put(id, 0, None, black_box(&pair)));
 }
@@ -168,18 +190,25 @@ fn commit_without_matches(bencher: Bencher<'_, '_>, watchers: usize) {
 #[divan::bench(args = [10, 1_000, 100_000])]
 fn deliver_event(bencher: Bencher<'_, '_>, watchers: usize) {
     let hub = empty();
-    let mut streams = watching(&hub, watchers, |_| "/registry/pods/default/web-0".to_owned());
+    let mut streams = watching(&hub, watchers, |_| {
+        "/registry/pods/default/web-0".to_owned()
+    });
     let mut revision = 1;
     let next = || {
         revision += 1;
         commit(revision)
     };
     let mut sink = Sink::default();
-    bencher.counter(ItemsCount::new(watchers)).with_inputs(next).bench_local_values(|commit| {
-        hub.committed(&commit);
-        hub.responded();
-        streams.iter_mut().for_each(|stream| drain(stream, &mut sink));
-    });
+    bencher
+        .counter(ItemsCount::new(watchers))
+        .with_inputs(next)
+        .bench_local_values(|commit| {
+            hub.committed(&commit);
+            hub.responded();
+            streams
+                .iter_mut()
+                .for_each(|stream| drain(stream, &mut sink));
+        });
     assert!(sink.responses >= watchers, "nothing was delivered");
 }
 
@@ -187,16 +216,29 @@ fn deliver_event(bencher: Bencher<'_, '_>, watchers: usize) {
 #[divan::bench(args = [true, false])]
 fn catch_up(bencher: Bencher<'_, '_>, cached: bool) {
     let records: Arc<[Record]> = (2..REVISIONS + 2).map(record).collect();
-    let tip = StoreRevisions { revision: Recorded(records.clone()).revision(), compacted: None };
+    let tip = StoreRevisions {
+        revision: Recorded(records.clone()).revision(),
+        compacted: None,
+    };
     let bytes = if cached { 16 << 20 } else { 0 };
-    let options = HubOptions { recent_bytes: 0, cache_bytes: bytes, ..HubOptions::default() };
+    let options = HubOptions {
+        recent_bytes: 0,
+        cache_bytes: bytes,
+        ..HubOptions::default()
+    };
     let hub = Hub::with_history(Arc::new(Recorded(records)), tip, options);
     let mut sink = Sink::default();
-    bencher.counter(ItemsCount::new(REVISIONS as usize)).bench_local(|| {
-        let mut stream = WatchStream::open(&hub, StreamOptions::default());
-        let key = "/registry/pods/default/web-0".into();
-        stream.create(WatchCreateRequest { key, start_revision: 1, ..Default::default() });
-        drain(&mut stream, black_box(&mut sink));
-        assert_eq!(stream.sent().events, REVISIONS as u64);
-    });
+    bencher
+        .counter(ItemsCount::new(REVISIONS as usize))
+        .bench_local(|| {
+            let mut stream = WatchStream::open(&hub, StreamOptions::default());
+            let key = "/registry/pods/default/web-0".into();
+            stream.create(WatchCreateRequest {
+                key,
+                start_revision: 1,
+                ..Default::default()
+            });
+            drain(&mut stream, black_box(&mut sink));
+            assert_eq!(stream.sent().events, REVISIONS as u64);
+        });
 }

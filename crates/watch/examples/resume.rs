@@ -17,30 +17,46 @@ const POSITION: &str = "/billing/position";
 /// Places orders, all in one revision.
 pub(crate) fn order(directory: &Path, items: &[&str]) -> Result<()> {
     let store = WatchableStore::open(directory)?;
-    store.txn().then_all(items.iter().map(|item| put(format!("/orders/{item}"), "1"))).commit()?;
+    store
+        .txn()
+        .then_all(items.iter().map(|item| put(format!("/orders/{item}"), "1")))
+        .commit()?;
     Ok(())
 }
 
 /// Writes the invoices that are missing, and returns them.
 pub(crate) fn bill(directory: &Path) -> Result<Vec<String>> {
     let store = WatchableStore::open(directory)?;
-    let saved = store.get(POSITION)?.and_then(|pair| Revision::new(pair.value_str()?.parse().ok()?));
+    let saved = store
+        .get(POSITION)?
+        .and_then(|pair| Revision::new(pair.value_str()?.parse().ok()?));
     let mut position = saved.unwrap_or(Revision::ZERO);
     // A service would leave out `until_now`, and wait for further orders.
-    let mut orders = store.watch(KeyRange::prefix("/orders/")).after(position).until_now();
+    let mut orders = store
+        .watch(KeyRange::prefix("/orders/"))
+        .after(position)
+        .until_now();
     let mut invoices = Vec::new();
     let mut unsaved = Vec::new();
     while let Some(event) = orders.blocking_next() {
         let event = event?;
         if event.is_put() {
-            let invoice = format!("/invoices/{}{}", event.revision(), event.kv().key().escape_ascii());
+            let invoice = format!(
+                "/invoices/{}{}",
+                event.revision(),
+                event.kv().key().escape_ascii()
+            );
             unsaved.push(put(&invoice, event.kv().value()));
             invoices.push(invoice);
         }
         // The revision is complete. Its invoices and the position are saved together, so a crash can't separate them.
         if orders.position() >= event.revision() {
             position = orders.position();
-            store.txn().then_all(unsaved.drain(..)).then(put(POSITION, position.to_string())).commit()?;
+            store
+                .txn()
+                .then_all(unsaved.drain(..))
+                .then(put(POSITION, position.to_string()))
+                .commit()?;
         }
     }
     // Older history is no longer needed.
@@ -55,7 +71,9 @@ fn main() -> Result<()> {
     let arguments: Vec<_> = std::env::args().skip(1).collect();
     match &arguments.iter().map(String::as_str).collect::<Vec<_>>()[..] {
         [directory, "order", items @ ..] => order(directory.as_ref(), items)?,
-        [directory, "bill"] => bill(directory.as_ref())?.iter().for_each(|invoice| println!("{invoice}")),
+        [directory, "bill"] => bill(directory.as_ref())?
+            .iter()
+            .for_each(|invoice| println!("{invoice}")),
         _ => eprintln!("usage: resume DIRECTORY order ITEM... | resume DIRECTORY bill"),
     }
     Ok(())

@@ -76,26 +76,44 @@ pub(crate) fn from_memory(
     phase: Phase,
     way: &mut Way,
 ) -> Result<Arc<Chunk>, Missed> {
-    let Watcher { ref span, options, from, .. } = *watcher;
+    let Watcher {
+        ref span,
+        options,
+        from,
+        ..
+    } = *watcher;
     if matches!(*way, Way::ScanTo(last) if last < from) {
         *way = Way::Undecided;
     }
     // The index comes before the chunks in memory: even there, many quiet watchers must not look at every change.
     let few = match way {
         Way::ScanTo(_) => None,
-        Way::Undecided | Way::Lookup => {
-            search(&*hub.history.view(), span, (from, to), FEW_CHANGES.min(hub.search_limit()))
-        }
+        Way::Undecided | Way::Lookup => search(
+            &*hub.history.view(),
+            span,
+            (from, to),
+            FEW_CHANGES.min(hub.search_limit()),
+        ),
     };
     let chunk = match few {
         Some(ids) => match hub.records_in_memory(&ids) {
             Some(records) => Some(Arc::new(Chunk::new(from, to, records).sparse(span.clone()))),
             // A chunk is of use only if it has one of them.
-            None => hub.chunks.get(from, Some(span)).filter(|chunk| ids.iter().any(|id| id.revision <= chunk.to)),
+            None => hub
+                .chunks
+                .get(from, Some(span))
+                .filter(|chunk| ids.iter().any(|id| id.revision <= chunk.to)),
         },
         None => hub.chunk_in_memory(from, Some(span)),
     };
-    let chunk = chunk.ok_or_else(|| Missed { span: span.clone(), options, from, to, way: *way, phase })?;
+    let chunk = chunk.ok_or_else(|| Missed {
+        span: span.clone(),
+        options,
+        from,
+        to,
+        way: *way,
+        phase,
+    })?;
     if *way == Way::Undecided && !chunk.is_sparse() {
         // Saves a search for each of the other responses from this chunk.
         *way = Way::ScanTo(chunk.to);
@@ -150,7 +168,12 @@ impl Missed {
     }
 
     /// Reads a sparse chunk, or finds that a scan is better.
-    fn look_up(&self, hub: &Hub, history: &dyn HistoryView, max_bytes: usize) -> Result<Lookup, ReadFailure> {
+    fn look_up(
+        &self,
+        hub: &Hub,
+        history: &dyn HistoryView,
+        max_bytes: usize,
+    ) -> Result<Lookup, ReadFailure> {
         let Missed { from, mut to, .. } = *self;
         let _reading = hub.chunks.read_lock(from, Some(&self.span)).lock();
         if let Some(chunk) = hub.chunks.get_sparse(from, &self.span) {
@@ -165,12 +188,17 @@ impl Missed {
             let ids = sorted_up_to(before.next_changes.to_vec(), to);
             return self.read_records(hub, history, &ids, to, max_bytes);
         }
-        let Some(mut ids) = history.changes_since(&self.span.range(), from, hub.search_limit()) else {
+        let Some(mut ids) = history.changes_since(&self.span.range(), from, hub.search_limit())
+        else {
             // The changes may all be at the start. Asking again halfway keeps the number of searches logarithmic.
             let halfway = Revision::new(from.get().midpoint(to.get())).unwrap_or(to);
             return Ok(Lookup::ScanTo(halfway));
         };
-        let has_half = || history.changes_since(&KeyInterval::all(), from, 2 * ids.len()).is_some();
+        let has_half = || {
+            history
+                .changes_since(&KeyInterval::all(), from, 2 * ids.len())
+                .is_some()
+        };
         if self.way == Way::Undecided && has_half() {
             return Ok(Lookup::ScanTo(to));
         }
@@ -193,11 +221,17 @@ impl Missed {
         let from = self.from;
         let mut builder = Builder::new(from, max_bytes);
         let mut rest = ids;
-        while rest.first().is_some_and(|next| builder.advance_to(next.revision)) {
+        while rest
+            .first()
+            .is_some_and(|next| builder.advance_to(next.revision))
+        {
             let next = &rest[..rest.len().min(builder.expected_records())];
             let records = history.records(next, max_bytes)?;
             if records.is_empty() {
-                return Err(InternalError::report(format_args!("history lacks a change that its index has")).into());
+                return Err(InternalError::report(format_args!(
+                    "history lacks a change that its index has"
+                ))
+                .into());
             }
             hub.totals.looked_up.add(records.len() as u64);
             rest = &rest[records.len()..];
@@ -214,7 +248,12 @@ impl Missed {
                 None => {}
             }
         }
-        let chunk = Arc::new(builder.finish(to).sparse(self.span.clone()).with_next_changes(ids));
+        let chunk = Arc::new(
+            builder
+                .finish(to)
+                .sparse(self.span.clone())
+                .with_next_changes(ids),
+        );
         if chunk.bytes() >= MIN_CACHED_BYTES || self.options.prev_kv() {
             hub.chunks.insert(chunk.clone());
         }
@@ -235,15 +274,22 @@ impl Missed {
             if self.phase == Phase::Replay && scanned % RECORDS_PER_YIELD == 0 {
                 std::thread::yield_now();
             }
-            let has_room = builder.push(record) && builder.larger_than(hub.max_revision_bytes()).is_none();
+            let has_room =
+                builder.push(record) && builder.larger_than(hub.max_revision_bytes()).is_none();
             if builder.larger_than(hub.large_revision_bytes()).is_some() {
                 one_at_a_time.get_or_insert_with(|| hub.large_reads.lock());
             }
-            if has_room { ControlFlow::Continue(()) } else { ControlFlow::Break(()) }
+            if has_room {
+                ControlFlow::Continue(())
+            } else {
+                ControlFlow::Break(())
+            }
         })?;
         hub.totals.scanned.add(scanned as u64);
         let chunk = Arc::new(match builder.larger_than(hub.max_revision_bytes()) {
-            Some(revision) => Chunk::outlined(self.from, revision, read_outline(history, revision)?),
+            Some(revision) => {
+                Chunk::outlined(self.from, revision, read_outline(history, revision)?)
+            }
             None => builder.finish(self.to),
         });
         hub.chunks.insert(chunk.clone());

@@ -40,6 +40,6 @@ pub use crate::outbox::Outbox;
 pub use crate::read::{Read, ReadDone};
 pub use crate::source::{PermissionCheck, Source, SourceItem, SourceWatch};
 pub use crate::stream::{
-    Authority, FanOut, FillOutcome, HeaderFn, OpenStream, StreamError, StreamOptions, StreamReport, WatchStream,
-    WatcherReport, WatcherState,
+    Authority, FanOut, FillOutcome, HeaderFn, OpenStream, StreamError, StreamOptions, StreamReport,
+    WatchStream, WatcherReport, WatcherState,
 };

@@ -19,7 +19,10 @@
 //! # }
 //! ```
 //!
-#![cfg_attr(feature = "store", doc = "Start with [`WatchableStore`], which explains resuming, durability and limits.")]
+#![cfg_attr(
+    feature = "store",
+    doc = "Start with [`WatchableStore`], which explains resuming, durability and limits."
+)]
 //! To serve watches to other programs, as Stentor's server does, use the [`engine`].
 //!
 //! # Features
@@ -52,7 +55,9 @@ mod watcher;
 
 #[cfg(feature = "store")]
 pub use {
-    stentor_proto::kv::{Deleted, EventKind, IntoBytes, KeyRange, KeyValue, Listing, Prev, Revision, WatchEvent},
+    stentor_proto::kv::{
+        Deleted, EventKind, IntoBytes, KeyRange, KeyValue, Listing, Prev, Revision, WatchEvent,
+    },
     store::{Error, Result, Watch, WatchableStore, txn},
 };
 

@@ -50,9 +50,19 @@ pub(crate) struct EventRange {
 
 impl EventRange {
     /// Returns `events` with one more at their end. `previous` is the size of its previous pair in bytes.
-    pub(crate) fn extended(events: Option<EventRange>, record: &Record, previous: Option<usize>) -> EventRange {
-        let (first, count, bytes) = events.map_or((record.id, 0, 0), |e| (e.first, e.count, e.bytes));
-        EventRange { first, last: record.id, count: count + 1, bytes: bytes + EncodedEvent::len_with(record, previous) }
+    pub(crate) fn extended(
+        events: Option<EventRange>,
+        record: &Record,
+        previous: Option<usize>,
+    ) -> EventRange {
+        let (first, count, bytes) =
+            events.map_or((record.id, 0, 0), |e| (e.first, e.count, e.bytes));
+        EventRange {
+            first,
+            last: record.id,
+            count: count + 1,
+            bytes: bytes + EncodedEvent::len_with(record, previous),
+        }
     }
 }
 
@@ -95,13 +105,22 @@ pub(crate) struct EncodedEvent<'a> {
 impl<'a> EncodedEvent<'a> {
     pub(crate) fn new(record: &'a Record, previous: Option<&'a [u8]>) -> EncodedEvent<'a> {
         let (head, previous_head) = EncodedEvent::heads(record, previous.map(<[u8]>::len));
-        EncodedEvent { head, pair: record.encoded_pair(), previous_head, previous: previous.unwrap_or_default() }
+        EncodedEvent {
+            head,
+            pair: record.encoded_pair(),
+            previous_head,
+            previous: previous.unwrap_or_default(),
+        }
     }
 
     /// Returns the encoded length of an event. `previous` is the size of its previous pair in bytes.
     pub(crate) fn len_with(record: &Record, previous: Option<usize>) -> usize {
         let field = |len: usize| 1 + encoded_len_varint(len as u64) + len;
-        let kind = if record.is_delete() { DELETE_TYPE.len() } else { 0 };
+        let kind = if record.is_delete() {
+            DELETE_TYPE.len()
+        } else {
+            0
+        };
         field(kind + field(record.encoded_pair().len()) + previous.map_or(0, field))
     }
 
@@ -119,7 +138,10 @@ impl<'a> EncodedEvent<'a> {
         }
         inner.push(&[PAIR_TAG]);
         inner.push_varint(pair.len() as u64);
-        let len = usize::from(inner.len) + pair.len() + usize::from(previous_head.len) + previous.unwrap_or(0);
+        let len = usize::from(inner.len)
+            + pair.len()
+            + usize::from(previous_head.len)
+            + previous.unwrap_or(0);
         let mut head = FieldHead::default();
         head.push(&[EVENT_TAG]);
         head.push_varint(len as u64);
@@ -128,19 +150,32 @@ impl<'a> EncodedEvent<'a> {
     }
 
     pub(crate) fn len(&self) -> usize {
-        usize::from(self.head.len) + self.pair.len() + usize::from(self.previous_head.len) + self.previous.len()
+        usize::from(self.head.len)
+            + self.pair.len()
+            + usize::from(self.previous_head.len)
+            + self.previous.len()
     }
 
     pub(crate) fn append_to(&self, out: &mut Vec<u8>) {
         out.reserve(self.len());
-        for piece in [self.head.as_slice(), self.pair, self.previous_head.as_slice(), self.previous] {
+        for piece in [
+            self.head.as_slice(),
+            self.pair,
+            self.previous_head.as_slice(),
+            self.previous,
+        ] {
             out.extend_from_slice(piece);
         }
     }
 
     /// Appends at most `max` bytes of the event, starting at offset `skip`.
     pub(crate) fn append_part(&self, mut skip: usize, mut max: usize, out: &mut Vec<u8>) {
-        for piece in [self.head.as_slice(), self.pair, self.previous_head.as_slice(), self.previous] {
+        for piece in [
+            self.head.as_slice(),
+            self.pair,
+            self.previous_head.as_slice(),
+            self.previous,
+        ] {
             let rest = piece.get(skip..).unwrap_or_default();
             skip = skip.saturating_sub(piece.len());
             let taken = &rest[..max.min(rest.len())];
@@ -170,7 +205,10 @@ mod tests {
     use super::*;
 
     fn records() -> Vec<Record> {
-        let id = |sub| ChangeId { revision: Revision::new(900).unwrap(), sub };
+        let id = |sub| ChangeId {
+            revision: Revision::new(900).unwrap(),
+            sub,
+        };
         let pair = |value: usize| KeyValue {
             key: "key".into(),
             value: vec![7; value].into(),
@@ -186,12 +224,24 @@ mod tests {
 
     #[test]
     fn encoded_events_equal_prost() {
-        let old = KeyValue { key: "key".into(), value: "old".into(), ..KeyValue::default() };
+        let old = KeyValue {
+            key: "key".into(),
+            value: "old".into(),
+            ..KeyValue::default()
+        };
         for previous in [None, Some(old)] {
             for watch_id in [0, 5, 300, -4] {
                 for fragment in [false, true] {
-                    let header = ResponseHeader { cluster_id: 1 << 60, revision: 900, ..ResponseHeader::default() };
-                    let field = WatchResponse { header: Some(header), ..Default::default() }.encode_to_vec();
+                    let header = ResponseHeader {
+                        cluster_id: 1 << 60,
+                        revision: 900,
+                        ..ResponseHeader::default()
+                    };
+                    let field = WatchResponse {
+                        header: Some(header),
+                        ..Default::default()
+                    }
+                    .encode_to_vec();
                     let encoded_previous = previous.as_ref().map(Message::encode_to_vec);
                     let mut ours = Vec::new();
                     append_head(&mut ours, &field, watch_id);
@@ -212,8 +262,13 @@ mod tests {
                             prev_kv: previous.clone(),
                         });
                     }
-                    let theirs =
-                        WatchResponse { header: Some(header), watch_id, fragment, events, ..Default::default() };
+                    let theirs = WatchResponse {
+                        header: Some(header),
+                        watch_id,
+                        fragment,
+                        events,
+                        ..Default::default()
+                    };
                     assert_eq!(ours, theirs.encode_to_vec());
                 }
             }

@@ -34,10 +34,20 @@ pub(crate) enum Request {
     /// The next events of a large response.
     Excerpt(Remaining),
     /// More of a watcher's events in an outlined revision, up to the change `last`.
-    Measure { measurement: Box<Measurement>, span: Span, options: Options, last: ChangeId },
+    Measure {
+        measurement: Box<Measurement>,
+        span: Span,
+        options: Options,
+        last: ChangeId,
+    },
     /// Previous key-value pairs of changes in a chunk. For a watcher, reads whole revisions until there are `enough`
     /// bytes and keeps only some of the pairs. For a large response, stops at `enough` bytes.
-    PrevKvs { watcher: Option<WatcherKey>, chunk: Arc<Chunk>, positions: Vec<u32>, enough: usize },
+    PrevKvs {
+        watcher: Option<WatcherKey>,
+        chunk: Arc<Chunk>,
+        positions: Vec<u32>,
+        enough: usize,
+    },
 }
 
 impl Request {
@@ -45,11 +55,15 @@ impl Request {
     fn skip_compacted(&self, history: &dyn HistoryView) -> Option<Found> {
         let (watcher, span, from) = match self {
             Request::Changes { watcher, missed } => (*watcher, &missed.span, missed.from),
-            Request::Measure { measurement, span, .. } => (measurement.watcher, span, measurement.next.revision),
+            Request::Measure {
+                measurement, span, ..
+            } => (measurement.watcher, span, measurement.next.revision),
             // These reads concern events that were found already.
             Request::Excerpt(_) | Request::PrevKvs { .. } => return None,
         };
-        let Err(ReadFailure::Compacted(compacted)) = ensure_kept(history, from) else { return None };
+        let Err(ReadFailure::Compacted(compacted)) = ensure_kept(history, from) else {
+            return None;
+        };
         let coverage = history.coverage(&span.range(), from, usize::MAX);
         (coverage == Coverage::Complete).then_some(Found::Unchanged { watcher, compacted })
     }
@@ -63,11 +77,24 @@ pub struct ReadDone {
 
 /// Data found by a [`Request`].
 pub(crate) enum Found {
-    Changes { watcher: WatcherKey, result: Result<Option<(Arc<Chunk>, Way)>, ReadFailure> },
-    Unchanged { watcher: WatcherKey, compacted: Revision },
+    Changes {
+        watcher: WatcherKey,
+        result: Result<Option<(Arc<Chunk>, Way)>, ReadFailure>,
+    },
+    Unchanged {
+        watcher: WatcherKey,
+        compacted: Revision,
+    },
     Excerpt(Result<Excerpt, ReadFailure>),
-    Measured { watcher: WatcherKey, result: Result<Measurement, ReadFailure> },
-    PrevKvs { watcher: Option<WatcherKey>, chunk: Arc<Chunk>, result: Result<Vec<(ChangeId, PrevKv)>, ReadFailure> },
+    Measured {
+        watcher: WatcherKey,
+        result: Result<Measurement, ReadFailure>,
+    },
+    PrevKvs {
+        watcher: Option<WatcherKey>,
+        chunk: Arc<Chunk>,
+        result: Result<Vec<(ChangeId, PrevKv)>, ReadFailure>,
+    },
 }
 
 /// Maximum number of previous pairs in a quick read.
@@ -92,26 +119,60 @@ impl Read {
         }
         let is_quick = self.is_quick();
         let found = match self.request {
-            Request::Changes { watcher, missed } => {
-                Found::Changes { watcher, result: missed.read(&self.hub, &*history, self.chunk_bytes) }
-            }
+            Request::Changes { watcher, missed } => Found::Changes {
+                watcher,
+                result: missed.read(&self.hub, &*history, self.chunk_bytes),
+            },
             Request::Excerpt(remaining) => Found::Excerpt(remaining.read(&*history)),
-            Request::Measure { measurement, span, options, last } => {
-                let result = measure(&*history, *measurement, (&span, options), last, self.chunk_bytes);
-                Found::Measured { watcher: measurement.watcher, result }
+            Request::Measure {
+                measurement,
+                span,
+                options,
+                last,
+            } => {
+                let result = measure(
+                    &*history,
+                    *measurement,
+                    (&span, options),
+                    last,
+                    self.chunk_bytes,
+                );
+                Found::Measured {
+                    watcher: measurement.watcher,
+                    result,
+                }
             }
-            Request::PrevKvs { watcher, chunk, positions, enough } => {
+            Request::PrevKvs {
+                watcher,
+                chunk,
+                positions,
+                enough,
+            } => {
                 let changes = Events::new(&chunk, &positions, None).map_err(ReadFailure::from);
                 let result = changes.and_then(|changes| {
                     // Late streams run out of cached pairs at the same change. One reads on, and the others wait for it.
                     let is_missing = |record: &&Record| {
-                        !is_quick && !is_creation(record) && self.hub.prev_kv_in_memory(record).is_none()
+                        !is_quick
+                            && !is_creation(record)
+                            && self.hub.prev_kv_in_memory(record).is_none()
                     };
                     let first = changes.records().find(is_missing);
-                    let _reading = first.map(|first| self.hub.chunks.read_lock(first.id.revision, None).lock());
-                    read_prev_kvs(&*history, &self.prev_kvs, &chunk, changes.records(), enough, watcher.is_some())
+                    let _reading = first
+                        .map(|first| self.hub.chunks.read_lock(first.id.revision, None).lock());
+                    read_prev_kvs(
+                        &*history,
+                        &self.prev_kvs,
+                        &chunk,
+                        changes.records(),
+                        enough,
+                        watcher.is_some(),
+                    )
                 });
-                Found::PrevKvs { watcher, chunk, result }
+                Found::PrevKvs {
+                    watcher,
+                    chunk,
+                    result,
+                }
             }
         };
         ReadDone { found }
@@ -131,7 +192,9 @@ fn measure(
     ensure_kept(history, from.revision)?;
     if history.revision() < last.revision {
         // An empty result would be mistaken for a revision without events.
-        return Err(ReadFailure::Failed("stentor: the store was replaced by an older one".to_owned()));
+        return Err(ReadFailure::Failed(
+            "stentor: the store was replaced by an older one".to_owned(),
+        ));
     }
     let mut bytes = 0;
     let mut result = Ok(());
@@ -147,7 +210,10 @@ fn measure(
         bytes += weight(&record);
         if span.contains(key) && options.pass(&record) {
             let needs_previous = options.prev_kv() && !is_creation(&record);
-            let previous_len = match needs_previous.then(|| previous(history, &record)).transpose() {
+            let previous_len = match needs_previous
+                .then(|| previous(history, &record))
+                .transpose()
+            {
                 Ok(pair) => pair.flatten().map(|pair| pair.encoded_len()),
                 Err(failure) => {
                     result = Err(failure);
@@ -155,7 +221,11 @@ fn measure(
                 }
             };
             bytes += previous_len.unwrap_or(0);
-            measurement.events = Some(EventRange::extended(measurement.events, &record, previous_len));
+            measurement.events = Some(EventRange::extended(
+                measurement.events,
+                &record,
+                previous_len,
+            ));
         }
         ControlFlow::Continue(())
     })?;
@@ -165,7 +235,10 @@ fn measure(
 /// Returns whether the change created its key. Then there is no previous pair, even if the key was deleted earlier in
 /// the same revision.
 pub(crate) fn is_creation(record: &Record) -> bool {
-    !record.is_delete() && record.pair().is_ok_and(|pair| pair.create_revision == pair.mod_revision)
+    !record.is_delete()
+        && record
+            .pair()
+            .is_ok_and(|pair| pair.create_revision == pair.mod_revision)
 }
 
 /// Reads the previous key-value pairs of changes until there are `enough` bytes, optionally in whole revisions. Beyond
@@ -183,7 +256,10 @@ fn read_prev_kvs<'r>(
     let mut bytes = 0;
     let mut ahead = Vec::new().into_iter();
     for (at, record) in records.iter().enumerate() {
-        let may_end = !whole_revisions || found.last().is_none_or(|(last, _)| last.revision != record.id.revision);
+        let may_end = !whole_revisions
+            || found
+                .last()
+                .is_none_or(|(last, _)| last.revision != record.id.revision);
         if bytes >= enough && may_end && !found.is_empty() {
             break;
         }
@@ -200,10 +276,18 @@ fn read_prev_kvs<'r>(
         let cached = cache.get(record.id);
         // The first few pairs tell how large the others will be.
         if cached.is_none() && ahead.len() == 0 && at >= FEW_PAIRS {
-            let room = if bytes < enough { enough - bytes } else { enough };
-            let count = (room / (bytes / at).max(1) + 1).min(records.len() - at).min(MAX_PAIRS_TOGETHER);
+            let room = if bytes < enough {
+                enough - bytes
+            } else {
+                enough
+            };
+            let count = (room / (bytes / at).max(1) + 1)
+                .min(records.len() - at)
+                .min(MAX_PAIRS_TOGETHER);
             if count > FEW_PAIRS {
-                ahead = history.pairs_before(&records[at..at + count], 2 * room)?.into_iter();
+                ahead = history
+                    .pairs_before(&records[at..at + count], 2 * room)?
+                    .into_iter();
             }
         }
         let pair = match ahead.next().flatten().or(cached) {
@@ -231,7 +315,10 @@ fn read_prev_kvs<'r>(
 /// Returns the state of a key before a change. Fails rather than reporting a missing pair as "didn't exist".
 fn previous(history: &dyn HistoryView, record: &Record) -> Result<Option<KeyValue>, ReadFailure> {
     let found = history.pair_before(record);
-    let Some(compacted) = history.compacted().filter(|&compacted| record.id.revision < compacted) else {
+    let Some(compacted) = history
+        .compacted()
+        .filter(|&compacted| record.id.revision < compacted)
+    else {
         return Ok(found?);
     };
     // Below the compacted revision the pair may be gone. It did exist, or the change would have created the key.
@@ -260,9 +347,24 @@ mod tests {
     fn a_large_revision_is_not_skipped_after_the_store_was_replaced_by_an_older_one() {
         let store = empty_store();
         let change = ChangeId::from(store.view().revision().next());
-        let measurement = Measurement { watcher: WatcherKey { slot: 0, generation: 0 }, next: change, events: None };
+        let measurement = Measurement {
+            watcher: WatcherKey {
+                slot: 0,
+                generation: 0,
+            },
+            next: change,
+            events: None,
+        };
         let span = Span::of(&KeyInterval::key("k"));
-        let read = || measure(&store.view(), measurement, (&span, Options::default()), change, 1_000);
+        let read = || {
+            measure(
+                &store.view(),
+                measurement,
+                (&span, Options::default()),
+                change,
+                1_000,
+            )
+        };
         assert!(matches!(read(), Err(ReadFailure::Failed(why)) if why.contains("replaced")));
         put_key(&store, "k", 0);
         assert!(read().unwrap().events.is_some());
@@ -273,24 +375,52 @@ mod tests {
         let store = empty_store();
         for n in 0..40 {
             let value = vec![0; 10_000].into();
-            store.put(PutRequest { key: format!("k{n:02}").into(), value, ..Default::default() }).unwrap();
+            store
+                .put(PutRequest {
+                    key: format!("k{n:02}").into(),
+                    value,
+                    ..Default::default()
+                })
+                .unwrap();
         }
         let first = store.view().revision().next();
         for n in 0..10 {
-            store.delete_range(DeleteRangeRequest { key: format!("k{n:02}").into(), ..Default::default() }).unwrap();
+            store
+                .delete_range(DeleteRangeRequest {
+                    key: format!("k{n:02}").into(),
+                    ..Default::default()
+                })
+                .unwrap();
         }
         store
-            .delete_range(DeleteRangeRequest { key: "k".into(), range_end: "l".into(), ..Default::default() })
+            .delete_range(DeleteRangeRequest {
+                key: "k".into(),
+                range_end: "l".into(),
+                ..Default::default()
+            })
             .unwrap();
         let view = store.view();
-        let records: Vec<_> = view.history(first, view.revision()).unwrap().map(Result::unwrap).collect();
+        let records: Vec<_> = view
+            .history(first, view.revision())
+            .unwrap()
+            .map(Result::unwrap)
+            .collect();
         assert_eq!(records.len(), 40);
         let chunk = Chunk::new(first, view.revision(), records.clone().into());
         let read = |from: usize, whole_revisions| {
-            let found =
-                read_prev_kvs(&view, &PrevKvCache::new(0), &chunk, records[from..].iter(), 32_000, whole_revisions)
-                    .unwrap();
-            let kept = found.iter().filter(|(_, prev_kv)| matches!(prev_kv, PrevKv::Pair(_))).count();
+            let found = read_prev_kvs(
+                &view,
+                &PrevKvCache::new(0),
+                &chunk,
+                records[from..].iter(),
+                32_000,
+                whole_revisions,
+            )
+            .unwrap();
+            let kept = found
+                .iter()
+                .filter(|(_, prev_kv)| matches!(prev_kv, PrevKv::Pair(_)))
+                .count();
             (found.len(), kept)
         };
         assert_eq!((read(0, true), read(0, false)), ((4, 4), (4, 4)));
@@ -309,11 +439,28 @@ mod tests {
         let hub = Hub::new(&store, Default::default());
         let view = store.view();
         let last = view.revision();
-        let records = view.history(last, last).unwrap().map(Result::unwrap).collect();
+        let records = view
+            .history(last, last)
+            .unwrap()
+            .map(Result::unwrap)
+            .collect();
         let chunk = Arc::new(Chunk::new(last, last, records));
-        let watcher = Some(WatcherKey { slot: 0, generation: 0 });
-        let request = Request::PrevKvs { watcher, chunk, positions: vec![0], enough: 1_000 };
-        let read = Read { hub: hub.clone(), prev_kvs: hub.prev_kvs(), chunk_bytes: 1_000, request };
+        let watcher = Some(WatcherKey {
+            slot: 0,
+            generation: 0,
+        });
+        let request = Request::PrevKvs {
+            watcher,
+            chunk,
+            positions: vec![0],
+            enough: 1_000,
+        };
+        let read = Read {
+            hub: hub.clone(),
+            prev_kvs: hub.prev_kvs(),
+            chunk_bytes: 1_000,
+            request,
+        };
         assert!(read.is_quick());
 
         let _other_read = hub.chunks.read_lock(last, None).lock();

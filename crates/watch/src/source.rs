@@ -32,7 +32,8 @@ pub trait Source: Send + Sync {
 
 /// Future for the ranges that a [`Source`] refuses, with the reasons. `None` ends the stream, so that the client
 /// resumes with new credentials.
-pub type PermissionCheck = Pin<Box<dyn Future<Output = Option<Vec<(KeyInterval, EtcdError)>>> + Send>>;
+pub type PermissionCheck =
+    Pin<Box<dyn Future<Output = Option<Vec<(KeyInterval, EtcdError)>>> + Send>>;
 
 /// A watch at the [`Source`], which yields the events of one remote watcher. Polled only while the client can take more data.
 pub trait SourceWatch: Send {

@@ -12,5 +12,11 @@ pub(crate) fn empty_store() -> Arc<Store> {
 
 /// Puts a key with a value of this size in bytes.
 pub(crate) fn put_key(store: &Store, key: &str, bytes: usize) {
-    store.put(PutRequest { key: key.to_owned().into(), value: vec![0; bytes].into(), ..Default::default() }).unwrap();
+    store
+        .put(PutRequest {
+            key: key.to_owned().into(),
+            value: vec![0; bytes].into(),
+            ..Default::default()
+        })
+        .unwrap();
 }

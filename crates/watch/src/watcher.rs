@@ -92,11 +92,25 @@ impl Watcher {
     /// Returns a request for the events from its cursor on.
     pub(crate) fn request(&self) -> WatchCreateRequest {
         let (key, range_end) = self.span.range().to_wire();
-        let filters = [(Options::NO_PUT, FilterType::Noput), (Options::NO_DELETE, FilterType::Nodelete)];
-        let filters = filters.iter().filter(|(flag, _)| self.options.has(*flag)).map(|(_, f)| *f as i32).collect();
+        let filters = [
+            (Options::NO_PUT, FilterType::Noput),
+            (Options::NO_DELETE, FilterType::Nodelete),
+        ];
+        let filters = filters
+            .iter()
+            .filter(|(flag, _)| self.options.has(*flag))
+            .map(|(_, f)| *f as i32)
+            .collect();
         let start_revision = self.from.get();
         let prev_kv = self.options.prev_kv();
-        WatchCreateRequest { key, range_end, start_revision, filters, prev_kv, ..Default::default() }
+        WatchCreateRequest {
+            key,
+            range_end,
+            start_revision,
+            filters,
+            prev_kv,
+            ..Default::default()
+        }
     }
 
     /// Records that events were sent.
@@ -133,7 +147,13 @@ impl Options {
             (has(FilterType::Noput), Options::NO_PUT),
             (has(FilterType::Nodelete), Options::NO_DELETE),
         ];
-        Options(flags.iter().filter(|(is_set, _)| *is_set).map(|(_, flag)| flag).sum())
+        Options(
+            flags
+                .iter()
+                .filter(|(is_set, _)| *is_set)
+                .map(|(_, flag)| flag)
+                .sum(),
+        )
     }
 
     fn has(self, flag: u8) -> bool {
@@ -164,11 +184,18 @@ impl Options {
 
     /// Returns the events that a change causes for one watcher.
     pub(crate) fn fan_out(self) -> FanOut {
-        FanOut { puts: u64::from(!self.has(Options::NO_PUT)), deletes: u64::from(!self.has(Options::NO_DELETE)) }
+        FanOut {
+            puts: u64::from(!self.has(Options::NO_PUT)),
+            deletes: u64::from(!self.has(Options::NO_DELETE)),
+        }
     }
 
     /// Returns whether the filters let a change pass.
     pub(crate) fn pass(self, record: &Record) -> bool {
-        !self.has(if record.is_delete() { Options::NO_DELETE } else { Options::NO_PUT })
+        !self.has(if record.is_delete() {
+            Options::NO_DELETE
+        } else {
+            Options::NO_PUT
+        })
     }
 }

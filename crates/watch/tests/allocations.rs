@@ -32,7 +32,10 @@ impl Outbox for Sink {
 #[test]
 fn delivery_does_not_allocate_per_watcher() {
     let [one, many] = [1, WATCHERS].map(allocations_of_an_event);
-    assert!(many <= one + 8, "{many} allocations for {WATCHERS} watchers, {one} for one");
+    assert!(
+        many <= one + 8,
+        "{many} allocations for {WATCHERS} watchers, {one} for one"
+    );
 }
 
 /// Counts the allocations from the commit of an event to its delivery to all watchers.
@@ -41,11 +44,18 @@ fn allocations_of_an_event(watchers: usize) -> u64 {
     let hub = Hub::new(&store, Default::default());
     let mut stream = WatchStream::open(&hub, StreamOptions::default());
     for _ in 0..watchers {
-        stream.create(WatchCreateRequest { key: "k".into(), ..Default::default() });
+        stream.create(WatchCreateRequest {
+            key: "k".into(),
+            ..Default::default()
+        });
     }
     let mut sink = Sink::default();
     deliver(&mut stream, &mut sink);
-    let put = || PutRequest { key: "k".into(), value: "v".into(), ..Default::default() };
+    let put = || PutRequest {
+        key: "k".into(),
+        value: "v".into(),
+        ..Default::default()
+    };
     // Buffers that are reused reach their final size first.
     for _ in 0..10 {
         store.put(put()).unwrap();

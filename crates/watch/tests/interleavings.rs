@@ -21,7 +21,9 @@ use stentor_mvcc::{ChangeId, Commit, Error, Observer as _, Record};
 use stentor_proto::Revision;
 use stentor_proto::etcdserverpb::WatchCreateRequest;
 use stentor_proto::mvccpb::KeyValue;
-use stentor_watch::engine::{History, HistoryView, Hub, HubOptions, StoreRevisions, StreamOptions, WatchStream};
+use stentor_watch::engine::{
+    History, HistoryView, Hub, HubOptions, StoreRevisions, StreamOptions, WatchStream,
+};
 
 /// The keys written by each commit. The first one gets revision 2.
 const COMMITS: [&[&str]; 3] = [&["a"], &["b", "a"], &["a"]];
@@ -35,9 +37,21 @@ fn at(revision: i64) -> Revision {
 }
 
 fn record(revision: i64, key: &str) -> Record {
-    let pair =
-        KeyValue { key: key.to_owned().into(), create_revision: 1, mod_revision: revision, ..KeyValue::default() };
-    Record::put(ChangeId { revision: at(revision), sub: 0 }, 0, None, &pair)
+    let pair = KeyValue {
+        key: key.to_owned().into(),
+        create_revision: 1,
+        mod_revision: revision,
+        ..KeyValue::default()
+    };
+    Record::put(
+        ChangeId {
+            revision: at(revision),
+            sub: 0,
+        },
+        0,
+        None,
+        &pair,
+    )
 }
 
 fn commits() -> Vec<Commit> {
@@ -70,7 +84,9 @@ struct Written {
 
 impl History for Written {
     fn view(&self) -> Box<dyn HistoryView> {
-        Box::new(Now { compacted: self.compacted.load(Ordering::SeqCst) })
+        Box::new(Now {
+            compacted: self.compacted.load(Ordering::SeqCst),
+        })
     }
 }
 
@@ -111,8 +127,18 @@ fn hub(recent_bytes: usize) -> Arc<Hub> {
 }
 
 fn hub_over(history: Arc<Written>, recent_bytes: usize) -> Arc<Hub> {
-    let tip = StoreRevisions { revision: at(1), compacted: None };
-    Hub::with_history(history, tip, HubOptions { recent_bytes, ..HubOptions::default() })
+    let tip = StoreRevisions {
+        revision: at(1),
+        compacted: None,
+    };
+    Hub::with_history(
+        history,
+        tip,
+        HubOptions {
+            recent_bytes,
+            ..HubOptions::default()
+        },
+    )
 }
 
 fn report(hub: &Hub, commit: &Commit) {
@@ -126,7 +152,9 @@ fn write(hub: &Hub) {
 
 /// Moves the store to a revision without reporting a commit, as compaction or a received snapshot does.
 fn move_to(hub: &Hub, history: &Written, revision: i64, compacted: Option<i64>) {
-    history.compacted.store(compacted.unwrap_or(0), Ordering::SeqCst);
+    history
+        .compacted
+        .store(compacted.unwrap_or(0), Ordering::SeqCst);
     report(
         hub,
         &Commit {
@@ -141,7 +169,11 @@ fn move_to(hub: &Hub, history: &Written, revision: i64, compacted: Option<i64>) 
 }
 
 fn request(key: &str, start_revision: i64) -> WatchCreateRequest {
-    WatchCreateRequest { key: key.to_owned().into(), start_revision, ..WatchCreateRequest::default() }
+    WatchCreateRequest {
+        key: key.to_owned().into(),
+        start_revision,
+        ..WatchCreateRequest::default()
+    }
 }
 
 /// Reads until the event of revision `until`. Returns the revisions of the created response and of the events.
@@ -156,7 +188,12 @@ async fn read_until(stream: &mut WatchStream, until: i64) -> (i64, Vec<i64>) {
         if response.created {
             created = response.header.unwrap().revision;
         }
-        events.extend(response.events.iter().map(|event| event.kv.as_ref().unwrap().mod_revision));
+        events.extend(
+            response
+                .events
+                .iter()
+                .map(|event| event.kv.as_ref().unwrap().mod_revision),
+        );
     }
     (created, events)
 }
@@ -170,12 +207,22 @@ async fn watch_a(hub: Arc<Hub>, start: i64) {
     if from.is_none() {
         let created = stream.next_response().unwrap();
         let from = created.header.unwrap().revision + 1;
-        let expected: Vec<i64> = [2, 4, 5].into_iter().filter(|revision| *revision >= from).collect();
+        let expected: Vec<i64> = [2, 4, 5]
+            .into_iter()
+            .filter(|revision| *revision >= from)
+            .collect();
         if let Some(last) = expected.last() {
-            assert_eq!(read_until(&mut stream, *last).await.1, expected, "from {from} on");
+            assert_eq!(
+                read_until(&mut stream, *last).await.1,
+                expected,
+                "from {from} on"
+            );
         }
     } else {
-        let expected: Vec<i64> = [2, 4, 5].into_iter().filter(|revision| *revision >= start).collect();
+        let expected: Vec<i64> = [2, 4, 5]
+            .into_iter()
+            .filter(|revision| *revision >= start)
+            .collect();
         assert_eq!(read_until(&mut stream, 5).await.1, expected);
     }
     assert!(stream.next_response().is_none());
@@ -205,21 +252,41 @@ async fn watch_beside_compaction(hub: Arc<Hub>, start: i64) -> Seen {
     stream.create(request("a", start));
     let created = stream.next_response().unwrap().header.unwrap().revision;
     let from = if start == 0 { created + 1 } else { start };
-    let expected: Vec<i64> = [2, 4, 5].into_iter().filter(|revision| *revision >= from).collect();
-    let mut seen = Seen { created, events: Vec::new(), compacted: None };
+    let expected: Vec<i64> = [2, 4, 5]
+        .into_iter()
+        .filter(|revision| *revision >= from)
+        .collect();
+    let mut seen = Seen {
+        created,
+        events: Vec::new(),
+        compacted: None,
+    };
     while seen.compacted.is_none() && seen.events.len() < expected.len() {
         let Some(response) = stream.next_response() else {
             stream.changed().await;
             continue;
         };
-        seen.events.extend(response.events.iter().map(|event| event.kv.as_ref().unwrap().mod_revision));
+        seen.events.extend(
+            response
+                .events
+                .iter()
+                .map(|event| event.kv.as_ref().unwrap().mod_revision),
+        );
         seen.compacted = response.canceled.then_some(response.compact_revision);
     }
-    assert!(expected.starts_with(&seen.events), "{:?} from {from} on", seen.events);
+    assert!(
+        expected.starts_with(&seen.events),
+        "{:?} from {from} on",
+        seen.events
+    );
     if let Some(compacted) = seen.compacted {
         assert_eq!(compacted, COMPACTED);
         let next = seen.events.last().map_or(from, |last| last + 1);
-        assert!(next < COMPACTED, "cancelled after {:?} from {from} on", seen.events);
+        assert!(
+            next < COMPACTED,
+            "cancelled after {:?} from {from} on",
+            seen.events
+        );
     }
     assert!(stream.next_response().is_none());
     assert_eq!(stream.is_empty(), seen.compacted.is_some());
@@ -237,7 +304,10 @@ impl Reached {
 
     /// Fails if no schedule reached the case, unless only few were run.
     fn assert(&self, what: &str) {
-        assert!(schedules() < 10_000 || self.0.load(Ordering::Relaxed) > 0, "no schedule had {what}");
+        assert!(
+            schedules() < 10_000 || self.0.load(Ordering::Relaxed) > 0,
+            "no schedule had {what}"
+        );
     }
 }
 
@@ -253,17 +323,27 @@ fn only_watchers_overtaken_by_compaction_are_cancelled() {
             let writer = thread::spawn({
                 let hub = hub.clone();
                 move || {
-                    let [first, second, third] = &commits()[..] else { panic!("other commits") };
+                    let [first, second, third] = &commits()[..] else {
+                        panic!("other commits")
+                    };
                     report(&hub, first);
                     report(&hub, second);
                     move_to(&hub, &history, COMPACTED, Some(COMPACTED));
-                    report(&hub, &Commit { compacted: Some(at(COMPACTED)), ..third.clone() });
+                    report(
+                        &hub,
+                        &Commit {
+                            compacted: Some(at(COMPACTED)),
+                            ..third.clone()
+                        },
+                    );
                 }
             });
             let seen = block_on(watch_beside_compaction(hub, start));
             writer.join().unwrap();
             counted.0.count(seen.compacted.is_some());
-            counted.1.count(seen.created < COMPACTED && seen.compacted.is_none());
+            counted
+                .1
+                .count(seen.created < COMPACTED && seen.compacted.is_none());
         });
         let options = format!("with {recent_bytes} bytes in memory, from {start} on");
         canceled.assert(&format!("a watcher that compaction overtook, {options}"));
@@ -282,11 +362,19 @@ fn replacing_the_store_leaves_no_gap() {
             let writer = thread::spawn({
                 let hub = hub.clone();
                 move || {
-                    let [first, _, third] = &commits()[..] else { panic!("other commits") };
+                    let [first, _, third] = &commits()[..] else {
+                        panic!("other commits")
+                    };
                     report(&hub, first);
                     // Includes the second commit, which the hub was not notified of.
                     move_to(&hub, &history, COMPACTED, compacted);
-                    report(&hub, &Commit { compacted: compacted.map(at), ..third.clone() });
+                    report(
+                        &hub,
+                        &Commit {
+                            compacted: compacted.map(at),
+                            ..third.clone()
+                        },
+                    );
                 }
             });
             let seen = block_on(watch_beside_compaction(hub, start));
@@ -298,7 +386,9 @@ fn replacing_the_store_leaves_no_gap() {
                 counted.count(seen.created < COMPACTED && seen.events.contains(&COMPACTED));
             }
         });
-        reached.assert("a watcher that had to read the changes in between, or was cancelled because of them");
+        reached.assert(
+            "a watcher that had to read the changes in between, or was cancelled because of them",
+        );
     }
 }
 
@@ -351,7 +441,9 @@ fn closing_streams_does_not_disturb_wake_ups() {
             }
         });
         write(&hub);
-        readers.into_iter().for_each(|reader| reader.join().unwrap());
+        readers
+            .into_iter()
+            .for_each(|reader| reader.join().unwrap());
         leaver.join().unwrap();
         waking.abort();
         assert_eq!(hub.gauges().streams, 0);

@@ -65,17 +65,25 @@ fn generate(out: &Path) -> Result<()> {
 
 fn compare(fresh: &Path, checked_in: &Path) -> Result<()> {
     let names = |dir: &Path| -> Result<Vec<_>> {
-        let mut names: Vec<_> = std::fs::read_dir(dir)?.map(|e| e.map(|e| e.file_name())).collect::<Result<_, _>>()?;
+        let mut names: Vec<_> = std::fs::read_dir(dir)?
+            .map(|e| e.map(|e| e.file_name()))
+            .collect::<Result<_, _>>()?;
         names.sort();
         Ok(names)
     };
     let expected = names(fresh)?;
     if names(checked_in)? != expected {
-        bail!("{} contains unexpected files: run `cargo xtask proto`", checked_in.display());
+        bail!(
+            "{} contains unexpected files: run `cargo xtask proto`",
+            checked_in.display()
+        );
     }
     for name in expected {
         if std::fs::read(fresh.join(&name))? != std::fs::read(checked_in.join(&name))? {
-            bail!("{} is outdated: run `cargo xtask proto`", name.to_string_lossy());
+            bail!(
+                "{} is outdated: run `cargo xtask proto`",
+                name.to_string_lossy()
+            );
         }
     }
     println!("proto: current");

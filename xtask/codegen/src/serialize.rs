@@ -36,13 +36,28 @@ const OWN: &[(&str, &[&str])] = &[
     ("CoveredMember", &["error", "truncated"]),
     (
         "PrefixUsage",
-        &["bytes_estimated", "stored_estimated", "history_estimated", "writes_estimated", "watchers_estimated"],
+        &[
+            "bytes_estimated",
+            "stored_estimated",
+            "history_estimated",
+            "writes_estimated",
+            "watchers_estimated",
+        ],
     ),
     ("PromoteResponse", &[]),
     ("Stream", &["member_id", "matching"]),
     ("TopResponse", &["unexplained_bytes"]),
     ("Totals", &[]),
-    ("Watcher", &["member_id", "range_end", "prev_kv", "progress_notify", "fragment"]),
+    (
+        "Watcher",
+        &[
+            "member_id",
+            "range_end",
+            "prev_kv",
+            "progress_notify",
+            "fragment",
+        ],
+    ),
     ("WatchersResponse", &[]),
 ];
 
@@ -62,10 +77,17 @@ pub(crate) fn derive(descriptors: &FileDescriptorSet, prost: &mut Config) {
             }
             let path = format!("{}.{}", file.package(), message.name());
             prost.type_attribute(&path, attribute("derive(serde::Serialize)"));
-            for field in message.field.iter().filter(|field| field.oneof_index.is_none()) {
+            for field in message
+                .field
+                .iter()
+                .filter(|field| field.oneof_index.is_none())
+            {
                 let name = field.name();
                 let mut add = |option: &str| {
-                    prost.field_attribute(format!("{path}.{name}"), attribute(&format!("serde({option})")));
+                    prost.field_attribute(
+                        format!("{path}.{name}"),
+                        attribute(&format!("serde({option})")),
+                    );
                 };
                 if name.contains(char::is_uppercase) {
                     add(&format!("rename = {name:?}"));
@@ -76,7 +98,8 @@ pub(crate) fn derive(descriptors: &FileDescriptorSet, prost: &mut Config) {
                 if field.type_name().ends_with(".WatcherState") {
                     add(r#"serialize_with = "crate::serialize::watcher_state""#);
                 }
-                let is_optional = field.r#type() == Type::Message && field.label() != Label::Repeated;
+                let is_optional =
+                    field.r#type() == Type::Message && field.label() != Label::Repeated;
                 if is_optional || own.is_none_or(|(_, omitted)| omitted.contains(&name)) {
                     add(r#"skip_serializing_if = "crate::serialize::is_empty""#);
                 }
@@ -86,5 +109,8 @@ pub(crate) fn derive(descriptors: &FileDescriptorSet, prost: &mut Config) {
     // In Go, a oneof is a field without a tag.
     let oneof = "etcdserverpb.ResponseOp.response";
     prost.field_attribute(oneof, attribute(r#"serde(rename = "Response")"#));
-    prost.type_attribute(oneof, attribute(r#"derive(serde::Serialize), serde(rename_all = "snake_case")"#));
+    prost.type_attribute(
+        oneof,
+        attribute(r#"derive(serde::Serialize), serde(rename_all = "snake_case")"#),
+    );
 }

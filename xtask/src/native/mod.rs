@@ -38,7 +38,9 @@ pub(crate) fn run(mut args: Args) -> Result<()> {
         return ensure();
     }
     match std::fs::remove_file(cargo_config()) {
-        Err(e) if e.kind() != std::io::ErrorKind::NotFound => Err(e).context("cannot remove .cargo/native.toml"),
+        Err(e) if e.kind() != std::io::ErrorKind::NotFound => {
+            Err(e).context("cannot remove .cargo/native.toml")
+        }
         _ => Ok(()),
     }
 }
@@ -66,18 +68,33 @@ impl RocksDb {
         installed?;
         let metadata = metadata?;
         let crate_dir = |name| {
-            let manifest = cargo::package(&metadata, name)?["manifest_path"].as_str().map(Path::new);
-            manifest.and_then(Path::parent).map(Path::to_path_buf).context("cargo metadata has no manifest path")
+            let manifest = cargo::package(&metadata, name)?["manifest_path"]
+                .as_str()
+                .map(Path::new);
+            manifest
+                .and_then(Path::parent)
+                .map(Path::to_path_buf)
+                .context("cargo metadata has no manifest path")
         };
         let bindings = crate_dir("librocksdb-sys")?;
-        let version = version_below(&bindings.join("rocksdb")).context("librocksdb-sys has no version.h")?;
-        let mut rocksdb = RocksDb { version, bindings, lz4: crate_dir("lz4-sys")?, cache: None };
+        let version =
+            version_below(&bindings.join("rocksdb")).context("librocksdb-sys has no version.h")?;
+        let mut rocksdb = RocksDb {
+            version,
+            bindings,
+            lz4: crate_dir("lz4-sys")?,
+            cache: None,
+        };
 
         let library = if let Some(chosen) = chosen_by_user() {
             rocksdb.check_version(&chosen)?;
             None
         } else if let Some(installed) = rocksdb.find_in(&["/usr/local", "/usr", "/opt/homebrew"]) {
-            println!("using RocksDB {} in {}", rocksdb.version, installed.display());
+            println!(
+                "using RocksDB {} in {}",
+                rocksdb.version,
+                installed.display()
+            );
             Some(installed)
         } else if cfg!(target_os = "linux") {
             let cache = rocksdb.cache_dir()?;
@@ -88,7 +105,9 @@ impl RocksDb {
             rocksdb.cache = Some(cache.clone());
             Some(cache)
         } else {
-            println!("note: cargo builds RocksDB for each profile, unless ROCKSDB_LIB_DIR names an installed one");
+            println!(
+                "note: cargo builds RocksDB for each profile, unless ROCKSDB_LIB_DIR names an installed one"
+            );
             None
         };
         configure_cargo(library)?;
@@ -97,10 +116,14 @@ impl RocksDb {
 
     /// Downloads or builds the library, which must exist before cargo links a program.
     pub(crate) fn provide(&self) -> Result<()> {
-        let Some(cache) = &self.cache else { return Ok(()) };
+        let Some(cache) = &self.cache else {
+            return Ok(());
+        };
         machine::cached(cache, |dir| {
             if conda::is_available() {
-                let Err(error) = self.take_from_conda(dir, cache) else { return Ok(()) };
+                let Err(error) = self.take_from_conda(dir, cache) else {
+                    return Ok(());
+                };
                 println!("warning: cannot use the RocksDB of conda-forge: {error:#}");
                 // Cargo may be printing meanwhile, which would hide a prompt for a password.
                 packages::forbid_prompts();
@@ -114,18 +137,37 @@ impl RocksDb {
     fn take_from_conda(&self, dir: &Path, cache: &Path) -> Result<()> {
         // The other variant of the package replaces the allocator.
         let package = format!("rocksdb={}=*_default", self.version);
-        let prefix = conda::install(&format!("rocksdb-{}", self.version), &[&package, "patchelf"])?;
+        let prefix = conda::install(
+            &format!("rocksdb-{}", self.version),
+            &[&package, "patchelf"],
+        )?;
         let found = version_below(&prefix).context("the package has no version.h")?;
-        ensure!(found == self.version, "the package has version {found} instead of {}", self.version);
+        ensure!(
+            found == self.version,
+            "the package has version {found} instead of {}",
+            self.version
+        );
 
         // A program records the name of each library that it is linked with. If that is an absolute path, the program
         // runs without LD_LIBRARY_PATH, which would also affect every other program that the tests start.
         let libraries = prefix.join("lib");
         let mut patchelf = Command::new(prefix.join("bin/patchelf"));
-        patchelf.arg("--set-soname").arg(cache.join("librocksdb.so")).arg("--set-rpath").arg(&libraries);
-        machine::capture(patchelf.arg("--output").arg(dir.join("librocksdb.so")).arg(libraries.join("librocksdb.so")))?;
+        patchelf
+            .arg("--set-soname")
+            .arg(cache.join("librocksdb.so"))
+            .arg("--set-rpath")
+            .arg(&libraries);
+        machine::capture(
+            patchelf
+                .arg("--output")
+                .arg(dir.join("librocksdb.so"))
+                .arg(libraries.join("librocksdb.so")),
+        )?;
         // The system's C++ library may be missing, or too old for this build.
-        Ok(std::os::unix::fs::symlink(libraries.join("libstdc++.so.6"), dir.join("libstdc++.so"))?)
+        Ok(std::os::unix::fs::symlink(
+            libraries.join("libstdc++.so.6"),
+            dir.join("libstdc++.so"),
+        )?)
     }
 
     /// Checks the user's RocksDB. The bindings come from the crate's own header, so the compiler can't notice if a
@@ -133,9 +175,15 @@ impl RocksDb {
     fn check_version(&self, chosen: &Path) -> Result<()> {
         let wanted = &self.version;
         match chosen.ancestors().find_map(version_below) {
-            Some(found) if found == *wanted => println!("using RocksDB {found} in {}", chosen.display()),
-            Some(found) => bail!("ROCKSDB_LIB_DIR has RocksDB {found}: install {wanted}, or unset the variable"),
-            None => println!("warning: cannot check that ROCKSDB_LIB_DIR has RocksDB {wanted}: there are no headers"),
+            Some(found) if found == *wanted => {
+                println!("using RocksDB {found} in {}", chosen.display())
+            }
+            Some(found) => bail!(
+                "ROCKSDB_LIB_DIR has RocksDB {found}: install {wanted}, or unset the variable"
+            ),
+            None => println!(
+                "warning: cannot check that ROCKSDB_LIB_DIR has RocksDB {wanted}: there are no headers"
+            ),
         }
         Ok(())
     }
@@ -145,15 +193,22 @@ impl RocksDb {
         let multiarch = format!("lib/{}-linux-gnu", std::env::consts::ARCH);
         let library = format!("librocksdb{}", std::env::consts::DLL_SUFFIX);
         let prefixes = prefixes.iter().map(AsRef::as_ref);
-        let fitting = prefixes.filter(|prefix| version_below(prefix).as_ref() == Some(&self.version));
-        let mut dirs = fitting.flat_map(|prefix| [&multiarch, "lib64", "lib"].map(|dir| prefix.join(dir)));
+        let fitting =
+            prefixes.filter(|prefix| version_below(prefix).as_ref() == Some(&self.version));
+        let mut dirs =
+            fitting.flat_map(|prefix| [&multiarch, "lib64", "lib"].map(|dir| prefix.join(dir)));
         dirs.find(|dir| dir.join(&library).exists())
     }
 
     /// Names the library by everything that it is made from, so that an outdated one is never used.
     fn cache_dir(&self) -> Result<PathBuf> {
         let mut hash = DefaultHasher::new();
-        (self.bindings.file_name(), self.lz4.file_name(), source::RECIPE).hash(&mut hash);
+        (
+            self.bindings.file_name(),
+            self.lz4.file_name(),
+            source::RECIPE,
+        )
+            .hash(&mut hash);
         Ok(machine::cache_dir()?.join(format!("native/rocksdb-{:016x}", hash.finish())))
     }
 }
@@ -173,7 +228,9 @@ fn configure_cargo(library: Option<PathBuf>) -> Result<()> {
 pub(crate) fn variables() -> Vec<(String, String)> {
     let text = std::fs::read_to_string(cargo_config()).unwrap_or_default();
     let pairs = text.lines().filter_map(|line| line.split_once(" = "));
-    pairs.filter_map(|(name, value)| Some((name.to_owned(), serde_json::from_str(value).ok()?))).collect()
+    pairs
+        .filter_map(|(name, value)| Some((name.to_owned(), serde_json::from_str(value).ok()?)))
+        .collect()
 }
 
 fn cargo_config() -> PathBuf {
@@ -184,14 +241,20 @@ fn cargo_config() -> PathBuf {
 fn chosen_by_user() -> Option<PathBuf> {
     let dir = std::env::var(ROCKSDB).ok()?;
     // Cargo also sets the variable for this program, from `.cargo/native.toml`.
-    let is_ours = variables().iter().any(|(name, value)| name == ROCKSDB && *value == dir);
+    let is_ours = variables()
+        .iter()
+        .any(|(name, value)| name == ROCKSDB && *value == dir);
     (!is_ours).then(|| dir.into())
 }
 
 /// Returns the version of RocksDB's headers below `prefix`, such as `11.8`.
 fn version_below(prefix: &Path) -> Option<String> {
     let header = std::fs::read_to_string(prefix.join("include/rocksdb/version.h")).ok()?;
-    let number = |name| header.lines().find_map(|line| line.strip_prefix("#define ROCKSDB_")?.strip_prefix(name));
+    let number = |name| {
+        header
+            .lines()
+            .find_map(|line| line.strip_prefix("#define ROCKSDB_")?.strip_prefix(name))
+    };
     Some(format!("{}.{}", number("MAJOR ")?, number("MINOR ")?))
 }
 
@@ -208,13 +271,25 @@ mod tests {
             std::fs::create_dir_all(prefix.join("include/rocksdb")).unwrap();
             std::fs::create_dir_all(prefix.join("lib")).unwrap();
             std::fs::write(prefix.join("include/rocksdb/version.h"), header).unwrap();
-            std::fs::write(prefix.join(format!("lib/librocksdb{}", std::env::consts::DLL_SUFFIX)), "").unwrap();
+            std::fs::write(
+                prefix.join(format!("lib/librocksdb{}", std::env::consts::DLL_SUFFIX)),
+                "",
+            )
+            .unwrap();
             prefix
         };
         let (old, fitting) = (install(7), install(8));
-        let rocksdb = RocksDb { version: "11.8".into(), bindings: PathBuf::new(), lz4: PathBuf::new(), cache: None };
+        let rocksdb = RocksDb {
+            version: "11.8".into(),
+            bindings: PathBuf::new(),
+            lz4: PathBuf::new(),
+            cache: None,
+        };
         assert_eq!(rocksdb.find_in(&[&old]), None);
-        assert_eq!(rocksdb.find_in(&[&old, &fitting]), Some(fitting.join("lib")));
+        assert_eq!(
+            rocksdb.find_in(&[&old, &fitting]),
+            Some(fitting.join("lib"))
+        );
         assert!(rocksdb.check_version(&old.join("lib")).is_err());
         machine::remove_dir(&root).unwrap();
     }

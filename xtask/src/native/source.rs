@@ -128,13 +128,23 @@ pub(crate) fn cpu_flags(arch: &str) -> &'static [&'static str] {
 /// Builds the library in `dir`, from the directories of the crates librocksdb-sys and lz4-sys.
 pub(super) fn build(root: &Path, lz4: &Path, dir: &Path) -> Result<()> {
     let compiler = machine::cxx().context("no C++ compiler found: install clang")?;
-    println!("compiling RocksDB with {}, once for this machine", compiler.join(" "));
+    println!(
+        "compiling RocksDB with {}, once for this machine",
+        compiler.join(" ")
+    );
     let list = std::fs::read_to_string(root.join("rocksdb_lib_sources.txt"))
         .context("librocksdb-sys has no list of sources: its layout has changed")?;
-    let is_in = |prefixes: &[&str], file: &str| prefixes.iter().any(|prefix| file.starts_with(prefix));
+    let is_in =
+        |prefixes: &[&str], file: &str| prefixes.iter().any(|prefix| file.starts_with(prefix));
     let used = list.split_whitespace().filter(|file| !is_in(UNUSED, file));
     // The crate has its own copy of this file, which RocksDB's makefile generates.
-    let used = used.map(|file| if file == "util/build_version.cc" { "../build_version.cc" } else { file });
+    let used = used.map(|file| {
+        if file == "util/build_version.cc" {
+            "../build_version.cc"
+        } else {
+            file
+        }
+    });
     let (hot, cold): (Vec<&str>, Vec<&str>) = used.partition(|file| is_in(HOT, file));
 
     let work = dir.join("work");
@@ -147,8 +157,16 @@ pub(super) fn build(root: &Path, lz4: &Path, dir: &Path) -> Result<()> {
             let unit = work.join(format!("unit{}.cc", objects.len()));
             std::fs::write(&unit, text)?;
             let mut command = compile(&compiler, &unit, &unit.with_extension("o"));
-            command.arg(level).args(FLAGS).args(cpu_flags(std::env::consts::ARCH));
-            for include in [root, &root.join("rocksdb"), &root.join("rocksdb/include"), &lz4] {
+            command
+                .arg(level)
+                .args(FLAGS)
+                .args(cpu_flags(std::env::consts::ARCH));
+            for include in [
+                root,
+                &root.join("rocksdb"),
+                &root.join("rocksdb/include"),
+                &lz4,
+            ] {
                 command.arg("-I").arg(include);
             }
             commands.push(command);
@@ -170,7 +188,12 @@ pub(super) fn build(root: &Path, lz4: &Path, dir: &Path) -> Result<()> {
     let linked = work.join("rocksdb.o");
     let flags = ["-r", "--unique", "--force-group-allocation", "-o"];
     machine::run(Command::new("ld").args(flags).arg(&linked).args(&objects))?;
-    machine::run(Command::new("ar").arg("crs").arg(dir.join("librocksdb.a")).arg(linked))?;
+    machine::run(
+        Command::new("ar")
+            .arg("crs")
+            .arg(dir.join("librocksdb.a"))
+            .arg(linked),
+    )?;
     machine::remove_dir(&work)
 }
 
@@ -182,16 +205,31 @@ fn compile(compiler: &[String], file: &Path, object: &Path) -> Command {
     if file.extension().is_some_and(|extension| extension == "c") {
         command.args(["-x", "c"]);
     }
-    command.args(["-w", "-fPIC", "-ffunction-sections", "-fdata-sections", "-c"]).arg(file).arg("-o").arg(object);
+    command
+        .args([
+            "-w",
+            "-fPIC",
+            "-ffunction-sections",
+            "-fdata-sections",
+            "-c",
+        ])
+        .arg(file)
+        .arg("-o")
+        .arg(object);
     command
 }
 
 /// Runs commands on all cores, in order. Starts no more after a failure.
 fn run_all(commands: Vec<Command>) -> Result<()> {
     let queue = Mutex::new(commands.into_iter());
-    let queue = || queue.lock().unwrap_or_else(std::sync::PoisonError::into_inner);
+    let queue = || {
+        queue
+            .lock()
+            .unwrap_or_else(std::sync::PoisonError::into_inner)
+    };
     let work = || {
-        let result = std::iter::from_fn(|| queue().next()).try_for_each(|mut command| machine::run(&mut command));
+        let result = std::iter::from_fn(|| queue().next())
+            .try_for_each(|mut command| machine::run(&mut command));
         queue().by_ref().for_each(drop);
         result
     };
@@ -205,7 +243,9 @@ fn run_all(commands: Vec<Command>) -> Result<()> {
 fn join_files(root: &Path, files: &[&str]) -> Result<Vec<String>> {
     let sized = |file: &&str| -> Result<(PathBuf, u64)> {
         let path = root.join(file);
-        let size = std::fs::metadata(&path).with_context(|| format!("cannot read {}", path.display()))?.len();
+        let size = std::fs::metadata(&path)
+            .with_context(|| format!("cannot read {}", path.display()))?
+            .len();
         Ok((path, size))
     };
     let files = files.iter().map(sized).collect::<Result<Vec<_>>>()?;

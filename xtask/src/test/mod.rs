@@ -67,7 +67,8 @@ pub(crate) const QUICK_PACKAGES: [&str; 7] = [
 const SLOW_TARGETS: [&str; 2] = ["processes", "interleavings"];
 
 /// What the quick tier leaves out, for its last line.
-const LEFT_TO_CI: &str = "the slow process tests, thread schedules, chaos, fuzzing, the benchmark and the console";
+const LEFT_TO_CI: &str =
+    "the slow process tests, thread schedules, chaos, fuzzing, the benchmark and the console";
 
 /// How much is tested. Each tier includes the earlier ones.
 #[derive(Clone, Copy, PartialEq)]
@@ -83,7 +84,9 @@ pub(crate) fn run(mut args: Args) -> Result<()> {
         (false, true) => Tier::Ci,
         (false, false) => Tier::Quick,
     };
-    let seed = args.value("--seed")?.or((tier == Tier::Full).then(machine::fresh_seed));
+    let seed = args
+        .value("--seed")?
+        .or((tier == Tier::Full).then(machine::fresh_seed));
     let filter = args.word()?;
     args.finish()?;
     if let Some(seed) = seed {
@@ -92,10 +95,17 @@ pub(crate) fn run(mut args: Args) -> Result<()> {
 
     let mut report = Report::new()?;
     report.prepare("RocksDB", native::ensure)?;
-    let mut suite = Suite { tier, seed, filter, environment: Vec::new() };
+    let mut suite = Suite {
+        tier,
+        seed,
+        filter,
+        environment: Vec::new(),
+    };
     if tier == Tier::Full {
         // The crate etcd-client needs protoc to build.
-        suite.environment.push(("PROTOC".to_owned(), protoc::build()?.into()));
+        suite
+            .environment
+            .push(("PROTOC".to_owned(), protoc::build()?.into()));
     }
     let (programs, nextest) = report.prepare("build", || {
         let mut build = suite.cargo(&["test", "--no-run"]);
@@ -116,8 +126,15 @@ pub(crate) fn run(mut args: Args) -> Result<()> {
         // step that needs it says why.
         let mut second_build = suite.interleavings()?;
         second_build.args(["--no-run", "--jobs=1"]);
-        machine::both(|| suite.run_rust_tests(nextest, &mut report), || machine::capture(&mut second_build)).0?;
-        report.run_tests("interleavings", suite.interleavings()?.arg("--").args(&suite.filter))?;
+        machine::both(
+            || suite.run_rust_tests(nextest, &mut report),
+            || machine::capture(&mut second_build),
+        )
+        .0?;
+        report.run_tests(
+            "interleavings",
+            suite.interleavings()?.arg("--").args(&suite.filter),
+        )?;
     }
     if suite.filter.is_none() {
         suite.run_programs(&programs, &mut report)?;
@@ -132,7 +149,8 @@ fn nextest() -> Option<PathBuf> {
     if installed.is_some() || !conda::is_available() {
         return installed;
     }
-    let prefix = conda::install("nextest", &[NAME]).inspect_err(|error| println!("warning: {error:#}"));
+    let prefix =
+        conda::install("nextest", &[NAME]).inspect_err(|error| println!("warning: {error:#}"));
     Some(prefix.ok()?.join("bin").join(NAME))
 }
 
@@ -142,7 +160,8 @@ fn install_peers(tier: Tier) {
         return;
     }
     packages::forbid_prompts();
-    for name in peers::names().filter(|name| tier == Tier::Full || peers::DOWNLOADED.contains(name)) {
+    for name in peers::names().filter(|name| tier == Tier::Full || peers::DOWNLOADED.contains(name))
+    {
         if let Err(error) = peers::install(name) {
             println!("warning: {error:#}");
         }
@@ -166,7 +185,10 @@ struct Suite {
 impl Suite {
     /// Sets a variable for the tests, unless the caller has set it.
     fn set(&mut self, name: &str, value: impl Into<OsString>) {
-        self.environment.push((name.to_owned(), std::env::var_os(name).unwrap_or_else(|| value.into())));
+        self.environment.push((
+            name.to_owned(),
+            std::env::var_os(name).unwrap_or_else(|| value.into()),
+        ));
     }
 
     fn configure(&mut self, programs: &Programs, report: &Report) -> Result<()> {
@@ -197,7 +219,10 @@ impl Suite {
     }
 
     fn with_settings(&self, mut command: Command, words: &[&str]) -> Command {
-        command.args(words).arg("--locked").envs(self.environment.iter().cloned());
+        command
+            .args(words)
+            .arg("--locked")
+            .envs(self.environment.iter().cloned());
         command.args((self.tier != Tier::Full).then_some(cargo::SHARED_PROFILE));
         command
     }
@@ -207,7 +232,12 @@ impl Suite {
         if self.tier == Tier::Quick {
             return QUICK_PACKAGES.to_vec();
         }
-        let mut flags = vec!["--workspace", "--exclude=xtask-codegen", "--features=stentor-client/json", TLS_FEATURES];
+        let mut flags = vec![
+            "--workspace",
+            "--exclude=xtask-codegen",
+            "--features=stentor-client/json",
+            TLS_FEATURES,
+        ];
         flags.extend(self.if_full(&["--features=stentor-e2e/etcd-client", "--profile=checked"]));
         flags
     }
@@ -219,8 +249,12 @@ impl Suite {
         }
         let is_built = |package: &str| !QUICK_PACKAGES.contains(&&*format!("--exclude={package}"));
         let tests = cargo::integration_tests()?.into_iter();
-        let quick = tests.filter(|(package, name)| is_built(package) && !SLOW_TARGETS.contains(&&**name));
-        Ok(quick.map(|(_, name)| format!("--test={name}")).chain(["--lib".into(), "--bins".into()]).collect())
+        let quick =
+            tests.filter(|(package, name)| is_built(package) && !SLOW_TARGETS.contains(&&**name));
+        Ok(quick
+            .map(|(_, name)| format!("--test={name}"))
+            .chain(["--lib".into(), "--bins".into()])
+            .collect())
     }
 
     fn run_rust_tests(&self, nextest: Option<PathBuf>, report: &mut Report) -> Result<()> {
@@ -228,33 +262,64 @@ impl Suite {
         let threads = format!("--test-threads={}", 2 * machine::cores());
         let mut tests;
         if let Some(nextest) = nextest {
-            let words = ["nextest", "run", "--no-fail-fast", "--no-tests=pass", "--color=never"];
+            let words = [
+                "nextest",
+                "run",
+                "--no-fail-fast",
+                "--no-tests=pass",
+                "--color=never",
+            ];
             tests = self.with_settings(cargo::in_workspace(Command::new(nextest)), &words);
-            tests.arg("--config-file=.cargo/nextest.toml").args(self.if_full(&["--profile=full", "--run-ignored=all"]));
-            tests.args(self.packages().into_iter().map(|flag| flag.replace("--profile", "--cargo-profile")));
+            tests
+                .arg("--config-file=.cargo/nextest.toml")
+                .args(self.if_full(&["--profile=full", "--run-ignored=all"]));
+            tests.args(
+                self.packages()
+                    .into_iter()
+                    .map(|flag| flag.replace("--profile", "--cargo-profile")),
+            );
             tests.args(self.targets()?).arg(&threads);
         } else {
             tests = self.cargo(&["test", "--no-fail-fast"]);
-            tests.args(self.packages()).args(self.targets()?).args((self.tier != Tier::Quick).then_some("--tests"));
-            tests.args(["--", &threads]).args(self.if_full(&["--include-ignored"]));
+            tests
+                .args(self.packages())
+                .args(self.targets()?)
+                .args((self.tier != Tier::Quick).then_some("--tests"));
+            tests
+                .args(["--", &threads])
+                .args(self.if_full(&["--include-ignored"]));
         }
         report.run_tests("tests", tests.args(&self.filter))?;
         let mut doctests = self.cargo(&["test", "--doc", "--no-fail-fast"]);
-        report.run_tests("doctests", doctests.args(self.packages()).args(["--", "--quiet"]).args(&self.filter))
+        report.run_tests(
+            "doctests",
+            doctests
+                .args(self.packages())
+                .args(["--", "--quiet"])
+                .args(&self.filter),
+        )
     }
 
     /// Returns the command for the tests whose thread schedules shuttle chooses.
     fn interleavings(&self) -> Result<Command> {
-        let mut command =
-            self.cargo(&["test", "--package=stentor-watch", "--no-default-features", "--test=interleavings"]);
+        let mut command = self.cargo(&[
+            "test",
+            "--package=stentor-watch",
+            "--no-default-features",
+            "--test=interleavings",
+        ]);
         // The flag changes every package, hence the directory.
-        command.arg("--target-dir").arg(cargo::target_dir()?.join("shuttle")).env("RUSTFLAGS", "--cfg shuttle");
+        command
+            .arg("--target-dir")
+            .arg(cargo::target_dir()?.join("shuttle"))
+            .env("RUSTFLAGS", "--cfg shuttle");
         Ok(command)
     }
 
     /// Runs the tests that are programs of their own.
     fn run_programs(&self, programs: &Programs, report: &mut Report) -> Result<()> {
-        let server = std::env::var_os("STENTOR_TEST_SERVER").map_or(programs.get("stentor")?, Into::into);
+        let server =
+            std::env::var_os("STENTOR_TEST_SERVER").map_or(programs.get("stentor")?, Into::into);
         let seed = self.seed.unwrap_or(1).to_string();
         let simulation = |flags: &[&str]| -> Result<Command> {
             let mut command = Command::new(programs.get("stentor-simulation")?);
@@ -263,40 +328,74 @@ impl Suite {
         };
         let cluster = |flags: &[&str]| -> Result<Command> {
             let mut command = Command::new(programs.get("stentor-e2e")?);
-            command.args(flags).arg("--server").arg(&server).args(["--seed", &seed]);
+            command
+                .args(flags)
+                .arg("--server")
+                .arg(&server)
+                .args(["--seed", &seed]);
             command.envs(self.environment.iter().cloned());
             Ok(command)
         };
         if self.tier == Tier::Quick {
             report.run_program("simulation", &mut simulation(&["--seeds=2"])?)?;
-            report.run_program("simulation with relays", &mut simulation(&["--seeds=2", "--relays"])?)?;
-            return report.run_program("simulation on a journal", &mut simulation(&["--seeds=2", "--journal"])?);
+            report.run_program(
+                "simulation with relays",
+                &mut simulation(&["--seeds=2", "--relays"])?,
+            )?;
+            return report.run_program(
+                "simulation on a journal",
+                &mut simulation(&["--seeds=2", "--journal"])?,
+            );
         }
         if self.tier == Tier::Full {
             report.run_program("simulation", &mut simulation(&["--seeds=10000"])?)?;
-            report.run_program("simulation with relays", &mut simulation(&["--seeds=5000", "--relays"])?)?;
-            report.run_program("simulation on a journal", &mut simulation(&["--seeds=5000", "--journal"])?)?;
+            report.run_program(
+                "simulation with relays",
+                &mut simulation(&["--seeds=5000", "--relays"])?,
+            )?;
+            report.run_program(
+                "simulation on a journal",
+                &mut simulation(&["--seeds=5000", "--journal"])?,
+            )?;
             report.run_program("chaos", &mut cluster(&["chaos", "--minutes=60"])?)?;
             report.run_program("soak", &mut cluster(&["soak", "--minutes=10"])?)?;
-            for words in [&["failpoints"][..], &["features"], &["api", "--semver"], &["msrv"], &["platforms"]] {
+            for words in [
+                &["failpoints"][..],
+                &["features"],
+                &["api", "--semver"],
+                &["msrv"],
+                &["platforms"],
+            ] {
                 let mut xtask = Command::new(std::env::current_exe().context("cannot find xtask")?);
                 report.run_program(
                     words[0],
-                    xtask.args(words).args((!packages::may_install()).then_some("--no-install")),
+                    xtask
+                        .args(words)
+                        .args((!packages::may_install()).then_some("--no-install")),
                 )?;
             }
         } else {
             report.run_program("simulation", &mut simulation(&["--seeds=12", "--twice=1"])?)?;
-            report.run_program("simulation with relays", &mut simulation(&["--seeds=12", "--twice=1", "--relays"])?)?;
-            report
-                .run_program("simulation on a journal", &mut simulation(&["--seeds=24", "--twice=1", "--journal"])?)?;
+            report.run_program(
+                "simulation with relays",
+                &mut simulation(&["--seeds=12", "--twice=1", "--relays"])?,
+            )?;
+            report.run_program(
+                "simulation on a journal",
+                &mut simulation(&["--seeds=24", "--twice=1", "--journal"])?,
+            )?;
             report.run_program("chaos", &mut cluster(&["chaos", "--seconds=20"])?)?;
         }
-        let time = if self.tier == Tier::Full { "--minutes=30" } else { "--seconds=20" };
+        let time = if self.tier == Tier::Full {
+            "--minutes=30"
+        } else {
+            "--seconds=20"
+        };
         match postgresql::programs() {
-            Some(dir) => {
-                report.run_program("chaos on PostgreSQL", cluster(&["chaos", time])?.arg("--postgres").arg(dir))?
-            }
+            Some(dir) => report.run_program(
+                "chaos on PostgreSQL",
+                cluster(&["chaos", time])?.arg("--postgres").arg(dir),
+            )?,
             None => report.skip("chaos on PostgreSQL", "PostgreSQL is not installed")?,
         }
         match console::Tools::prepare() {

@@ -34,8 +34,13 @@ struct Totals {
 impl Report {
     pub(super) fn new() -> Result<Report> {
         let skips_file = std::env::temp_dir().join(format!("stentor-skips-{}", std::process::id()));
-        std::fs::write(&skips_file, "").with_context(|| format!("cannot create {}", skips_file.display()))?;
-        Ok(Report { steps: Vec::new(), totals: Totals::default(), skips_file })
+        std::fs::write(&skips_file, "")
+            .with_context(|| format!("cannot create {}", skips_file.display()))?;
+        Ok(Report {
+            steps: Vec::new(),
+            totals: Totals::default(),
+            skips_file,
+        })
     }
 
     pub(super) fn skips_file(&self) -> &Path {
@@ -43,7 +48,11 @@ impl Report {
     }
 
     /// Runs a step that all later steps depend on.
-    pub(super) fn prepare<T>(&mut self, name: &'static str, work: impl FnOnce() -> Result<T>) -> Result<T> {
+    pub(super) fn prepare<T>(
+        &mut self,
+        name: &'static str,
+        work: impl FnOnce() -> Result<T>,
+    ) -> Result<T> {
         let start = begin(name);
         let result = work().with_context(|| format!("step failed: {name}"))?;
         self.end(name, start, true);
@@ -55,7 +64,8 @@ impl Report {
         let start = begin(name);
         let (output, writer) = std::io::pipe()?;
         let child = command.stdout(writer.try_clone()?).stderr(writer).spawn();
-        let mut child = child.with_context(|| format!("cannot start {}", machine::show(command)))?;
+        let mut child =
+            child.with_context(|| format!("cannot start {}", machine::show(command)))?;
         // The output ends only when the command has dropped its ends of the pipe too.
         command.stdout(std::io::stdout()).stderr(std::io::stderr());
         let mut totals = Totals::default();
@@ -78,8 +88,15 @@ impl Report {
     /// Runs a program that counts as one test.
     pub(super) fn run_program(&mut self, name: &'static str, command: &mut Command) -> Result<()> {
         let start = begin(name);
-        let passed = command.status().with_context(|| format!("cannot start {}", machine::show(command)))?.success();
-        *if passed { &mut self.totals.passed } else { &mut self.totals.failed } += 1;
+        let passed = command
+            .status()
+            .with_context(|| format!("cannot start {}", machine::show(command)))?
+            .success();
+        *if passed {
+            &mut self.totals.passed
+        } else {
+            &mut self.totals.failed
+        } += 1;
         self.end(name, start, passed);
         Ok(())
     }
@@ -87,26 +104,52 @@ impl Report {
     /// Counts a program that can't run as one skipped test.
     pub(super) fn skip(&mut self, name: &str, reason: &str) -> Result<()> {
         self.totals.passed += 1;
-        Ok(writeln!(std::fs::File::options().append(true).open(&self.skips_file)?, "{name}: {reason}")?)
+        Ok(writeln!(
+            std::fs::File::options()
+                .append(true)
+                .open(&self.skips_file)?,
+            "{name}: {reason}"
+        )?)
     }
 
     fn end(&mut self, name: &'static str, start: Instant, passed: bool) {
-        self.steps.push(Step { name, seconds: start.elapsed().as_secs(), passed });
+        self.steps.push(Step {
+            name,
+            seconds: start.elapsed().as_secs(),
+            passed,
+        });
     }
 
     /// Prints the summary. Its last line has the totals, and what was `left_to_ci` if this tier leaves something.
     pub(super) fn finish(self, left_to_ci: Option<&str>) -> Result<()> {
         println!("\n==> summary");
-        for Step { name, seconds, passed } in &self.steps {
-            println!("{seconds:>6} s  {name}{}", if *passed { "" } else { ": FAILED" });
+        for Step {
+            name,
+            seconds,
+            passed,
+        } in &self.steps
+        {
+            println!(
+                "{seconds:>6} s  {name}{}",
+                if *passed { "" } else { ": FAILED" }
+            );
         }
         let skips = std::fs::read_to_string(&self.skips_file)?;
         let skips: BTreeSet<&str> = skips.lines().collect();
-        let Totals { passed, failed, ignored } = self.totals;
+        let Totals {
+            passed,
+            failed,
+            ignored,
+        } = self.totals;
         let passed = passed.saturating_sub(skips.len());
-        let mut totals = format!("{passed} passed, {failed} failed, {} skipped", ignored + skips.len());
+        let mut totals = format!(
+            "{passed} passed, {failed} failed, {} skipped",
+            ignored + skips.len()
+        );
         match left_to_ci {
-            Some(left) => totals += &format!("; left to --ci: skipped tests that need other programs, {left}"),
+            Some(left) => {
+                totals += &format!("; left to --ci: skipped tests that need other programs, {left}")
+            }
             None => skips.iter().for_each(|line| println!("SKIPPED: {line}")),
         }
         ensure!(self.steps.iter().all(|step| step.passed), "{totals}");
@@ -129,7 +172,12 @@ fn begin(name: &str) -> Instant {
 /// Returns the figures of a runner's closing line. nextest also prints those of cargo's runner for failed tests.
 fn closing_figures(line: &str, is_nextest: bool) -> Option<&str> {
     if is_nextest {
-        Some(line.trim_start().strip_prefix("Summary [")?.split_once(" run: ")?.1)
+        Some(
+            line.trim_start()
+                .strip_prefix("Summary [")?
+                .split_once(" run: ")?
+                .1,
+        )
     } else {
         Some(line.strip_prefix("test result: ")?.split_once(". ")?.1)
     }
@@ -140,7 +188,9 @@ impl Totals {
     fn add(&mut self, figures: &str) {
         for part in figures.split([';', ',']) {
             let mut words = part.split_whitespace();
-            let Some(number) = words.next().and_then(|number| number.parse::<usize>().ok()) else { continue };
+            let Some(number) = words.next().and_then(|number| number.parse::<usize>().ok()) else {
+                continue;
+            };
             match words.next() {
                 Some("passed") => self.passed += number,
                 Some("failed" | "timed") => self.failed += number,
@@ -159,14 +209,30 @@ mod tests {
     fn closing_lines_add_up() {
         let mut totals = Totals::default();
         for (line, is_nextest) in [
-            ("test result: ok. 3 passed; 0 failed; 1 ignored; 0 measured; 9 filtered out; finished in 0.00s", false),
-            ("test result: FAILED. 0 passed; 1 failed; 0 ignored; 0 measured; 0 filtered out", true),
-            ("     Summary [  12.5s] 8 tests run: 5 passed (1 slow), 2 failed, 1 timed out, 4 skipped", true),
+            (
+                "test result: ok. 3 passed; 0 failed; 1 ignored; 0 measured; 9 filtered out; finished in 0.00s",
+                false,
+            ),
+            (
+                "test result: FAILED. 0 passed; 1 failed; 0 ignored; 0 measured; 0 filtered out",
+                true,
+            ),
+            (
+                "     Summary [  12.5s] 8 tests run: 5 passed (1 slow), 2 failed, 1 timed out, 4 skipped",
+                true,
+            ),
             ("running 5 tests", false),
         ] {
             totals.add(closing_figures(line, is_nextest).unwrap_or_default());
         }
-        assert_eq!(totals, Totals { passed: 8, failed: 3, ignored: 5 });
+        assert_eq!(
+            totals,
+            Totals {
+                passed: 8,
+                failed: 3,
+                ignored: 5
+            }
+        );
     }
 
     #[test]
@@ -174,7 +240,18 @@ mod tests {
         let mut report = Report::new().unwrap();
         let script = "echo 'a: no etcd' >> $0; echo 'test result: ok. 3 passed; 0 failed'; exit 1";
         let skips = report.skips_file().to_owned();
-        report.run_tests("tests", Command::new("sh").args(["-c", script]).arg(skips).env("LC_ALL", "C")).unwrap();
-        assert_eq!(report.finish(None).unwrap_err().to_string(), "2 passed, 1 failed, 1 skipped");
+        report
+            .run_tests(
+                "tests",
+                Command::new("sh")
+                    .args(["-c", script])
+                    .arg(skips)
+                    .env("LC_ALL", "C"),
+            )
+            .unwrap();
+        assert_eq!(
+            report.finish(None).unwrap_err().to_string(),
+            "2 passed, 1 failed, 1 skipped"
+        );
     }
 }

@@ -25,7 +25,12 @@ pub(crate) enum Command {
 
 /// Requests the alarms of all members.
 pub(crate) async fn list(client: &Client) -> stentor_client::raw::Result<AlarmResponse> {
-    client.call(AlarmRequest { action: AlarmAction::Get.into(), ..Default::default() }).await
+    client
+        .call(AlarmRequest {
+            action: AlarmAction::Get.into(),
+            ..Default::default()
+        })
+        .await
 }
 
 impl Command {
@@ -52,8 +57,11 @@ async fn disarm_all(client: &Client) -> Result<AlarmResponse> {
         if alarm.alarm == i32::from(AlarmType::None) {
             continue;
         }
-        let request =
-            AlarmRequest { action: AlarmAction::Deactivate.into(), member_id: alarm.member_id, alarm: alarm.alarm };
+        let request = AlarmRequest {
+            action: AlarmAction::Deactivate.into(),
+            member_id: alarm.member_id,
+            alarm: alarm.alarm,
+        };
         disarmed.alarms.extend(client.call(request).await?.alarms);
     }
     Ok(disarmed)

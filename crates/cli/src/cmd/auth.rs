@@ -2,8 +2,8 @@ use stentor_client::raw::{Client, Error};
 use stentor_proto::EtcdError;
 use stentor_proto::authpb::UserAddOptions;
 use stentor_proto::etcdserverpb::{
-    AuthDisableRequest, AuthEnableRequest, AuthRoleAddRequest, AuthStatusRequest, AuthUserAddRequest,
-    AuthUserGrantRoleRequest,
+    AuthDisableRequest, AuthEnableRequest, AuthRoleAddRequest, AuthStatusRequest,
+    AuthUserAddRequest, AuthUserGrantRoleRequest,
 };
 use stentor_proto::introspectionpb::DiagnosticsRequest;
 
@@ -44,12 +44,21 @@ impl Command {
     pub(crate) async fn run(self, session: &Session) -> Result<()> {
         match self {
             Command::Enable { arguments } => {
-                refuse_arguments(&arguments, "auth enable command does not accept any arguments")?;
+                refuse_arguments(
+                    &arguments,
+                    "auth enable command does not accept any arguments",
+                )?;
                 let client = session.connect().await?;
                 match enable(&client).await {
-                    Err(Error::Etcd(EtcdError::RootUserNotExist)) if is_root_by_certificate(&client, session).await => {
+                    Err(Error::Etcd(EtcdError::RootUserNotExist))
+                        if is_root_by_certificate(&client, session).await =>
+                    {
                         let options = Some(UserAddOptions { no_password: true });
-                        let root = AuthUserAddRequest { name: ROOT.to_owned(), options, ..Default::default() };
+                        let root = AuthUserAddRequest {
+                            name: ROOT.to_owned(),
+                            options,
+                            ..Default::default()
+                        };
                         client.call(root).await?;
                         show("User root created\n")?;
                         enable(&client).await?;
@@ -60,12 +69,18 @@ impl Command {
                 show("Authentication Enabled\n")
             }
             Command::Disable { arguments } => {
-                refuse_arguments(&arguments, "auth disable command does not accept any arguments")?;
+                refuse_arguments(
+                    &arguments,
+                    "auth disable command does not accept any arguments",
+                )?;
                 session.call(AuthDisableRequest {}).await?;
                 show("Authentication Disabled\n")
             }
             Command::Status { arguments } => {
-                refuse_arguments(&arguments, "auth status command does not accept any arguments")?;
+                refuse_arguments(
+                    &arguments,
+                    "auth status command does not accept any arguments",
+                )?;
                 session.printer.refuse(Format::Table)?;
                 let status = session.call(AuthStatusRequest {}).await?;
                 show(session.printer.auth_status(&status))
@@ -78,7 +93,11 @@ const ROOT: &str = "root";
 
 /// Asks the server, since one that doesn't verify certificates would lock out a user without a password.
 async fn is_root_by_certificate(client: &Client, session: &Session) -> bool {
-    !session.logs_in() && client.call(DiagnosticsRequest {}).await.is_ok_and(|member| member.certificate_user == ROOT)
+    !session.logs_in()
+        && client
+            .call(DiagnosticsRequest {})
+            .await
+            .is_ok_and(|member| member.certificate_user == ROOT)
 }
 
 async fn enable(client: &Client) -> Result<(), Error> {
@@ -86,10 +105,20 @@ async fn enable(client: &Client) -> Result<(), Error> {
         Err(Error::Etcd(EtcdError::RootRoleNotExist)) => {}
         enabled => return enabled.map(|_| ()),
     }
-    match client.call(AuthRoleAddRequest { name: ROOT.to_owned() }).await {
+    match client
+        .call(AuthRoleAddRequest {
+            name: ROOT.to_owned(),
+        })
+        .await
+    {
         Ok(_) | Err(Error::Etcd(EtcdError::RoleAlreadyExist)) => {}
         Err(error) => return Err(error),
     }
-    client.call(AuthUserGrantRoleRequest { user: ROOT.to_owned(), role: ROOT.to_owned() }).await?;
+    client
+        .call(AuthUserGrantRoleRequest {
+            user: ROOT.to_owned(),
+            role: ROOT.to_owned(),
+        })
+        .await?;
     client.call(AuthEnableRequest {}).await.map(|_| ())
 }

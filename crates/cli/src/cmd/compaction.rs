@@ -35,7 +35,14 @@ impl Args {
             (Err(cause), Err(_)) => return Err(Failure::error(cause)),
         };
         let client = session.long_running_if(self.physical).connect().await?;
-        waiting("compacting", client.call(CompactionRequest { revision, physical: self.physical })).await?;
+        waiting(
+            "compacting",
+            client.call(CompactionRequest {
+                revision,
+                physical: self.physical,
+            }),
+        )
+        .await?;
         show(format!("compacted revision {revision}\n"))
     }
 }
@@ -44,7 +51,11 @@ impl Args {
 async fn revision_at(time: Moment, session: &Session) -> Result<i64> {
     let found = session.client()?.history().resolve(time).await?;
     if !found.is_reliable {
-        let why = format!("nothing was compacted: {}. It may be {}; pass a revision", moment::UNRELIABLE, stamp(found));
+        let why = format!(
+            "nothing was compacted: {}. It may be {}; pass a revision",
+            moment::UNRELIABLE,
+            stamp(found)
+        );
         return Err(Failure::args(why));
     }
     Ok(found.revision.get())

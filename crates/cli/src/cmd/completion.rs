@@ -26,7 +26,9 @@ impl Args {
         };
         let shell = Shell::from_str(name).map_err(|_| {
             let name = go::quote(name);
-            Failure::error(format!("invalid argument {name} for \"stentorctl completion\""))
+            Failure::error(format!(
+                "invalid argument {name} for \"stentorctl completion\""
+            ))
         })?;
         let mut script = Vec::new();
         clap_complete::generate(shell, &mut program, "stentorctl", &mut script);

@@ -33,16 +33,25 @@ impl Args {
             let result = waiting(format!("defragmenting {endpoint}"), call).await;
             let took = go::duration(start.elapsed());
             match result {
-                Ok(_) => show(format!("Finished defragmenting etcd member[{endpoint}]. took {took}\n"))?,
+                Ok(_) => show(format!(
+                    "Finished defragmenting etcd member[{endpoint}]. took {took}\n"
+                ))?,
                 Err(error) => {
                     failed = true;
-                    eprintln!("Failed to defragment etcd member[{endpoint}]. took {took}. ({})", text(&error));
+                    eprintln!(
+                        "Failed to defragment etcd member[{endpoint}]. took {took}. ({})",
+                        text(&error)
+                    );
                 }
             }
         }
         if !self.cluster {
             super::mention_other_members(session).await;
         }
-        if failed { Err(Failure::silent(Exit::Error)) } else { Ok(()) }
+        if failed {
+            Err(Failure::silent(Exit::Error))
+        } else {
+            Ok(())
+        }
     }
 }

@@ -46,12 +46,17 @@ impl Args {
             [key] => (key, None),
             [key, end] => (key, Some(bytes(end))),
             _ => {
-                let usage = "del command needs one argument as key and an optional argument as range_end";
+                let usage =
+                    "del command needs one argument as key and an optional argument as range_end";
                 return Err(Failure::args(usage));
             }
         };
         let (key, range_end) = key_range(bytes(key), end, self.prefix, self.from_key)?.to_wire();
-        Ok(DeleteRangeRequest { key, range_end, prev_kv: self.prev_kv })
+        Ok(DeleteRangeRequest {
+            key,
+            range_end,
+            prev_kv: self.prev_kv,
+        })
     }
 
     pub(crate) async fn run(self, session: &Session) -> Result<()> {
@@ -68,7 +73,10 @@ impl Args {
             tokio::time::sleep(CANCEL_TIME).await;
         }
         let lacks_prefix = lacks_prefix(&request.key, &request.range_end);
-        let client = session.long_running_if(!request.range_end.is_empty()).connect().await?;
+        let client = session
+            .long_running_if(!request.range_end.is_empty())
+            .connect()
+            .await?;
         let response = waiting("deleting", client.call(request)).await?;
         show(session.printer.del(&response))?;
         if lacks_prefix && response.deleted == 0 {

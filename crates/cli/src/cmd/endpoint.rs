@@ -52,7 +52,9 @@ impl Args {
         let endpoints = match all_endpoints(session, self.cluster).await {
             Err(failure) if self.cluster && matches!(self.command, Command::Health { .. }) => {
                 // The member list needs a majority, and its loss is what this command should explain.
-                let known = known_members(session, session.command_timeout).await.map(client_urls);
+                let known = known_members(session, session.command_timeout)
+                    .await
+                    .map(client_urls);
                 let _ = health(known.as_ref().unwrap_or(&session.endpoints), session).await;
                 return Err(failure);
             }
@@ -71,16 +73,25 @@ impl Args {
 }
 
 async fn status(endpoints: &[String], session: &Session) -> Result<()> {
-    let calls = endpoints.iter().map(|endpoint| call_one(session, endpoint, StatusRequest {}));
+    let calls = endpoints
+        .iter()
+        .map(|endpoint| call_one(session, endpoint, StatusRequest {}));
     let mut responses = Vec::new();
     for (endpoint, response) in endpoints.iter().zip(join_all(calls).await) {
         match response {
             Ok(response) => responses.push((endpoint.clone(), response)),
-            Err(error) => eprintln!("Failed to get the status of endpoint {endpoint} ({})", text(&error)),
+            Err(error) => eprintln!(
+                "Failed to get the status of endpoint {endpoint} ({})",
+                text(&error)
+            ),
         }
     }
     show(session.printer.status(&responses))?;
-    if responses.len() < endpoints.len() { Err(Failure::silent(Exit::Error)) } else { Ok(()) }
+    if responses.len() < endpoints.len() {
+        Err(Failure::silent(Exit::Error))
+    } else {
+        Ok(())
+    }
 }
 
 async fn hashkv(endpoints: &[String], revision: i64, session: &Session) -> Result<()> {
@@ -91,7 +102,10 @@ async fn hashkv(endpoints: &[String], revision: i64, session: &Session) -> Resul
         match waiting(format!("hashing the keys of {endpoint}"), call).await {
             Ok(response) => responses.push((endpoint.clone(), response)),
             Err(error) => {
-                eprintln!("Failed to get the hash of endpoint {endpoint} ({})", text(&error));
+                eprintln!(
+                    "Failed to get the hash of endpoint {endpoint} ({})",
+                    text(&error)
+                );
                 failure = Some(error);
             }
         }
@@ -106,11 +120,18 @@ async fn health(endpoints: &[String], session: &Session) -> Result<()> {
     let all = join_all(endpoints.iter().map(|e| check(e, session))).await;
     show(session.printer.health(&all))?;
     if session.printer.format == Format::Simple {
-        for Health { endpoint, error, .. } in all.iter().filter(|h| !h.health) {
+        for Health {
+            endpoint, error, ..
+        } in all.iter().filter(|h| !h.health)
+        {
             eprintln!("{endpoint} is unhealthy: failed to commit proposal: {error}");
         }
     }
-    if all.iter().all(|h| h.health) { Ok(()) } else { Err(Failure::error("unhealthy cluster")) }
+    if all.iter().all(|h| h.health) {
+        Ok(())
+    } else {
+        Err(Failure::error("unhealthy cluster"))
+    }
 }
 
 /// Checks an endpoint. It is healthy if it responds to a linearizable read and has no alarm.

@@ -20,7 +20,10 @@ impl Exec {
     /// Returns `None` if `words` is empty.
     pub(crate) fn new(words: &[OsString]) -> Option<Exec> {
         let (program, args) = words.split_first()?;
-        Some(Exec { program: program.clone(), args: args.to_vec() })
+        Some(Exec {
+            program: program.clone(),
+            args: args.to_vec(),
+        })
     }
 
     /// Runs the program once per event, which is described in its environment. Returns an error after the first
@@ -58,7 +61,10 @@ impl Exec {
 
     fn quoted(&self) -> String {
         let words = std::iter::once(&self.program).chain(&self.args);
-        words.map(|w| go::quote(w.as_encoded_bytes())).collect::<Vec<_>>().join(" ")
+        words
+            .map(|w| go::quote(w.as_encoded_bytes()))
+            .collect::<Vec<_>>()
+            .join(" ")
     }
 
     fn not_started(&self, error: &std::io::Error) -> String {
@@ -67,7 +73,10 @@ impl Exec {
         if program.contains('/') {
             format!("fork/exec {program}: {cause}")
         } else {
-            format!("exec: {}: executable file not found in $PATH", go::quote(program.as_bytes()))
+            format!(
+                "exec: {}: executable file not found in $PATH",
+                go::quote(program.as_bytes())
+            )
         }
     }
 }
@@ -78,7 +87,9 @@ pub(crate) fn ended(status: ExitStatus) -> String {
     let signal = std::os::unix::process::ExitStatusExt::signal(&status);
     #[cfg(windows)]
     let signal = None::<i32>;
-    let Some(signal) = signal else { return format!("exit status {}", status.code().unwrap_or(-1)) };
+    let Some(signal) = signal else {
+        return format!("exit status {}", status.code().unwrap_or(-1));
+    };
     let name = match signal {
         1 => "hangup",
         2 => "interrupt",

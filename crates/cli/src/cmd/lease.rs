@@ -3,7 +3,8 @@ use std::time::Duration;
 use stentor_client::raw::{Client, Error};
 use stentor_proto::EtcdError;
 use stentor_proto::etcdserverpb::{
-    LeaseGrantRequest, LeaseKeepAliveResponse, LeaseLeasesRequest, LeaseRevokeRequest, LeaseTimeToLiveRequest,
+    LeaseGrantRequest, LeaseKeepAliveResponse, LeaseLeasesRequest, LeaseRevokeRequest,
+    LeaseTimeToLiveRequest,
 };
 use tokio::time::{Instant, sleep, timeout};
 
@@ -69,25 +70,42 @@ impl Command {
 }
 
 async fn grant(args: &[String], session: &Session) -> Result<()> {
-    let [ttl] = args else { return Err(Failure::args("lease grant command needs TTL argument")) };
+    let [ttl] = args else {
+        return Err(Failure::args("lease grant command needs TTL argument"));
+    };
     let ttl = crate::flags::duration_in_seconds(ttl).map_or_else(|| go::parse_int(ttl, 10), Ok);
     let ttl = ttl.map_err(|cause| Failure::args(format!("bad TTL ({cause})")))?;
     let response = session.call(LeaseGrantRequest { ttl, id: 0 }).await;
-    let response = response.map_err(|error| Failure::from(error).within("failed to grant lease"))?;
+    let response =
+        response.map_err(|error| Failure::from(error).within("failed to grant lease"))?;
     show(session.printer.grant(&response))
 }
 
 async fn revoke(args: &[String], session: &Session) -> Result<()> {
-    let [id] = args else { return Err(Failure::args("lease revoke command needs 1 argument")) };
+    let [id] = args else {
+        return Err(Failure::args("lease revoke command needs 1 argument"));
+    };
     let id = lease_id(id, "arg ")?;
     let response = session.long_running().call(LeaseRevokeRequest { id }).await;
-    let response = response.map_err(|error| Failure::from(error).within("failed to revoke lease"))?;
-    show(session.printer.change(response.header, format!("lease {id:016x} revoked")))
+    let response =
+        response.map_err(|error| Failure::from(error).within("failed to revoke lease"))?;
+    show(
+        session
+            .printer
+            .change(response.header, format!("lease {id:016x} revoked")),
+    )
 }
 
 async fn time_to_live(args: &[String], keys: bool, session: &Session) -> Result<()> {
-    let [id] = args else { return Err(Failure::args("lease timetolive command needs lease ID as argument")) };
-    let request = LeaseTimeToLiveRequest { id: lease_id(id, "arg ")?, keys };
+    let [id] = args else {
+        return Err(Failure::args(
+            "lease timetolive command needs lease ID as argument",
+        ));
+    };
+    let request = LeaseTimeToLiveRequest {
+        id: lease_id(id, "arg ")?,
+        keys,
+    };
     let response = session.long_running_if(keys).call(request).await?;
     show(session.printer.time_to_live(&response, keys))
 }
@@ -102,12 +120,19 @@ async fn list(session: &Session) -> Result<()> {
 }
 
 async fn keep_alive(args: &[String], once: bool, session: &Session) -> Result<()> {
-    let [id] = args else { return Err(Failure::args("lease keep-alive command needs lease ID as argument")) };
+    let [id] = args else {
+        return Err(Failure::args(
+            "lease keep-alive command needs lease ID as argument",
+        ));
+    };
     let id = lease_id(id, "arg ")?;
     if once {
         let client = session.connect().await?;
         // etcdctl uses this exit code for all errors here.
-        let response = client.renew(id).await.map_err(|error| Failure { exit: Exit::BadConnection, ..error.into() })?;
+        let response = client.renew(id).await.map_err(|error| Failure {
+            exit: Exit::BadConnection,
+            ..error.into()
+        })?;
         if response.ttl <= 0 {
             return Err(Failure::new(Exit::BadConnection, EtcdError::LeaseNotFound));
         }
@@ -119,9 +144,15 @@ async fn keep_alive(args: &[String], once: bool, session: &Session) -> Result<()
 /// Renews the lease every third of its TTL, until a member reports that it is gone or no renewal succeeded for a whole
 /// TTL.
 async fn renew_until_gone(id: i64, session: &Session) -> Result<()> {
-    let mut renewals = Renewals { session, endpoints: session.endpoints.clone(), client: None };
+    let mut renewals = Renewals {
+        session,
+        endpoints: session.endpoints.clone(),
+        client: None,
+    };
     // Allow each member to use the full command timeout for the first response.
-    let members = u32::try_from(session.endpoints.len()).unwrap_or(u32::MAX).max(1);
+    let members = u32::try_from(session.endpoints.len())
+        .unwrap_or(u32::MAX)
+        .max(1);
     let limit = session.command_timeout.saturating_mul(members);
     let first = timeout(limit, renewals.next(id, session.command_timeout)).await;
     let mut response = first.unwrap_or_else(|_| Err(Error::DeadlineExceeded.into()))?;
@@ -165,7 +196,9 @@ impl Renewals<'_> {
                 Ok(Err(error)) => error,
                 Err(_) => Error::DeadlineExceeded,
             };
-            if !error.is_retryable() && !matches!(error, Error::DeadlineExceeded | Error::Protocol(_)) {
+            if !error.is_retryable()
+                && !matches!(error, Error::DeadlineExceeded | Error::Protocol(_))
+            {
                 return Err(error.into());
             }
             // Report each outage only once.

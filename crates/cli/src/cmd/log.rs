@@ -63,12 +63,15 @@ impl Command {
         // Held until the end: a server that started meanwhile would append to the log and delete its old segments.
         let _locked = lock(&data_dir)?;
         let path = wal_dir.unwrap_or_else(|| data_dir.join(LOG));
-        let failed = |error: DumpError| Failure::error(format!("cannot dump {}: {error}", path.display()));
+        let failed =
+            |error: DumpError| Failure::error(format!("cannot dump {}: {error}", path.display()));
         if !path.is_dir() {
             return Err(failed(DumpError::NoLog));
         }
         let reading = ReadOnlyLog::open(Arc::new(SystemDisk::read_only(&path, &data_dir)));
-        let reading = reading.map_err(|error| failed(error.into()))?.ok_or_else(|| failed(DumpError::NoLog))?;
+        let reading = reading
+            .map_err(|error| failed(error.into()))?
+            .ok_or_else(|| failed(DumpError::NoLog))?;
         let mut out = BufWriter::new(std::io::stdout().lock());
         match dump(&reading, &mut out).and_then(|()| Ok(out.flush()?)) {
             Err(DumpError::Out(error)) if error.kind() == ErrorKind::BrokenPipe => {
@@ -112,7 +115,13 @@ enum DumpError {
 /// Locks the stores in a data directory, so that no server can use it until the files are dropped. Fails if a server is
 /// running.
 fn lock(data_dir: &Path) -> Result<Vec<File>> {
-    let failed = |error| Failure::error(format!("cannot read {}: {}", data_dir.display(), io_text(&error)));
+    let failed = |error| {
+        Failure::error(format!(
+            "cannot read {}: {}",
+            data_dir.display(),
+            io_text(&error)
+        ))
+    };
     let mut held = Vec::new();
     for entry in fs::read_dir(data_dir).map_err(failed)? {
         let entry = entry.map_err(failed)?;
@@ -120,7 +129,11 @@ fn lock(data_dir: &Path) -> Result<Vec<File>> {
             continue;
         }
         let file = match File::open(entry.path().join(LOCK)) {
-            Err(error) if matches!(error.kind(), ErrorKind::NotFound | ErrorKind::NotADirectory) => continue,
+            Err(error)
+                if matches!(error.kind(), ErrorKind::NotFound | ErrorKind::NotADirectory) =>
+            {
+                continue;
+            }
             file => file.map_err(failed)?,
         };
         // No server runs on Windows.
@@ -131,21 +144,28 @@ fn lock(data_dir: &Path) -> Result<Vec<File>> {
             Ok(()) => held.push(file),
             Err(Errno::AGAIN | Errno::ACCESS) => {
                 let path = data_dir.display();
-                let text = format!("{path} is in use by a running server: stop it, or dump a copy of its directories");
+                let text = format!(
+                    "{path} is in use by a running server: stop it, or dump a copy of its directories"
+                );
                 return Err(Failure::error(text));
             }
             Err(errno) => return Err(failed(errno.into())),
         }
     }
     if held.is_empty() {
-        let text = format!("{} is not the data directory of a server", data_dir.display());
+        let text = format!(
+            "{} is not the data directory of a server",
+            data_dir.display()
+        );
         return Err(Failure::error(text));
     }
     Ok(held)
 }
 
 fn dump(reading: &ReadOnlyLog, out: &mut impl Write) -> Result<(), DumpError> {
-    let Some(message) = MessageId::named(LOG_ENTRY) else { unreachable!("{LOG_ENTRY} is part of the protocol") };
+    let Some(message) = MessageId::named(LOG_ENTRY) else {
+        unreachable!("{LOG_ENTRY} is part of the protocol")
+    };
     for span in reading.spans() {
         let mut next = span.first();
         while next <= span.last() {
@@ -160,12 +180,22 @@ fn dump(reading: &ReadOnlyLog, out: &mut impl Write) -> Result<(), DumpError> {
 
 /// Returns the summary for standard error.
 fn summary(reading: &ReadOnlyLog) -> String {
-    let spans: Vec<_> = reading.spans().iter().map(|span| format!("{} to {}", span.first(), span.last())).collect();
+    let spans: Vec<_> = reading
+        .spans()
+        .iter()
+        .map(|span| format!("{} to {}", span.first(), span.last()))
+        .collect();
     let mut text = match spans.is_empty() {
-        true => format!("no entries; the next one is {}", reading.log().last().index + 1),
+        true => format!(
+            "no entries; the next one is {}",
+            reading.log().last().index + 1
+        ),
         false => format!("entries {}", spans.join(", ")),
     };
-    text += &format!("; committed up to at least {}", reading.log().hard_state().commit);
+    text += &format!(
+        "; committed up to at least {}",
+        reading.log().hard_state().commit
+    );
     if let Some((file, offset)) = reading.torn() {
         text += &format!("; the log ends with an incomplete append: {file}, byte {offset}");
     }
@@ -203,13 +233,26 @@ fn line(entry: Entry, commit: u64, message: MessageId) -> Result<String, DumpErr
     let (change, data) = match Payload::of(entry)? {
         Payload::NoOp => (None, None),
         Payload::Entry(data) => (None, Some(data)),
-        Payload::Change(change, beside) => (Some(change), Some(beside).filter(|beside| !beside.is_empty())),
+        Payload::Change(change, beside) => (
+            Some(change),
+            Some(beside).filter(|beside| !beside.is_empty()),
+        ),
     };
     let raft_change = change.map(raft_change);
-    let mut line = Line { index, term, committed: index <= commit, r#type: EMPTY, proposal: None, raft_change };
-    let Some(data) = data else { return Ok(json::line(line)) };
+    let mut line = Line {
+        index,
+        term,
+        committed: index <= commit,
+        r#type: EMPTY,
+        proposal: None,
+        raft_change,
+    };
+    let Some(data) = data else {
+        return Ok(json::line(line));
+    };
     let unreadable = |cause| DumpError::Entry { index, cause };
-    let malformed = |error: &dyn std::error::Error| unreadable(LogEntryError::Malformed(error.to_string()));
+    let malformed =
+        |error: &dyn std::error::Error| unreadable(LogEntryError::Malformed(error.to_string()));
     let (id, rest) = split(data).map_err(unreadable)?;
     let decoded = LogEntry::decode(rest.clone()).map_err(|error| malformed(&error))?;
     line.proposal = Some(Proposal {
@@ -219,13 +262,18 @@ fn line(entry: Entry, commit: u64, message: MessageId) -> Result<String, DumpErr
         time_unix_ms: decoded.time_unix_ms,
         user: decoded.user,
     });
-    let Some((kind, request)) = to_json::convert_oneof(message, &rest).map_err(|error| malformed(&error))? else {
+    let Some((kind, request)) =
+        to_json::convert_oneof(message, &rest).map_err(|error| malformed(&error))?
+    else {
         return Ok(json::line(line));
     };
     line.r#type = kind;
     // The request is JSON already, in the format of the gateway. It becomes the last field.
     let mut text = json::line(line);
-    text.insert_str(text.len() - "}\n".len(), &format!(r#","request":{}"#, String::from_utf8_lossy(&request)));
+    text.insert_str(
+        text.len() - "}\n".len(),
+        &format!(r#","request":{}"#, String::from_utf8_lossy(&request)),
+    );
     Ok(text)
 }
 

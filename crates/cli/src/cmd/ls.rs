@@ -46,7 +46,10 @@ impl Args {
     pub(crate) async fn run(self, session: &Session) -> Result<()> {
         let printer = session.printer;
         printer.require_simple_or_json()?;
-        let mut reader = Reader { client: session.long_running().connect().await?, revision: 0 };
+        let mut reader = Reader {
+            client: session.long_running().connect().await?,
+            revision: 0,
+        };
         let mut prefix = self.path.as_deref().map(bytes).unwrap_or_default();
         let all = reader.count(&prefix).await?;
         // `ls /app` means `ls /app/`, unless that would hide keys.
@@ -57,19 +60,36 @@ impl Args {
         let mut rest = Some(KeyInterval::prefix(prefix.clone()).to_wire());
         let mut listed = Vec::new();
         while let Some((start, end)) = rest {
-            let (entries, next) = reader.page(start, end.clone(), (!self.recursive).then_some(prefix.len())).await?;
+            let (entries, next) = reader
+                .page(
+                    start,
+                    end.clone(),
+                    (!self.recursive).then_some(prefix.len()),
+                )
+                .await?;
             rest = next.map(|next| (next, end));
             match printer.format {
                 Format::Json => listed.extend(entries),
-                _ => show(entries.iter().map(|entry| entry.line(session)).collect::<String>())?,
+                _ => show(
+                    entries
+                        .iter()
+                        .map(|entry| entry.line(session))
+                        .collect::<String>(),
+                )?,
             }
         }
         if printer.format == Format::Json {
-            return show(json::line(Listing { revision: reader.revision, entries: listed }));
+            return show(json::line(Listing {
+                revision: reader.revision,
+                entries: listed,
+            }));
         }
         match (all, prefix.is_empty()) {
             (0, true) => eprintln!("The store has no keys."),
-            (0, false) => eprintln!("No key begins with {}. `ls` shows the first level.", printer.key(&prefix)),
+            (0, false) => eprintln!(
+                "No key begins with {}. `ls` shows the first level.",
+                printer.key(&prefix)
+            ),
             _ => {}
         }
         Ok(())
@@ -111,20 +131,35 @@ impl Reader {
         range_end: Bytes,
         groups_from: Option<usize>,
     ) -> Result<(Vec<Entry>, Option<Bytes>)> {
-        let page =
-            self.read(RangeRequest { key, range_end, limit: PAGE, keys_only: true, ..Default::default() }).await?;
+        let page = self
+            .read(RangeRequest {
+                key,
+                range_end,
+                limit: PAGE,
+                keys_only: true,
+                ..Default::default()
+            })
+            .await?;
         let mut entries: Vec<Entry> = Vec::new();
         for pair in page.kvs {
             let group = groups_from.and_then(|from| directory(&pair.key, from));
             let key = pair.key.slice_ref(group.unwrap_or(&pair.key));
             match entries.last_mut() {
                 Some(last) if last.key == key => last.keys += 1,
-                _ => entries.push(Entry { key, is_prefix: group.is_some(), keys: 1 }),
+                _ => entries.push(Entry {
+                    key,
+                    is_prefix: group.is_some(),
+                    keys: 1,
+                }),
             }
         }
         let next = match entries.last_mut().filter(|_| page.more) {
             None => None,
-            Some(Entry { key, is_prefix: false, .. }) => Some([&key[..], b"\0"].concat().into()),
+            Some(Entry {
+                key,
+                is_prefix: false,
+                ..
+            }) => Some([&key[..], b"\0"].concat().into()),
             // The group may continue for millions of keys, so these are counted instead of read.
             Some(Entry { key, keys, .. }) => {
                 *keys = self.count(key).await?;
@@ -136,11 +171,25 @@ impl Reader {
 
     async fn count(&mut self, prefix: &Bytes) -> Result<i64> {
         let (key, range_end) = KeyInterval::prefix(prefix.clone()).to_wire();
-        Ok(self.read(RangeRequest { key, range_end, count_only: true, ..Default::default() }).await?.count)
+        Ok(self
+            .read(RangeRequest {
+                key,
+                range_end,
+                count_only: true,
+                ..Default::default()
+            })
+            .await?
+            .count)
     }
 
     async fn read(&mut self, request: RangeRequest) -> Result<RangeResponse> {
-        let response = self.client.call(RangeRequest { revision: self.revision, ..request }).await?;
+        let response = self
+            .client
+            .call(RangeRequest {
+                revision: self.revision,
+                ..request
+            })
+            .await?;
         if self.revision == 0 {
             self.revision = response.header.unwrap_or_default().revision;
         }

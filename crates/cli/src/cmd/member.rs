@@ -2,8 +2,8 @@ use std::net::IpAddr;
 
 use stentor_client::raw::Client;
 use stentor_proto::etcdserverpb::{
-    Member, MemberAddRequest, MemberAddResponse, MemberListRequest, MemberListResponse, MemberPromoteRequest,
-    MemberRemoveRequest, MemberUpdateRequest,
+    Member, MemberAddRequest, MemberAddResponse, MemberListRequest, MemberListResponse,
+    MemberPromoteRequest, MemberRemoveRequest, MemberUpdateRequest,
 };
 
 use super::linearizable;
@@ -73,7 +73,11 @@ Example:
 impl Command {
     pub(crate) async fn run(self, session: &Session) -> Result<()> {
         let (done, id, members) = match self {
-            Command::Add { name, peer_urls, learner } => return add(&name, &peer_urls, learner, session).await,
+            Command::Add {
+                name,
+                peer_urls,
+                learner,
+            } => return add(&name, &peer_urls, learner, session).await,
             Command::List { consistency, .. } => {
                 let linearizable = linearizable(&consistency)?;
                 let response = session.call(MemberListRequest { linearizable }).await?;
@@ -84,22 +88,48 @@ impl Command {
             Command::Remove { id } => {
                 let (client, id) = connect_for(session, only(&id)?).await?;
                 let r = client.call(MemberRemoveRequest { id }).await?;
-                ("removed from", id, MemberListResponse { header: r.header, members: r.members })
+                (
+                    "removed from",
+                    id,
+                    MemberListResponse {
+                        header: r.header,
+                        members: r.members,
+                    },
+                )
             }
             Command::Update { id, peer_urls } => {
                 let member = only(&id)?;
                 let peer_ur_ls = urls(&peer_urls)?;
                 let (client, id) = connect_for(session, member).await?;
                 let r = client.call(MemberUpdateRequest { id, peer_ur_ls }).await?;
-                ("updated in", id, MemberListResponse { header: r.header, members: r.members })
+                (
+                    "updated in",
+                    id,
+                    MemberListResponse {
+                        header: r.header,
+                        members: r.members,
+                    },
+                )
             }
             Command::Promote { id } => {
                 let (client, id) = connect_for(session, only(&id)?).await?;
                 let r = client.call(MemberPromoteRequest { id }).await?;
-                ("promoted in", id, MemberListResponse { header: r.header, members: r.members })
+                (
+                    "promoted in",
+                    id,
+                    MemberListResponse {
+                        header: r.header,
+                        members: r.members,
+                    },
+                )
             }
         };
-        show(session.printer.member_change(&MemberChange { done, id, added: None, members }))
+        show(session.printer.member_change(&MemberChange {
+            done,
+            id,
+            added: None,
+            members,
+        }))
     }
 }
 
@@ -109,22 +139,45 @@ async fn add(name: &[String], peer_urls: &str, is_learner: bool, session: &Sessi
         [name] => name,
         several => {
             let url = |s: &&String| s.to_lowercase().starts_with("http");
-            let hints = several.iter().filter(url).map(|s| format!(", did you mean --peer-urls={s}"));
-            return Err(Failure::args(format!("too many arguments{}", hints.collect::<String>())));
+            let hints = several
+                .iter()
+                .filter(url)
+                .map(|s| format!(", did you mean --peer-urls={s}"));
+            return Err(Failure::args(format!(
+                "too many arguments{}",
+                hints.collect::<String>()
+            )));
         }
     };
-    let request = MemberAddRequest { peer_ur_ls: urls(peer_urls)?, is_learner };
-    let MemberAddResponse { header, member, members } = session.call(request).await?;
+    let request = MemberAddRequest {
+        peer_ur_ls: urls(peer_urls)?,
+        is_learner,
+    };
+    let MemberAddResponse {
+        header,
+        member,
+        members,
+    } = session.call(request).await?;
     let added = member.unwrap_or_default();
     let change = MemberChange {
-        done: if added.is_learner { "added as learner to" } else { "added to" },
+        done: if added.is_learner {
+            "added as learner to"
+        } else {
+            "added to"
+        },
         id: added.id,
         added: Some(added),
         members: MemberListResponse { header, members },
     };
     show(session.printer.member_change(&change))?;
-    warnings(name, &change).iter().for_each(|warning| eprintln!("{warning}"));
-    if session.printer.format == Format::Simple { show(environment(name, peer_urls, &change)) } else { Ok(()) }
+    warnings(name, &change)
+        .iter()
+        .for_each(|warning| eprintln!("{warning}"));
+    if session.printer.format == Format::Simple {
+        show(environment(name, peer_urls, &change))
+    } else {
+        Ok(())
+    }
 }
 
 /// Returns warnings to consider before starting the new member.
@@ -157,8 +210,14 @@ fn warnings(name: &str, change: &MemberChange) -> Vec<String> {
 
 fn is_loopback(url: &str) -> bool {
     let authority = url.split_once("://").map_or(url, |(_, rest)| rest);
-    let host = authority.rsplit_once(':').map_or(authority, |(host, _)| host).trim_matches(['[', ']']);
-    host == "localhost" || host.parse().is_ok_and(|address: IpAddr| address.is_loopback())
+    let host = authority
+        .rsplit_once(':')
+        .map_or(authority, |(host, _)| host)
+        .trim_matches(['[', ']']);
+    host == "localhost"
+        || host
+            .parse()
+            .is_ok_and(|address: IpAddr| address.is_loopback())
 }
 
 /// Returns the environment variables for starting the new member.
@@ -179,23 +238,34 @@ fn environment(name: &str, peer_urls: &str, change: &MemberChange) -> String {
         ("INITIAL_ADVERTISE_PEER_URLS", peer_urls),
         ("INITIAL_CLUSTER_STATE", "existing"),
     ];
-    let lines = variables.map(|(variable, value)| format!("ETCD_{variable}={}\n", go::quote(value)));
+    let lines =
+        variables.map(|(variable, value)| format!("ETCD_{variable}={}\n", go::quote(value)));
     format!("\n{}", lines.concat())
 }
 
 /// Connects, and returns the id of the member with this name or id.
 async fn connect_for(session: &Session, member: &str) -> Result<(Client, u64)> {
     let client = session.connect().await?;
-    let id =
-        resolve(&client, member, |cause| Failure::args(format!("bad member ID arg ({cause}), expecting ID in Hex")))
-            .await?;
+    let id = resolve(&client, member, |cause| {
+        Failure::args(format!("bad member ID arg ({cause}), expecting ID in Hex"))
+    })
+    .await?;
     Ok((client, id))
 }
 
 /// Returns the id of the member with this name or id. `invalid` gets the reason why an unknown name is no id either.
-pub(super) async fn resolve(client: &Client, text: &str, invalid: fn(String) -> Failure) -> Result<u64> {
+pub(super) async fn resolve(
+    client: &Client,
+    text: &str,
+    invalid: fn(String) -> Failure,
+) -> Result<u64> {
     // A member that lags may know the name by an id that was removed, which the cluster then refuses.
-    let members = client.call(MemberListRequest { linearizable: false }).await?.members;
+    let members = client
+        .call(MemberListRequest {
+            linearizable: false,
+        })
+        .await?
+        .members;
     match find(&members, text)? {
         Some(id) => Ok(id),
         None => go::parse_uint(text, 16)
@@ -208,10 +278,18 @@ pub(super) async fn resolve(client: &Client, text: &str, invalid: fn(String) -> 
 fn find(members: &[Member], text: &str) -> Result<Option<u64>> {
     let id = go::parse_uint(text, 16).ok();
     // A member that has never started has an empty name, which an unset shell variable must not select.
-    let is_meant = |member: &&Member| Some(member.id) == id || (member.name == text && !text.is_empty());
-    let ids: Vec<_> = members.iter().filter(is_meant).map(|member| member.id).collect();
+    let is_meant =
+        |member: &&Member| Some(member.id) == id || (member.name == text && !text.is_empty());
+    let ids: Vec<_> = members
+        .iter()
+        .filter(is_meant)
+        .map(|member| member.id)
+        .collect();
     if ids.len() > 1 {
-        return Err(Failure::args(format!("{} fits several members: use one of the IDs {ids:016x?}", go::quote(text))));
+        return Err(Failure::args(format!(
+            "{} fits several members: use one of the IDs {ids:016x?}",
+            go::quote(text)
+        )));
     }
     Ok(ids.first().copied())
 }
@@ -228,7 +306,9 @@ fn urls(peer_urls: &str) -> Result<Vec<String>> {
         return Err(Failure::args("member peer urls not provided"));
     }
     let urls: Vec<String> = peer_urls.split(',').map(str::to_owned).collect();
-    urls.iter().try_for_each(|url| check(url.trim()).map_err(|fault| Failure::error(format!("{fault}: {url}"))))?;
+    urls.iter().try_for_each(|url| {
+        check(url.trim()).map_err(|fault| Failure::error(format!("{fault}: {url}")))
+    })?;
     Ok(urls)
 }
 
@@ -239,7 +319,9 @@ fn check(url: &str) -> Result<(), &'static str> {
     let after_host = address.rfind(']').map_or(address, |end| &address[end..]);
     match scheme.to_ascii_lowercase().as_str() {
         "unix" | "unixs" => Ok(()),
-        "http" | "https" if !after_host.contains(':') => Err("URL address does not have the form \"host:port\""),
+        "http" | "https" if !after_host.contains(':') => {
+            Err("URL address does not have the form \"host:port\"")
+        }
         "http" | "https" if !path.is_empty() => Err("URL must not contain a path"),
         "http" | "https" => Ok(()),
         _ => Err("URL scheme must be http, https, unix, or unixs"),
@@ -251,25 +333,51 @@ mod tests {
     use super::*;
 
     fn member(id: u64, name: &str, url: &str) -> Member {
-        Member { id, name: name.into(), peer_ur_ls: vec![url.into()], ..Member::default() }
+        Member {
+            id,
+            name: name.into(),
+            peer_ur_ls: vec![url.into()],
+            ..Member::default()
+        }
     }
 
     /// Returns the response to adding the last of these members.
     fn added(members: &[Member]) -> MemberChange {
         let added = members.last().cloned();
         let id = added.as_ref().map_or(0, |member| member.id);
-        let members = MemberListResponse { header: None, members: members.to_vec() };
-        MemberChange { done: "added to", id, added, members }
+        let members = MemberListResponse {
+            header: None,
+            members: members.to_vec(),
+        };
+        MemberChange {
+            done: "added to",
+            id,
+            added,
+            members,
+        }
     }
 
     #[test]
     fn a_name_or_id_selects_only_a_single_member() {
-        let members = [(1, "a"), (0xb, "twin"), (3, "twin"), (4, "b"), (5, "")].map(|(id, name)| member(id, name, ""));
-        for (text, id) in [("a", Some(1)), ("3", Some(3)), ("000000000000000b", Some(0xb)), ("", None), ("z", None)] {
+        let members = [(1, "a"), (0xb, "twin"), (3, "twin"), (4, "b"), (5, "")]
+            .map(|(id, name)| member(id, name, ""));
+        for (text, id) in [
+            ("a", Some(1)),
+            ("3", Some(3)),
+            ("000000000000000b", Some(0xb)),
+            ("", None),
+            ("z", None),
+        ] {
             assert_eq!(find(&members, text), Ok(id), "{text}");
         }
         for text in ["twin", "b"] {
-            assert!(find(&members, text).unwrap_err().message.unwrap().contains("000000000000000b"));
+            assert!(
+                find(&members, text)
+                    .unwrap_err()
+                    .message
+                    .unwrap()
+                    .contains("000000000000000b")
+            );
         }
     }
 
@@ -279,7 +387,10 @@ mod tests {
         let b = member(0xb2, "", "http://b:1");
         let c = member(3, "", "http://c:1");
         let text = environment("c", "http://c:1", &added(&[a, b, c]));
-        assert!(text.contains(r#"ETCD_INITIAL_CLUSTER="a=http://a:1,b2=http://b:1,c=http://c:1""#), "{text}");
+        assert!(
+            text.contains(r#"ETCD_INITIAL_CLUSTER="a=http://a:1,b2=http://b:1,c=http://c:1""#),
+            "{text}"
+        );
     }
 
     #[test]
@@ -293,24 +404,37 @@ mod tests {
                 && warnings_shown[0].contains("can't write until b runs")
                 && warnings_shown[0].contains("--learner")
         );
-        let learner = Member { is_learner: true, ..b.clone() };
+        let learner = Member {
+            is_learner: true,
+            ..b.clone()
+        };
         assert_eq!(warnings("b", &added(&[a.clone(), learner])), [""; 0]);
         assert_eq!(warnings("c", &added(&[a, b, c])), [""; 0]);
     }
 
     #[test]
     fn members_with_loopback_peer_urls_are_reported() {
-        let learner = |url| Member { is_learner: true, ..member(2, "", url) };
+        let learner = |url| Member {
+            is_learner: true,
+            ..member(2, "", url)
+        };
         for (known, new, has_warning) in [
             ("http://localhost:2380", "http://10.0.0.2:2380", true),
             ("http://[::1]:2380", "http://b:2380", true),
             ("http://localhost:2380", "http://127.0.0.1:2390", false),
             ("http://10.0.0.1:2380", "http://10.0.0.2:2380", false),
         ] {
-            let warnings_shown = warnings("b", &added(&[member(1, "default", known), learner(new)]));
-            assert_eq!(warnings_shown.len(), usize::from(has_warning), "{warnings_shown:?}");
+            let warnings_shown =
+                warnings("b", &added(&[member(1, "default", known), learner(new)]));
+            assert_eq!(
+                warnings_shown.len(),
+                usize::from(has_warning),
+                "{warnings_shown:?}"
+            );
             assert!(
-                warnings_shown.iter().all(|warnings_shown| warnings_shown.contains("member update 1 --peer-urls")),
+                warnings_shown
+                    .iter()
+                    .all(|warnings_shown| warnings_shown.contains("member update 1 --peer-urls")),
                 "{warnings_shown:?}"
             );
         }

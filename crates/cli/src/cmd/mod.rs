@@ -120,14 +120,24 @@ impl Command {
 pub(crate) async fn run(command: Command, session: &Session) -> Result<()> {
     let advice = needed_permission(&command);
     let mut result = start(command, session).await;
-    if let (Some(advice), Err(Failure { message: Some(message), .. })) = (advice, &mut result)
+    if let (
+        Some(advice),
+        Err(Failure {
+            message: Some(message),
+            ..
+        }),
+    ) = (advice, &mut result)
         && message.contains(EtcdError::PermissionDenied.text())
     {
         let user = escape::shell(session.user().unwrap_or("NAME").as_bytes());
         let list = session.command(&format!("user get {user} --detail"));
         *message += &format!("\n{advice} To see your permissions:\n  {list}");
     }
-    if let Err(Failure { message: Some(message), .. }) = &result {
+    if let Err(Failure {
+        message: Some(message),
+        ..
+    }) = &result
+    {
         health::explain_timeout(session, message).await;
     }
     result
@@ -169,7 +179,9 @@ fn start(command: Command, session: &Session) -> LocalBoxFuture<'_, Result<()>> 
         Command::Role(args) => Box::pin(args.run(session)),
         Command::Cert(args) => Box::pin(async { args.run() }),
         Command::Check(args) => Box::pin(args.run(session)),
-        Command::Options | Command::Version { .. } | Command::Completion(_) => unreachable!("runs without a session"),
+        Command::Options | Command::Version { .. } | Command::Completion(_) => {
+            unreachable!("runs without a session")
+        }
     }
 }
 
@@ -192,7 +204,10 @@ fn needed_permission(command: &Command) -> Option<&'static str> {
 /// Converts the error of a call that only Stentor has. `message` is for other servers.
 fn only_stentor(error: Error, message: &str) -> Failure {
     match error {
-        Error::Server { code: UNIMPLEMENTED, .. } => Failure::unsupported(message),
+        Error::Server {
+            code: UNIMPLEMENTED,
+            ..
+        } => Failure::unsupported(message),
         other => other.into(),
     }
 }
@@ -216,25 +231,36 @@ struct Within {
 impl Within {
     /// Returns the prefix, which is empty for all keys.
     fn prefix(&self) -> Bytes {
-        self.argument.as_ref().or(self.prefix.last()).map(|prefix| bytes(prefix)).unwrap_or_default()
+        self.argument
+            .as_ref()
+            .or(self.prefix.last())
+            .map(|prefix| bytes(prefix))
+            .unwrap_or_default()
     }
 }
 
 /// Returns the only argument of a command, such as the `user name` of `user add`.
 fn only(arguments: Vec<String>, command: &str, what: &str) -> Result<String> {
     let only = <[String; 1]>::try_from(arguments);
-    let [only] = only.map_err(|_| Failure::args(format!("{command} command requires {what} as its argument")))?;
+    let [only] = only
+        .map_err(|_| Failure::args(format!("{command} command requires {what} as its argument")))?;
     Ok(only)
 }
 
 /// Fails with etcdctl's `message` if a command that takes no arguments has any.
 fn refuse_arguments(arguments: &[String], message: &str) -> Result<()> {
-    if arguments.is_empty() { Ok(()) } else { Err(Failure::args(message)) }
+    if arguments.is_empty() {
+        Ok(())
+    } else {
+        Err(Failure::args(message))
+    }
 }
 
 /// Parses a lease id.
 fn lease_id(text: &str, what: &str) -> Result<i64> {
-    go::parse_int(text, 16).map_err(|cause| Failure::args(format!("bad lease ID {what}({cause}), expecting ID in Hex")))
+    go::parse_int(text, 16).map_err(|cause| {
+        Failure::args(format!("bad lease ID {what}({cause}), expecting ID in Hex"))
+    })
 }
 
 /// Parses a consistency level: `l` (linearizable) or `s` (serializable).
@@ -242,19 +268,24 @@ fn linearizable(consistency: &str) -> Result<bool> {
     match consistency {
         "l" => Ok(true),
         "s" => Ok(false),
-        other => Err(Failure::unsupported(format!("unknown consistency flag {}", go::quote(other)))),
+        other => Err(Failure::unsupported(format!(
+            "unknown consistency flag {}",
+            go::quote(other)
+        ))),
     }
 }
 
 /// Returns the range selected by a key, an optional range end, `--prefix` and `--from-key`.
 fn key_range(key: Bytes, end: Option<Bytes>, prefix: bool, from_key: bool) -> Result<KeyInterval> {
     if prefix && from_key {
-        return Err(Failure::args("`--prefix` and `--from-key` cannot be set at the same time, choose one"));
+        return Err(Failure::args(
+            "`--prefix` and `--from-key` cannot be set at the same time, choose one",
+        ));
     }
     match end {
-        Some(_) if prefix || from_key => {
-            Err(Failure::args("too many arguments, only accept one argument when `--prefix` or `--from-key` is set"))
-        }
+        Some(_) if prefix || from_key => Err(Failure::args(
+            "too many arguments, only accept one argument when `--prefix` or `--from-key` is set",
+        )),
         Some(end) => Ok(KeyInterval::from_wire(key, end)),
         None if prefix => Ok(KeyInterval::prefix(key)),
         None if from_key && key.is_empty() => Ok(KeyInterval::all()),
@@ -264,7 +295,8 @@ fn key_range(key: Bytes, end: Option<Bytes>, prefix: bool, from_key: bool) -> Re
 }
 
 /// Advice for a user who has probably forgotten `--prefix`.
-const ADD_PREFIX: &str = "This concerns only that one key. To include the keys that begin with it, add --prefix.";
+const ADD_PREFIX: &str =
+    "This concerns only that one key. To include the keys that begin with it, add --prefix.";
 
 /// Returns whether a request is for a single key that looks like a prefix.
 fn lacks_prefix(key: &[u8], range_end: &[u8]) -> bool {
@@ -284,7 +316,9 @@ fn client_range(key: Bytes, range_end: Bytes) -> stentor_client::KeyRange {
 /// Fails if `flag` is combined with one of the `others`, each of which says whether it was given.
 fn refuse_with(flag: &str, others: &[(&str, bool)]) -> Result<()> {
     match others.iter().find(|(_, given)| *given) {
-        Some((other, _)) => Err(Failure::args(format!("`{flag}` and `{other}` cannot be set at the same time"))),
+        Some((other, _)) => Err(Failure::args(format!(
+            "`{flag}` and `{other}` cannot be set at the same time"
+        ))),
         None => Ok(()),
     }
 }
@@ -295,20 +329,36 @@ async fn all_endpoints(session: &Session, cluster: bool) -> Result<Vec<String>> 
     if !cluster {
         return Ok(given.to_vec());
     }
-    let list = session.call(MemberListRequest { linearizable: true }).await.map_err(|error| {
-        Failure::error(format!("failed to fetch endpoints from etcd cluster member list: {}", text(&error)))
-    })?;
+    let list = session
+        .call(MemberListRequest { linearizable: true })
+        .await
+        .map_err(|error| {
+            Failure::error(format!(
+                "failed to fetch endpoints from etcd cluster member list: {}",
+                text(&error)
+            ))
+        })?;
     Ok(client_urls(list.members))
 }
 
 fn client_urls(members: Vec<Member>) -> Vec<String> {
-    members.into_iter().flat_map(|member| member.client_ur_ls).collect()
+    members
+        .into_iter()
+        .flat_map(|member| member.client_ur_ls)
+        .collect()
 }
 
 /// Returns the members that a given endpoint knows by itself, if one responds within `limit`.
 async fn known_members(session: &Session, limit: Duration) -> Option<Vec<Member>> {
-    let ask =
-        async { session.connect_once(&session.endpoints).await?.call(MemberListRequest { linearizable: false }).await };
+    let ask = async {
+        session
+            .connect_once(&session.endpoints)
+            .await?
+            .call(MemberListRequest {
+                linearizable: false,
+            })
+            .await
+    };
     Some(tokio::time::timeout(limit, ask).await.ok()?.ok()?.members)
 }
 
@@ -318,18 +368,27 @@ async fn mention_other_members(session: &Session) {
         && let Some(members) = known_members(session, Duration::from_secs(1)).await
         && members.len() > session.endpoints.len()
     {
-        eprintln!("The cluster has {} members. --cluster includes all of them.", members.len());
+        eprintln!(
+            "The cluster has {} members. --cluster includes all of them.",
+            members.len()
+        );
     }
 }
 
 /// Sends a request to exactly this endpoint.
-async fn call_one<Q: Unary>(session: &Session, endpoint: &str, request: Q) -> raw::Result<Q::Response> {
+async fn call_one<Q: Unary>(
+    session: &Session,
+    endpoint: &str,
+    request: Q,
+) -> raw::Result<Q::Response> {
     connect_one(session, endpoint).await?.call(request).await
 }
 
 /// Like [`reach_one`], but reports an unreachable server as [`Session::connect`] does.
 async fn connect_one(session: &Session, endpoint: &str) -> raw::Result<Client> {
-    reach_one(session, endpoint).await.map_err(crate::session::as_timeout)
+    reach_one(session, endpoint)
+        .await
+        .map_err(crate::session::as_timeout)
 }
 
 /// Connects to exactly this endpoint. If it is a learner, which refuses logins, logs in at another one.

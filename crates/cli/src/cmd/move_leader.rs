@@ -30,9 +30,10 @@ impl Args {
         let (leader, client) = leader(session).await?;
         let target_id = member::resolve(&client, id, Failure::args).await?;
         let response = client.call(MoveLeaderRequest { target_id }).await?;
-        show(
-            session.printer.change(response.header, format!("Leadership transferred from {leader:x} to {target_id:x}")),
-        )
+        show(session.printer.change(
+            response.header,
+            format!("Leadership transferred from {leader:x} to {target_id:x}"),
+        ))
     }
 }
 
@@ -56,6 +57,9 @@ async fn leader(session: &Session) -> Result<(u64, Client)> {
     }
     Err(match failure {
         Some(error) => error.into(),
-        None => Failure::args(format!("no leader endpoint given at [{}]", endpoints.join(" "))),
+        None => Failure::args(format!(
+            "no leader endpoint given at [{}]",
+            endpoints.join(" ")
+        )),
     })
 }

@@ -41,11 +41,14 @@ pub(crate) struct Args {
 impl Args {
     /// Creates the request for these arguments. Reads a missing value from `input`.
     pub(crate) fn request(&self, input: impl Read) -> Result<PutRequest> {
-        let usage = || Failure::args("put command needs 1 argument and input from stdin or 2 arguments");
+        let usage =
+            || Failure::args("put command needs 1 argument and input from stdin or 2 arguments");
         let key = self.key_and_value.first().ok_or_else(usage)?;
         let value = match self.key_and_value.get(1) {
             Some(_) if self.ignore_value => {
-                return Err(Failure::args("put command needs only 1 argument when 'ignore-value' is set"));
+                return Err(Failure::args(
+                    "put command needs only 1 argument when 'ignore-value' is set",
+                ));
             }
             Some(value) => bytes(value),
             None if self.ignore_value => Bytes::new(),

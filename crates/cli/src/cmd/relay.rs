@@ -28,7 +28,11 @@ async fn status(session: &Session) -> Result<()> {
     for endpoint in session.given_endpoints()? {
         match call_one(session, endpoint, relaypb::StatusRequest {}).await {
             Ok(status) => responses.push((endpoint.clone(), status)),
-            Err(error) => result = result.and(Err(explain(error).within(&format!("no status from {endpoint}")))),
+            Err(error) => {
+                result = result.and(Err(
+                    explain(error).within(&format!("no status from {endpoint}"))
+                ))
+            }
         }
     }
     show(session.printer.relays(&responses))?;
@@ -37,9 +41,12 @@ async fn status(session: &Session) -> Result<()> {
 
 fn explain(error: Error) -> Failure {
     match error {
-        Error::Server { code: UNIMPLEMENTED, .. } => {
-            Failure::unsupported("this server is not a relay: use the endpoint of a `stentor relay`")
-        }
+        Error::Server {
+            code: UNIMPLEMENTED,
+            ..
+        } => Failure::unsupported(
+            "this server is not a relay: use the endpoint of a `stentor relay`",
+        ),
         Error::Server { message, .. } => Failure::error(message),
         other => other.into(),
     }

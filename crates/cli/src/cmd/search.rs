@@ -58,7 +58,12 @@ impl Args {
         session.printer.require_simple_or_json()?;
         let mut revision = None;
         if let Some(at) = self.at {
-            let at = session.long_running().client()?.history().resolve(at).await?;
+            let at = session
+                .long_running()
+                .client()?
+                .history()
+                .resolve(at)
+                .await?;
             warn_if_unreliable(at);
             revision = Some(at.revision.get());
         }
@@ -75,14 +80,24 @@ impl Args {
         if session.printer.format == Format::Json {
             show(search_json(&found))?;
         }
-        let place = if self.values { "keys and their values" } else { "keys" };
-        eprintln!("Searched {} {place} at revision {}, and found {count}.", found.searched_keys, at.revision);
+        let place = if self.values {
+            "keys and their values"
+        } else {
+            "keys"
+        };
+        eprintln!(
+            "Searched {} {place} at revision {}, and found {count}.",
+            found.searched_keys, at.revision
+        );
         if found.restricted {
             eprintln!("Only the keys that you may read were searched.");
         }
         if !found.next_key.is_empty() {
             let command = self.command(at.revision, &found.next_key, session);
-            eprintln!("About {} keys were not searched. To continue:\n  {command}", found.remaining_keys);
+            eprintln!(
+                "About {} keys were not searched. To continue:\n  {command}",
+                found.remaining_keys
+            );
         } else if count == 0 && !self.values {
             eprintln!("To search the values too, add --values.");
         }
@@ -98,13 +113,16 @@ impl Args {
         found: &mut SearchResponse,
         count: &mut u64,
     ) -> Result<()> {
-        let (first, range_end) = KeyInterval::prefix(self.within.as_deref().map(bytes).unwrap_or_default()).to_wire();
+        let (first, range_end) =
+            KeyInterval::prefix(self.within.as_deref().map(bytes).unwrap_or_default()).to_wire();
         let mut key = first.max(self.start.as_deref().map(bytes).unwrap_or_default());
         loop {
             let request = SearchRequest {
                 key,
                 range_end: range_end.clone(),
-                at: Some(historypb::Moment { at: revision.map(At::Revision) }),
+                at: Some(historypb::Moment {
+                    at: revision.map(At::Revision),
+                }),
                 limit: u64::from(self.limit).saturating_sub(*count) as u32,
                 text: bytes(&self.text),
                 in_values: self.values,
@@ -122,7 +140,12 @@ impl Args {
             revision = page.at.map(|at| at.revision);
             let searched_keys = found.searched_keys + page.searched_keys;
             let restricted = found.restricted || page.restricted;
-            *found = SearchResponse { matches, searched_keys, restricted, ..page };
+            *found = SearchResponse {
+                matches,
+                searched_keys,
+                restricted,
+                ..page
+            };
             if key.is_empty() || (1..=*count).contains(&self.limit.into()) {
                 return Ok(());
             }
@@ -131,12 +154,24 @@ impl Args {
 
     /// Returns the command line that continues this search at a key.
     fn command(&self, revision: i64, start: &Bytes, session: &Session) -> String {
-        let mut words = vec![format!("search --at {revision} --start={}", escape::shell(start))];
+        let mut words = vec![format!(
+            "search --at {revision} --start={}",
+            escape::shell(start)
+        )];
         words.extend((self.limit > 0).then(|| format!("--limit {}", self.limit)));
         words.extend(self.values.then(|| "--values".to_owned()));
         words.extend(self.match_case.then(|| "--match-case".to_owned()));
-        let arguments = || [&self.text].into_iter().chain(&self.within).map(|argument| argument.as_encoded_bytes());
-        words.extend(arguments().any(|argument| argument.starts_with(b"-")).then(|| "--".to_owned()));
+        let arguments = || {
+            [&self.text]
+                .into_iter()
+                .chain(&self.within)
+                .map(|argument| argument.as_encoded_bytes())
+        };
+        words.extend(
+            arguments()
+                .any(|argument| argument.starts_with(b"-"))
+                .then(|| "--".to_owned()),
+        );
         words.extend(arguments().map(escape::shell));
         session.command(&words.join(" "))
     }

@@ -67,7 +67,9 @@ impl Args {
         let client = session.long_running().connect().await?;
         let is_once = self.once || self.exact;
         if is_once || session.printer.format != Format::Simple || !std::io::stdout().is_terminal() {
-            let (response, errors) = waiting("measuring", self.ask(&client, None)).await.map_err(explain)?;
+            let (response, errors) = waiting("measuring", self.ask(&client, None))
+                .await
+                .map_err(explain)?;
             return show(session.printer.top(&response, &errors));
         }
         tokio::select! {
@@ -80,10 +82,20 @@ impl Args {
     }
 
     /// Returns the usage, and the errors of the member's status, which include the alarms.
-    async fn ask(&self, client: &Client, fits: Option<u32>) -> stentor_client::raw::Result<(TopResponse, Vec<String>)> {
+    async fn ask(
+        &self,
+        client: &Client,
+        fits: Option<u32>,
+    ) -> stentor_client::raw::Result<(TopResponse, Vec<String>)> {
         let request = self.request(fits);
         // An exact request reads every version.
-        let usage = if request.exact { client.without_timeout() } else { client.clone() }.call(request).await?;
+        let usage = if request.exact {
+            client.without_timeout()
+        } else {
+            client.clone()
+        }
+        .call(request)
+        .await?;
         Ok((usage, client.call(StatusRequest {}).await?.errors))
     }
 
@@ -114,7 +126,10 @@ impl Args {
             match self.ask(client, Some(fits.into())).await {
                 Ok((response, errors)) => {
                     interval = Duration::from_millis(response.refresh_ms).max(MIN_INTERVAL);
-                    show(redraw_text(&session.printer.top(&response, &errors), columns.into()))?;
+                    show(redraw_text(
+                        &session.printer.top(&response, &errors),
+                        columns.into(),
+                    ))?;
                 }
                 // The client reconnects automatically.
                 Err(error) if error.is_retryable() => eprintln!("{error}; retrying"),
@@ -127,5 +142,8 @@ impl Args {
 
 /// Explains that etcd doesn't support this call.
 fn explain(error: Error) -> Failure {
-    only_stentor(error, "this server can't list its largest prefixes: only Stentor can")
+    only_stentor(
+        error,
+        "this server can't list its largest prefixes: only Stentor can",
+    )
 }

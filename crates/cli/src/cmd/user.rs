@@ -1,7 +1,7 @@
 use stentor_proto::authpb::UserAddOptions;
 use stentor_proto::etcdserverpb::{
-    AuthRoleGetRequest, AuthUserAddRequest, AuthUserChangePasswordRequest, AuthUserDeleteRequest, AuthUserGetRequest,
-    AuthUserGrantRoleRequest, AuthUserListRequest, AuthUserRevokeRoleRequest,
+    AuthRoleGetRequest, AuthUserAddRequest, AuthUserChangePasswordRequest, AuthUserDeleteRequest,
+    AuthUserGetRequest, AuthUserGrantRoleRequest, AuthUserListRequest, AuthUserRevokeRoleRequest,
 };
 
 use super::{only, refuse_arguments};
@@ -96,7 +96,12 @@ impl Command {
         session.printer.refuse(Format::Table)?;
         let printer = &session.printer;
         let (header, done) = match self {
-            Command::Add { name, interactive, new_user_password, no_password } => {
+            Command::Add {
+                name,
+                interactive,
+                new_user_password,
+                no_password,
+            } => {
                 let name = only(name, "user add", "user name")?;
                 let request = new_user(name, no_password, new_user_password, interactive)?;
                 let done = format!("User {} created", request.name);
@@ -105,9 +110,14 @@ impl Command {
             Command::Delete { name } => {
                 let name = only(name, "user delete", "user name")?;
                 let done = format!("User {name} deleted");
-                (session.call(AuthUserDeleteRequest { name }).await?.header, done)
+                (
+                    session.call(AuthUserDeleteRequest { name }).await?.header,
+                    done,
+                )
             }
-            Command::Get { name, detail } => return get(only(name, "user get", "user name")?, detail, session).await,
+            Command::Get { name, detail } => {
+                return get(only(name, "user get", "user name")?, detail, session).await;
+            }
             Command::List { arguments } => {
                 refuse_arguments(&arguments, "user list command requires no arguments")?;
                 return show(printer.users(&session.call(AuthUserListRequest {}).await?));
@@ -115,8 +125,15 @@ impl Command {
             Command::Passwd { name, interactive } => {
                 let name = only(name, "user passwd", "user name")?;
                 let password = password::ask_new(&name, interactive)?;
-                let request = AuthUserChangePasswordRequest { name, password, ..Default::default() };
-                (session.call(request).await?.header, "Password updated".to_owned())
+                let request = AuthUserChangePasswordRequest {
+                    name,
+                    password,
+                    ..Default::default()
+                };
+                (
+                    session.call(request).await?.header,
+                    "Password updated".to_owned(),
+                )
             }
             Command::GrantRole { user_and_role } => {
                 let [user, role] = pair(user_and_role, "user grant command")?;
@@ -135,7 +152,12 @@ impl Command {
     }
 }
 
-fn new_user(name: String, no_password: bool, new_password: String, interactive: bool) -> Result<AuthUserAddRequest> {
+fn new_user(
+    name: String,
+    no_password: bool,
+    new_password: String,
+    interactive: bool,
+) -> Result<AuthUserAddRequest> {
     let (name, password) = match name.split_once(':') {
         // A colon belongs to the name if one of these flags is given.
         _ if no_password => (name, String::new()),
@@ -153,18 +175,27 @@ fn new_user(name: String, no_password: bool, new_password: String, interactive: 
     if password.is_empty() && !no_password {
         return Err(Failure::args("empty password"));
     }
-    Ok(AuthUserAddRequest { name, password, options: Some(UserAddOptions { no_password }), ..Default::default() })
+    Ok(AuthUserAddRequest {
+        name,
+        password,
+        options: Some(UserAddOptions { no_password }),
+        ..Default::default()
+    })
 }
 
 async fn get(name: String, detail: bool, session: &Session) -> Result<()> {
     let client = session.connect().await?;
-    let user = client.call(AuthUserGetRequest { name: name.clone() }).await?;
+    let user = client
+        .call(AuthUserGetRequest { name: name.clone() })
+        .await?;
     if !detail {
         return show(session.printer.user(&name, &user));
     }
     show(format!("User: {name}\n"))?;
     for role in user.roles {
-        let permissions = client.call(AuthRoleGetRequest { role: role.clone() }).await?;
+        let permissions = client
+            .call(AuthRoleGetRequest { role: role.clone() })
+            .await?;
         show("\n")?;
         show(session.printer.role(&role, &permissions))?;
     }
@@ -172,7 +203,9 @@ async fn get(name: String, detail: bool, session: &Session) -> Result<()> {
 }
 
 fn pair(user_and_role: Vec<String>, command: &str) -> Result<[String; 2]> {
-    user_and_role
-        .try_into()
-        .map_err(|_| Failure::args(format!("{command} requires user name and role name as its argument")))
+    user_and_role.try_into().map_err(|_| {
+        Failure::args(format!(
+            "{command} requires user name and role name as its argument"
+        ))
+    })
 }

@@ -87,7 +87,11 @@ impl Args {
             return self.follow(&client, session).await;
         }
         let response = client.call(self.request(None)).await.map_err(explain)?;
-        show(session.printer.watchers(&WatcherList::first(response, self.streams)))
+        show(
+            session
+                .printer
+                .watchers(&WatcherList::first(response, self.streams)),
+        )
     }
 
     fn request(&self, fits: Option<u32>) -> WatchersRequest {
@@ -125,7 +129,8 @@ impl Args {
                 _ = ticks.tick() => {}
             }
             let size = screen.then(|| Term::stdout().size());
-            let request = self.request(size.map(|(rows, _)| u32::from(rows.saturating_sub(OTHER_LINES)).max(1)));
+            let request = self
+                .request(size.map(|(rows, _)| u32::from(rows.saturating_sub(OTHER_LINES)).max(1)));
             let response = tokio::select! {
                 stopped = tokio::signal::ctrl_c() => {
                     stopped?;
@@ -168,9 +173,16 @@ mod tests {
 
     #[test]
     fn an_etcd_server_is_distinguished_from_a_failure() {
-        let unknown = explain(Error::Server { code: 12, message: "unknown service".into() });
+        let unknown = explain(Error::Server {
+            code: 12,
+            message: "unknown service".into(),
+        });
         assert_eq!(unknown.exit, Exit::BadFeature);
-        assert!(unknown.message.is_some_and(|m| m.contains("only Stentor can")));
+        assert!(
+            unknown
+                .message
+                .is_some_and(|m| m.contains("only Stentor can"))
+        );
         assert_eq!(explain(Error::DeadlineExceeded).exit, Exit::Error);
     }
 }

@@ -3,8 +3,8 @@
 use stentor_proto::KeyInterval;
 use stentor_proto::authpb::permission::Type;
 use stentor_proto::etcdserverpb::{
-    AuthRoleGetResponse, AuthRoleListResponse, AuthStatusResponse, AuthUserGetResponse, AuthUserListResponse,
-    ResponseHeader,
+    AuthRoleGetResponse, AuthRoleListResponse, AuthStatusResponse, AuthUserGetResponse,
+    AuthUserListResponse, ResponseHeader,
 };
 
 use super::fields::Fields;
@@ -19,21 +19,30 @@ impl Printer {
             f.field("AuthRevision", r.auth_revision);
         };
         self.response(r, fields, || {
-            line(format_args!("Authentication Status: {}\nAuthRevision: {}", r.enabled, r.auth_revision))
+            line(format_args!(
+                "Authentication Status: {}\nAuthRevision: {}",
+                r.enabled, r.auth_revision
+            ))
         })
     }
 
     pub(crate) fn user(&self, name: &str, r: &AuthUserGetResponse) -> Vec<u8> {
         let roles: String = r.roles.iter().map(|role| format!(" {role}")).collect();
-        self.response(r, names(r.header, "Roles", &r.roles), || line(format_args!("User: {name}\nRoles:{roles}")))
+        self.response(r, names(r.header, "Roles", &r.roles), || {
+            line(format_args!("User: {name}\nRoles:{roles}"))
+        })
     }
 
     pub(crate) fn users(&self, r: &AuthUserListResponse) -> Vec<u8> {
-        self.response(r, names(r.header, "Users", &r.users), || r.users.iter().flat_map(line).collect())
+        self.response(r, names(r.header, "Users", &r.users), || {
+            r.users.iter().flat_map(line).collect()
+        })
     }
 
     pub(crate) fn roles(&self, r: &AuthRoleListResponse) -> Vec<u8> {
-        self.response(r, names(r.header, "Roles", &r.roles), || r.roles.iter().flat_map(line).collect())
+        self.response(r, names(r.header, "Roles", &r.roles), || {
+            r.roles.iter().flat_map(line).collect()
+        })
     }
 
     pub(crate) fn role(&self, name: &str, r: &AuthRoleGetResponse) -> Vec<u8> {
@@ -47,18 +56,32 @@ impl Printer {
             }
         };
         let those = |access: Type| {
-            let allowed = r.perm.iter().filter(move |p| [access, Type::Readwrite].contains(&p.perm_type()));
-            allowed.flat_map(|p| [&b"\t"[..], &permission_text(&p.key, &p.range_end), b"\n"].concat()).collect()
+            let allowed = r
+                .perm
+                .iter()
+                .filter(move |p| [access, Type::Readwrite].contains(&p.perm_type()));
+            allowed
+                .flat_map(|p| [&b"\t"[..], &permission_text(&p.key, &p.range_end), b"\n"].concat())
+                .collect()
         };
         self.response(r, fields, || {
-            [line(format_args!("Role {name}\nKV Read:")), those(Type::Read), line("KV Write:"), those(Type::Write)]
-                .concat()
+            [
+                line(format_args!("Role {name}\nKV Read:")),
+                those(Type::Read),
+                line("KV Write:"),
+                those(Type::Write),
+            ]
+            .concat()
         })
     }
 }
 
 /// Returns a function that adds the header, and a list of names as one field.
-fn names(header: Option<ResponseHeader>, field: &str, names: &[String]) -> impl FnOnce(&mut Fields) {
+fn names(
+    header: Option<ResponseHeader>,
+    field: &str,
+    names: &[String],
+) -> impl FnOnce(&mut Fields) {
     let quoted: Vec<_> = names.iter().map(go::quote).collect();
     move |f| {
         f.header(header);

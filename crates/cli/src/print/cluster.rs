@@ -3,7 +3,9 @@
 use std::collections::BTreeMap;
 
 use serde::Serialize;
-use stentor_proto::etcdserverpb::{AlarmMember, AlarmResponse, AlarmType, HashKvResponse, StatusResponse};
+use stentor_proto::etcdserverpb::{
+    AlarmMember, AlarmResponse, AlarmType, HashKvResponse, StatusResponse,
+};
 
 use super::fields::Fields;
 use super::{Format, Printer, line};
@@ -25,7 +27,8 @@ pub(crate) struct Health {
 
 /// Returns the name of an alarm type.
 pub(crate) fn alarm_name(alarm: &AlarmMember) -> String {
-    AlarmType::try_from(alarm.alarm).map_or_else(|_| alarm.alarm.to_string(), |a| a.as_str_name().to_owned())
+    AlarmType::try_from(alarm.alarm)
+        .map_or_else(|_| alarm.alarm.to_string(), |a| a.as_str_name().to_owned())
 }
 
 impl Printer {
@@ -38,7 +41,13 @@ impl Printer {
                 f.blank();
             }
         };
-        let one = |a: &AlarmMember| line(format_args!("memberID:{} alarm:{} ", a.member_id, alarm_name(a)));
+        let one = |a: &AlarmMember| {
+            line(format_args!(
+                "memberID:{} alarm:{} ",
+                a.member_id,
+                alarm_name(a)
+            ))
+        };
         self.response(r, fields, || r.alarms.iter().flat_map(one).collect())
     }
 
@@ -64,7 +73,13 @@ impl Printer {
             }),
             _ => self.rows(
                 &["endpoint", "hash", "hash revision"],
-                all.iter().map(|(endpoint, r)| vec![endpoint.clone(), r.hash.to_string(), r.hash_revision.to_string()]),
+                all.iter().map(|(endpoint, r)| {
+                    vec![
+                        endpoint.clone(),
+                        r.hash.to_string(),
+                        r.hash_revision.to_string(),
+                    ]
+                }),
             ),
         }
     }
@@ -83,12 +98,21 @@ impl Printer {
             }),
             Format::Table => self.rows(
                 &["endpoint", "health", "took", "error"],
-                all.iter().map(|h| vec![h.endpoint.clone(), h.health.to_string(), h.took.clone(), h.error.clone()]),
+                all.iter().map(|h| {
+                    vec![
+                        h.endpoint.clone(),
+                        h.health.to_string(),
+                        h.took.clone(),
+                        h.error.clone(),
+                    ]
+                }),
             ),
             // Unhealthy endpoints are printed to standard error.
             _ => {
                 let healthy = |Health { endpoint, took, .. }: &Health| {
-                    line(format_args!("{endpoint} is healthy: successfully committed proposal: took = {took}"))
+                    line(format_args!(
+                        "{endpoint} is healthy: successfully committed proposal: took = {took}"
+                    ))
                 };
                 all.iter().filter(|h| h.health).flat_map(healthy).collect()
             }
@@ -105,7 +129,13 @@ fn per_endpoint_json(all: &[PerEndpoint<impl Serialize>], name: &str) -> Vec<u8>
         #[serde(flatten)]
         response: BTreeMap<&'a str, T>,
     }
-    let entries: Vec<_> = all.iter().map(|(endpoint, r)| Entry { endpoint, response: [(name, r)].into() }).collect();
+    let entries: Vec<_> = all
+        .iter()
+        .map(|(endpoint, r)| Entry {
+            endpoint,
+            response: [(name, r)].into(),
+        })
+        .collect();
     json::line((!all.is_empty()).then_some(entries)).into()
 }
 

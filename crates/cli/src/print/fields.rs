@@ -18,7 +18,10 @@ pub(super) struct Fields {
 impl Printer {
     /// Returns the fields that `fill` adds.
     pub(super) fn fields(&self, fill: impl FnOnce(&mut Fields)) -> Vec<u8> {
-        let mut fields = Fields { out: String::new(), hex: self.hex };
+        let mut fields = Fields {
+            out: String::new(),
+            hex: self.hex,
+        };
         fill(&mut fields);
         fields.out.into()
     }
@@ -36,11 +39,19 @@ impl Fields {
 
     /// Adds the id of a cluster or member.
     pub(super) fn id(&mut self, name: &str, id: u64) {
-        if self.hex { self.field(name, format_args!("{id:x}")) } else { self.field(name, id) }
+        if self.hex {
+            self.field(name, format_args!("{id:x}"))
+        } else {
+            self.field(name, id)
+        }
     }
 
     pub(super) fn lease(&mut self, name: &str, id: i64) {
-        if self.hex { self.field(name, format_args!("{id:016x}")) } else { self.field(name, id) }
+        if self.hex {
+            self.field(name, format_args!("{id:016x}"))
+        } else {
+            self.field(name, id)
+        }
     }
 
     pub(super) fn header(&mut self, header: Option<ResponseHeader>) {

@@ -1,7 +1,9 @@
 //! Formats responses about keys.
 
 use stentor_proto::etcdserverpb::response_op::Response;
-use stentor_proto::etcdserverpb::{DeleteRangeResponse, PutResponse, RangeResponse, ResponseOp, TxnResponse};
+use stentor_proto::etcdserverpb::{
+    DeleteRangeResponse, PutResponse, RangeResponse, ResponseOp, TxnResponse,
+};
 use stentor_proto::mvccpb::KeyValue;
 
 use super::fields::Fields;
@@ -18,17 +20,29 @@ impl Printer {
     pub(crate) fn get(&self, r: &RangeResponse, show: Show) -> Vec<u8> {
         let simple = || match show {
             Show::Pairs => self.pairs(&r.kvs),
-            Show::Values => r.kvs.iter().flat_map(|kv| self.text_line(&kv.value)).collect(),
+            Show::Values => r
+                .kvs
+                .iter()
+                .flat_map(|kv| self.text_line(&kv.value))
+                .collect(),
         };
         self.response(r, |f| range_fields(r, f), simple)
     }
 
     pub(crate) fn put(&self, r: &PutResponse) -> Vec<u8> {
-        self.response(r, |f| put_fields(r, f), || [line("OK"), self.pairs(r.prev_kv.as_slice())].concat())
+        self.response(
+            r,
+            |f| put_fields(r, f),
+            || [line("OK"), self.pairs(r.prev_kv.as_slice())].concat(),
+        )
     }
 
     pub(crate) fn del(&self, r: &DeleteRangeResponse) -> Vec<u8> {
-        self.response(r, |f| delete_fields(r, f), || [line(r.deleted), self.pairs(&r.prev_kvs)].concat())
+        self.response(
+            r,
+            |f| delete_fields(r, f),
+            || [line(r.deleted), self.pairs(&r.prev_kvs)].concat(),
+        )
     }
 
     pub(crate) fn txn(&self, r: &TxnResponse) -> Vec<u8> {
@@ -52,7 +66,11 @@ impl Printer {
 
     /// Formats each key and each value on its own line.
     pub(super) fn pairs(&self, pairs: &[KeyValue]) -> Vec<u8> {
-        pairs.iter().flat_map(|kv| [&kv.key, &kv.value]).flat_map(|bytes| self.text_line(bytes)).collect()
+        pairs
+            .iter()
+            .flat_map(|kv| [&kv.key, &kv.value])
+            .flat_map(|bytes| self.text_line(bytes))
+            .collect()
     }
 
     fn text_line(&self, bytes: &[u8]) -> Vec<u8> {

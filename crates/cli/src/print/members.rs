@@ -32,14 +32,26 @@ impl Printer {
             }),
             Format::Protobuf => r.encode_to_vec(),
             Format::Simple | Format::Table => {
-                let columns = ["ID", "Status", "Name", "Peer Addrs", "Client Addrs", "Is Learner"];
+                let columns = [
+                    "ID",
+                    "Status",
+                    "Name",
+                    "Peer Addrs",
+                    "Client Addrs",
+                    "Is Learner",
+                ];
                 self.rows(&columns, r.members.iter().map(member_cells))
             }
         }
     }
 
     pub(crate) fn member_change(&self, change: &MemberChange) -> Vec<u8> {
-        let MemberChange { done, id, added, members } = change;
+        let MemberChange {
+            done,
+            id,
+            added,
+            members,
+        } = change;
         match (self.format, added) {
             (Format::Simple, _) => {
                 let cluster = members.header.unwrap_or_default().cluster_id;
@@ -48,7 +60,12 @@ impl Printer {
             (Format::Json, _) => self.members_json(added.clone(), members).into(),
             (Format::Protobuf, Some(_)) => {
                 let MemberListResponse { header, members } = members.clone();
-                MemberAddResponse { header, member: added.clone(), members }.encode_to_vec()
+                MemberAddResponse {
+                    header,
+                    member: added.clone(),
+                    members,
+                }
+                .encode_to_vec()
             }
             // Other changes are formatted like a list of members.
             (Format::Protobuf, None) | (Format::Fields | Format::Table, _) => self.members(members),
@@ -59,15 +76,30 @@ impl Printer {
         let MemberListResponse { header, members } = r.clone();
         let header = header.unwrap_or_default();
         if !self.hex {
-            return json::line(MemberAddResponse { header: Some(header), member, members });
+            return json::line(MemberAddResponse {
+                header: Some(header),
+                member,
+                members,
+            });
         }
         let header = HexHeader {
             cluster_id: format!("{:x}", header.cluster_id),
             member_id: format!("{:x}", header.member_id),
-            rest: ResponseHeader { cluster_id: 0, member_id: 0, ..header },
+            rest: ResponseHeader {
+                cluster_id: 0,
+                member_id: 0,
+                ..header
+            },
         };
-        let hex = |member: Member| HexMember { id: format!("{:x}", member.id), rest: Member { id: 0, ..member } };
-        json::line(HexMembers { header, member: member.map(hex), members: members.into_iter().map(hex).collect() })
+        let hex = |member: Member| HexMember {
+            id: format!("{:x}", member.id),
+            rest: Member { id: 0, ..member },
+        };
+        json::line(HexMembers {
+            header,
+            member: member.map(hex),
+            members: members.into_iter().map(hex).collect(),
+        })
     }
 }
 
@@ -99,7 +131,11 @@ struct HexMember {
 
 fn member_cells(m: &Member) -> Vec<String> {
     // A member has no name until its first start.
-    let status = if m.name.is_empty() { "unstarted" } else { "started" };
+    let status = if m.name.is_empty() {
+        "unstarted"
+    } else {
+        "started"
+    };
     vec![
         format!("{:x}", m.id),
         status.to_owned(),

@@ -17,7 +17,9 @@ mod watchers;
 
 pub(crate) use auth::range_text;
 pub(crate) use cluster::{Health, alarm_name};
-pub(crate) use history::{diff_json, origin, pair_message, restore_json, stamp, versions_json, warn_if_unreliable};
+pub(crate) use history::{
+    diff_json, origin, pair_message, restore_json, stamp, versions_json, warn_if_unreliable,
+};
 pub(crate) use kv::Show;
 pub(crate) use members::MemberChange;
 pub(crate) use search::search_json;
@@ -49,7 +51,8 @@ pub(crate) enum Format {
 impl Format {
     pub(crate) fn parse(text: &str) -> Result<Format> {
         let mut all = Format::value_variants().iter().copied();
-        all.find(|format| format.name() == text).ok_or(Failure::unsupported("unsupported output format"))
+        all.find(|format| format.name() == text)
+            .ok_or(Failure::unsupported("unsupported output format"))
     }
 
     pub(crate) fn name(self) -> String {
@@ -78,7 +81,9 @@ impl Printer {
 
     /// Like [`refuse`](Self::refuse), for several formats.
     pub(crate) fn refuse_all(&self, unsupported: &[Format]) -> Result<()> {
-        unsupported.iter().try_for_each(|format| self.refuse(*format))
+        unsupported
+            .iter()
+            .try_for_each(|format| self.refuse(*format))
     }
 
     /// Refuses all formats but `simple` and `json`, which is what most commands that etcdctl lacks have.
@@ -104,13 +109,20 @@ impl Printer {
     /// Formats a response that consists only of a header. `done` describes the change.
     pub(crate) fn change(&self, header: Option<ResponseHeader>, done: impl AsRef<[u8]>) -> Vec<u8> {
         // All such messages have the same encodings, so this one stands for them.
-        self.response(&LeaseRevokeResponse { header }, |f| f.header(header), || [done.as_ref(), b"\n"].concat())
+        self.response(
+            &LeaseRevokeResponse { header },
+            |f| f.header(header),
+            || [done.as_ref(), b"\n"].concat(),
+        )
     }
 
     /// Formats rows as a table, or with commas between their cells.
     fn rows(&self, columns: &[&str], rows: impl IntoIterator<Item = Vec<String>>) -> Vec<u8> {
         if self.format != Format::Table {
-            return rows.into_iter().flat_map(|cells| line(cells.join(", "))).collect();
+            return rows
+                .into_iter()
+                .flat_map(|cells| line(cells.join(", ")))
+                .collect();
         }
         let mut table = Table::new(columns);
         rows.into_iter().for_each(|cells| table.row(cells));
@@ -122,7 +134,10 @@ impl Printer {
         if !self.hex {
             return bytes.to_vec();
         }
-        bytes.iter().flat_map(|b| format!("\\x{b:02x}").into_bytes()).collect()
+        bytes
+            .iter()
+            .flat_map(|b| format!("\\x{b:02x}").into_bytes())
+            .collect()
     }
 }
 
@@ -136,7 +151,11 @@ pub(crate) fn size(bytes: u64) -> String {
     const UNITS: [&str; 7] = ["B", "KiB", "MiB", "GiB", "TiB", "PiB", "EiB"];
     let power = bytes.max(1).ilog(1024);
     let value = bytes as f64 / 1024_u64.pow(power) as f64;
-    let rounded = if value < 10.0 { (value * 10.0).round() / 10.0 } else { value.round() };
+    let rounded = if value < 10.0 {
+        (value * 10.0).round() / 10.0
+    } else {
+        value.round()
+    };
     format!("{rounded} {}", UNITS[power as usize])
 }
 
@@ -168,6 +187,11 @@ mod tests {
     #[test]
     fn sizes_have_the_units_of_the_console() {
         let sizes = [0, 1_023, 1_024, 1_536, 50_000, 16 << 20, 2 << 30, u64::MAX];
-        assert_eq!(sizes.map(size), ["0 B", "1023 B", "1 KiB", "1.5 KiB", "49 KiB", "16 MiB", "2 GiB", "16 EiB"]);
+        assert_eq!(
+            sizes.map(size),
+            [
+                "0 B", "1023 B", "1 KiB", "1.5 KiB", "49 KiB", "16 MiB", "2 GiB", "16 EiB"
+            ]
+        );
     }
 }

@@ -13,7 +13,10 @@ impl Printer {
         if self.format == Format::Json {
             return json::line(Vec::from_iter(all.iter().map(status_json)));
         }
-        all.iter().map(|(endpoint, status)| status_text(endpoint, status)).collect::<Vec<_>>().join("\n")
+        all.iter()
+            .map(|(endpoint, status)| status_text(endpoint, status))
+            .collect::<Vec<_>>()
+            .join("\n")
     }
 }
 
@@ -23,19 +26,39 @@ fn saved_bytes(status: &StatusResponse) -> u64 {
 }
 
 fn status_text(endpoint: &str, status: &StatusResponse) -> String {
-    let [saved, sent, copied] = [saved_bytes(status), status.sent_bytes, status.copied_bytes].map(size);
+    let [saved, sent, copied] =
+        [saved_bytes(status), status.sent_bytes, status.copied_bytes].map(size);
     // Without its source, a relay can't know how many revisions it lacks.
-    let bound = if matches!(status.state(), State::Starting | State::Disconnected) { "at least " } else { "" };
+    let bound = if matches!(status.state(), State::Starting | State::Disconnected) {
+        "at least "
+    } else {
+        ""
+    };
     let lines = [
         ("Endpoint:", endpoint.to_owned()),
         ("State:", status.state().as_str_name().to_lowercase()),
-        ("Revision:", status.header.unwrap_or_default().revision.to_string()),
+        (
+            "Revision:",
+            status.header.unwrap_or_default().revision.to_string(),
+        ),
         ("Watchers:", status.watchers.to_string()),
         ("Source:", status.source.join(",")),
-        ("Lag:", format!("{bound}{} revisions, {} ms", status.lag_revisions, status.lag_ms)),
-        ("Saved:", format!("{saved} since the start ({sent} sent to watchers, {copied} copied)")),
+        (
+            "Lag:",
+            format!(
+                "{bound}{} revisions, {} ms",
+                status.lag_revisions, status.lag_ms
+            ),
+        ),
+        (
+            "Saved:",
+            format!("{saved} since the start ({sent} sent to watchers, {copied} copied)"),
+        ),
     ];
-    lines.iter().map(|(name, value)| format!("{name:<10}{value}\n")).collect()
+    lines
+        .iter()
+        .map(|(name, value)| format!("{name:<10}{value}\n"))
+        .collect()
 }
 
 #[derive(Serialize)]
@@ -75,7 +98,15 @@ mod tests {
 
     #[test]
     fn the_lag_of_a_relay_without_its_source_is_a_lower_bound() {
-        let text = |state: State| status_text("a:1", &StatusResponse { state: state.into(), ..Default::default() });
+        let text = |state: State| {
+            status_text(
+                "a:1",
+                &StatusResponse {
+                    state: state.into(),
+                    ..Default::default()
+                },
+            )
+        };
         assert!(text(State::Relaying).contains("Lag:      0 revisions"));
         assert!(text(State::Disconnected).contains("Lag:      at least 0 revisions"));
     }

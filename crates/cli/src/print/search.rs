@@ -13,12 +13,15 @@ impl Printer {
     pub(crate) fn matches(&self, matches: &[Match]) -> String {
         let mut out = String::new();
         for found in matches {
-            let Some(version) = &found.version else { continue };
+            let Some(version) = &found.version else {
+                continue;
+            };
             out += &self.key(version.kv.as_ref().map_or(&[][..], |pair| &pair.key));
             if !found.excerpt.is_empty() {
                 let dots = |is_cut: bool| if is_cut { "…" } else { "" };
                 let before = dots(found.excerpt_offset > 0);
-                let after = dots(found.excerpt_offset + (found.excerpt.len() as u64) < version.value_bytes);
+                let after =
+                    dots(found.excerpt_offset + (found.excerpt.len() as u64) < version.value_bytes);
                 let excerpt = escape::text(&String::from_utf8_lossy(&self.text(&found.excerpt)));
                 out += &format!("  {before}{excerpt}{after}");
             }
@@ -36,7 +39,10 @@ struct SearchJson<'a> {
     matches: Vec<MatchJson<'a>>,
     searched_keys: u64,
     complete: bool,
-    #[serde(serialize_with = "json::base64", skip_serializing_if = "json::is_empty")]
+    #[serde(
+        serialize_with = "json::base64",
+        skip_serializing_if = "json::is_empty"
+    )]
     next_key: &'a [u8],
     #[serde(skip_serializing_if = "json::is_empty")]
     restricted: bool,
@@ -48,7 +54,10 @@ struct MatchJson<'a> {
     key: Bytes,
     mod_revision: i64,
     in_key: bool,
-    #[serde(serialize_with = "json::base64", skip_serializing_if = "json::is_empty")]
+    #[serde(
+        serialize_with = "json::base64",
+        skip_serializing_if = "json::is_empty"
+    )]
     excerpt: &'a [u8],
     #[serde(skip_serializing_if = "json::is_empty")]
     excerpt_offset: u64,
@@ -57,7 +66,11 @@ struct MatchJson<'a> {
 /// Formats the sum of all pages.
 pub(crate) fn search_json(found: &SearchResponse) -> String {
     let matches = found.matches.iter().map(|found| {
-        let pair = found.version.clone().and_then(|version| version.kv).unwrap_or_default();
+        let pair = found
+            .version
+            .clone()
+            .and_then(|version| version.kv)
+            .unwrap_or_default();
         MatchJson {
             key: pair.key,
             mod_revision: pair.mod_revision,

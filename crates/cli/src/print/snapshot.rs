@@ -18,9 +18,19 @@ struct SnapshotJson {
 impl Printer {
     pub(crate) fn snapshot(&self, summary: &Summary) -> Vec<u8> {
         let hash = summary.short_hash();
-        let (revision, total_key) = summary.head.as_ref().map(|head| (head.revision, head.total_keys)).unzip();
+        let (revision, total_key) = summary
+            .head
+            .as_ref()
+            .map(|head| (head.revision, head.total_keys))
+            .unzip();
         match self.format {
-            Format::Json => json::line(SnapshotJson { hash, revision, total_key, total_size: summary.size }).into(),
+            Format::Json => json::line(SnapshotJson {
+                hash,
+                revision,
+                total_key,
+                total_size: summary.size,
+            })
+            .into(),
             Format::Fields => self.fields(|f| {
                 f.field("Hash", hash);
                 f.field("Revision", known(revision));
@@ -29,7 +39,12 @@ impl Printer {
             }),
             _ => self.rows(
                 &["hash", "revision", "total keys", "total size"],
-                [vec![format!("{hash:08x}"), known(revision), known(total_key), go::bytes(summary.size)]],
+                [vec![
+                    format!("{hash:08x}"),
+                    known(revision),
+                    known(total_key),
+                    go::bytes(summary.size),
+                ]],
             ),
         }
     }

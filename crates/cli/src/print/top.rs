@@ -20,14 +20,27 @@ impl Printer {
     }
 
     fn usage_rows(&self, response: &TopResponse) -> Table {
-        let mut table =
-            Table::new(&["size", "current", "history", "keys", "versions", "writes/s", "watchers", "prefix"]);
+        let mut table = Table::new(&[
+            "size", "current", "history", "keys", "versions", "writes/s", "watchers", "prefix",
+        ]);
         let mut total = response.total.clone().unwrap_or_default();
-        let name = if total.key.is_empty() { String::new() } else { format!(" of {}", self.key(&total.key)) };
+        let name = if total.key.is_empty() {
+            String::new()
+        } else {
+            format!(" of {}", self.key(&total.key))
+        };
         // Leases belong to no prefix, but the total of the store must be that of the quota.
-        let lease_bytes = if total.key.is_empty() { response.lease_bytes } else { 0 };
+        let lease_bytes = if total.key.is_empty() {
+            response.lease_bytes
+        } else {
+            0
+        };
         total.stored_bytes += lease_bytes;
-        table.row(cells(&total, response.unexplained_bytes, format!("(total{name})")));
+        table.row(cells(
+            &total,
+            response.unexplained_bytes,
+            format!("(total{name})"),
+        ));
         for usage in &response.rows {
             table.row(cells(usage, 0, self.key(&usage.key)));
         }
@@ -38,7 +51,10 @@ impl Printer {
             true => "(missed by the sample, or compacted and not freed yet)",
             false => "(compacted, and not freed yet)",
         };
-        for (bytes, name) in [(lease_bytes, "(leases)"), (response.unexplained_bytes, unexplained)] {
+        for (bytes, name) in [
+            (lease_bytes, "(leases)"),
+            (response.unexplained_bytes, unexplained),
+        ] {
             if bytes > 0 {
                 let mut row = vec![size(bytes)];
                 row.resize(7, "-".to_owned());
@@ -51,19 +67,32 @@ impl Printer {
 }
 
 fn marked(number: String, estimated: bool) -> String {
-    if estimated { format!("~{number}") } else { number }
+    if estimated {
+        format!("~{number}")
+    } else {
+        number
+    }
 }
 
 fn cells(usage: &PrefixUsage, unexplained_bytes: u64, name: String) -> Vec<String> {
-    let current_bytes = usage.stored_bytes.saturating_sub(usage.history_bytes + unexplained_bytes);
+    let current_bytes = usage
+        .stored_bytes
+        .saturating_sub(usage.history_bytes + unexplained_bytes);
     vec![
         marked(size(usage.stored_bytes), usage.stored_estimated),
         marked(size(current_bytes), usage.bytes_estimated),
         marked(size(usage.history_bytes), usage.history_estimated),
         usage.keys.to_string(),
         usage.versions.to_string(),
-        marked(format!("{:.1}", usage.writes_per_minute as f64 / 60.0), usage.writes_estimated),
-        format!("{}{}", usage.watchers, if usage.watchers_estimated { "+" } else { "" }),
+        marked(
+            format!("{:.1}", usage.writes_per_minute as f64 / 60.0),
+            usage.writes_estimated,
+        ),
+        format!(
+            "{}{}",
+            usage.watchers,
+            if usage.watchers_estimated { "+" } else { "" }
+        ),
         name,
     ]
 }
@@ -87,7 +116,14 @@ fn notes(response: &TopResponse) -> String {
         None => ", and has no quota.".to_owned(),
     };
     let freed = marked(size(total.history_bytes), total.history_estimated);
-    out += &format!(" A compaction would free {freed}{}.\n", if total.key.is_empty() { "" } else { " of this prefix" });
+    out += &format!(
+        " A compaction would free {freed}{}.\n",
+        if total.key.is_empty() {
+            ""
+        } else {
+            " of this prefix"
+        }
+    );
     if total.bytes_estimated || total.history_estimated {
         out += "Sizes with ~ are estimated from a sample, which can miss large values. --exact reads all of them.\n";
     }
@@ -105,8 +141,13 @@ mod tests {
 
     #[test]
     fn the_rows_add_up_to_the_quota_and_estimates_are_marked() {
-        let exact =
-            PrefixUsage { keys: 2, stored_bytes: 2_048, versions: 3, writes_per_minute: 90, ..Default::default() };
+        let exact = PrefixUsage {
+            keys: 2,
+            stored_bytes: 2_048,
+            versions: 3,
+            writes_per_minute: 90,
+            ..Default::default()
+        };
         let sampled = PrefixUsage {
             key: "/a\x1b/".into(),
             history_bytes: 1_536,
@@ -117,8 +158,17 @@ mod tests {
             watchers_estimated: true,
             ..exact.clone()
         };
-        let total = PrefixUsage { key: "".into(), stored_bytes: 5_120, stored_estimated: false, ..sampled.clone() };
-        let absent = CoveredMember { name: "c".into(), error: "no response".into(), ..Default::default() };
+        let total = PrefixUsage {
+            key: "".into(),
+            stored_bytes: 5_120,
+            stored_estimated: false,
+            ..sampled.clone()
+        };
+        let absent = CoveredMember {
+            name: "c".into(),
+            error: "no response".into(),
+            ..Default::default()
+        };
         let response = TopResponse {
             total: Some(total),
             rows: vec![sampled],
@@ -127,10 +177,17 @@ mod tests {
             lease_bytes: 512,
             used_bytes: 5_632,
             quota_bytes: 5_632,
-            coverage: Some(Coverage { members: vec![absent], is_relay: false }),
+            coverage: Some(Coverage {
+                members: vec![absent],
+                is_relay: false,
+            }),
             ..Default::default()
         };
-        let text = Printer { format: Format::Simple, hex: false }.top(&response, &[]);
+        let text = Printer {
+            format: Format::Simple,
+            hex: false,
+        }
+        .top(&response, &[]);
         let expected = r#"   SIZE  CURRENT   HISTORY  KEYS  VERSIONS  WRITES/S  WATCHERS  PREFIX
 5.5 KiB   ~3 KiB  ~1.5 KiB     2         3      ~1.5        0+  (total)
  ~2 KiB   ~512 B  ~1.5 KiB     2         3      ~1.5        0+  "/a\x1b/"

@@ -37,14 +37,25 @@ impl Printer {
                 }
             }),
             // Omit the watcher's id, which means nothing outside of this connection.
-            Format::Protobuf => WatchResponse { watch_id: 0, ..response.clone() }.encode_to_vec(),
-            Format::Simple | Format::Table => response.events.iter().flat_map(|e| self.event(e)).collect(),
+            Format::Protobuf => WatchResponse {
+                watch_id: 0,
+                ..response.clone()
+            }
+            .encode_to_vec(),
+            Format::Simple | Format::Table => {
+                response.events.iter().flat_map(|e| self.event(e)).collect()
+            }
         }
     }
 
     fn event(&self, event: &Event) -> Vec<u8> {
         let pair = event.kv.clone().unwrap_or_default();
-        [line(event_type(event)), self.pairs(event.prev_kv.as_slice()), self.pairs(&[pair])].concat()
+        [
+            line(event_type(event)),
+            self.pairs(event.prev_kv.as_slice()),
+            self.pairs(&[pair]),
+        ]
+        .concat()
     }
 }
 

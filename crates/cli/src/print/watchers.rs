@@ -36,13 +36,27 @@ type Rates = HashMap<RowId, [f64; 2]>;
 impl WatcherList {
     /// Creates a list without rates.
     pub(crate) fn first(response: WatchersResponse, streams_only: bool) -> WatcherList {
-        WatcherList { response, streams_only, rates: None }
+        WatcherList {
+            response,
+            streams_only,
+            rates: None,
+        }
     }
 
     /// Creates a list with the rates since `last`.
-    pub(crate) fn next(response: WatchersResponse, streams_only: bool, last: Option<WatcherList>) -> WatcherList {
-        let rates = last.map(|last| rates(&last.response, &response)).unwrap_or_default();
-        WatcherList { response, streams_only, rates: Some(rates) }
+    pub(crate) fn next(
+        response: WatchersResponse,
+        streams_only: bool,
+        last: Option<WatcherList>,
+    ) -> WatcherList {
+        let rates = last
+            .map(|last| rates(&last.response, &response))
+            .unwrap_or_default();
+        WatcherList {
+            response,
+            streams_only,
+            rates: Some(rates),
+        }
     }
 }
 
@@ -51,15 +65,27 @@ fn rates(last: &WatchersResponse, now: &WatchersResponse) -> Rates {
     let before: HashMap<_, _> = counters(last).collect();
     let rates = counters(now).filter_map(|(id, is)| {
         let was = before.get(&id).filter(|_| seconds > 0.0)?;
-        Some((id, std::array::from_fn(|i| is[i].saturating_sub(was[i]) as f64 / seconds)))
+        Some((
+            id,
+            std::array::from_fn(|i| is[i].saturating_sub(was[i]) as f64 / seconds),
+        ))
     });
     rates.collect()
 }
 
 /// Returns the events and bytes that each row has sent.
 fn counters(r: &WatchersResponse) -> impl Iterator<Item = (RowId, [u64; 2])> {
-    let watchers = r.watchers.iter().map(|w| ((w.member_id, w.stream_id, Some(w.watch_id)), [w.events, w.bytes]));
-    watchers.chain(r.streams.iter().map(|s| ((s.member_id, s.id, None), [s.events, s.bytes])))
+    let watchers = r.watchers.iter().map(|w| {
+        (
+            (w.member_id, w.stream_id, Some(w.watch_id)),
+            [w.events, w.bytes],
+        )
+    });
+    watchers.chain(
+        r.streams
+            .iter()
+            .map(|s| ((s.member_id, s.id, None), [s.events, s.bytes])),
+    )
 }
 
 impl Printer {
@@ -67,8 +93,11 @@ impl Printer {
         let r = &list.response;
         let for_people = || {
             let (table, left) = self.table(list);
-            let rows =
-                if self.format == Format::Table { table.to_string() } else { format!("\n{}", table.plain(&left)) };
+            let rows = if self.format == Format::Table {
+                table.to_string()
+            } else {
+                format!("\n{}", table.plain(&left))
+            };
             format!("{}\n{rows}{}", summary(r), notes(list)).into()
         };
         self.response(r, |f| structured::fields(r, f), for_people)
@@ -82,27 +111,51 @@ impl Printer {
             false => (self.watcher_rows(list), vec![1, 2, 4, 5, options]),
         };
         let r = &list.response;
-        if let Some(members) = r.coverage.as_ref().map(|all| &all.members).filter(|members| members.len() > 1) {
+        if let Some(members) = r
+            .coverage
+            .as_ref()
+            .map(|all| &all.members)
+            .filter(|members| members.len() > 1)
+        {
             let ids: Vec<_> = match list.streams_only {
                 true => r.streams.iter().map(|s| s.member_id).collect(),
                 false => r.watchers.iter().map(|w| w.member_id).collect(),
             };
-            let name = |id| members.iter().find(|member| member.id == id).map_or("", |member| &member.name);
-            table.prepend_column("member", ids.into_iter().map(|id| known(&escape::text(name(id)))));
-            left = left.into_iter().map(|column| column + 1).chain([0]).collect();
+            let name = |id| {
+                members
+                    .iter()
+                    .find(|member| member.id == id)
+                    .map_or("", |member| &member.name)
+            };
+            table.prepend_column(
+                "member",
+                ids.into_iter().map(|id| known(&escape::text(name(id)))),
+            );
+            left = left
+                .into_iter()
+                .map(|column| column + 1)
+                .chain([0])
+                .collect();
         }
         (table, left)
     }
 
     fn watcher_rows(&self, list: &WatcherList) -> Table {
-        let mut header =
-            vec!["stream", "peer", "client", "id", "range", "state", "lag", "behind", "next", "events", "bytes"];
+        let mut header = vec![
+            "stream", "peer", "client", "id", "range", "state", "lag", "behind", "next", "events",
+            "bytes",
+        ];
         if list.rates.is_some() {
             header.extend(["events/s", "bytes/s"]);
         }
         header.push("options");
         let mut table = Table::new(&header);
-        let streams: HashMap<_, _> = list.response.streams.iter().map(|s| ((s.member_id, s.id), s)).collect();
+        let streams: HashMap<_, _> = list
+            .response
+            .streams
+            .iter()
+            .map(|s| ((s.member_id, s.id), s))
+            .collect();
         for w in &list.response.watchers {
             let stream = streams.get(&(w.member_id, w.stream_id));
             let mut row = vec![
@@ -113,13 +166,20 @@ impl Printer {
                 self.range(w),
                 state_name(w.state()).to_owned(),
                 w.lag_revisions.to_string(),
-                behind(w.lag_ms, w.state() != WatcherState::Synced && w.behind_since_unix_ms == 0),
+                behind(
+                    w.lag_ms,
+                    w.state() != WatcherState::Synced && w.behind_since_unix_ms == 0,
+                ),
                 w.next_revision.to_string(),
                 w.events.to_string(),
                 size(w.bytes),
             ];
             if let Some(rates) = &list.rates {
-                row.extend(rate_cells(rates.get(&(w.member_id, w.stream_id, Some(w.watch_id)))));
+                row.extend(rate_cells(rates.get(&(
+                    w.member_id,
+                    w.stream_id,
+                    Some(w.watch_id),
+                ))));
             }
             row.push(known(&options(w).join(",")));
             table.row(row);
@@ -129,7 +189,16 @@ impl Printer {
 
     /// Formats the range of a watcher.
     fn range(&self, w: &Watcher) -> String {
-        let key = |key: &[u8]| cut(if self.hex { self.key(key) } else { go::quote(key) }, KEY_CHARS);
+        let key = |key: &[u8]| {
+            cut(
+                if self.hex {
+                    self.key(key)
+                } else {
+                    go::quote(key)
+                },
+                KEY_CHARS,
+            )
+        };
         let range = KeyInterval::from_wire(w.key.clone(), w.range_end.clone());
         if range == KeyInterval::all() {
             return "all keys".to_owned();
@@ -137,7 +206,9 @@ impl Printer {
         match range.end() {
             RangeEnd::Single => key(&w.key),
             RangeEnd::Unbounded => format!("[{}, ..)", key(&w.key)),
-            RangeEnd::Before(_) if range == KeyInterval::prefix(w.key.clone()) => format!("{}...", key(&w.key)),
+            RangeEnd::Before(_) if range == KeyInterval::prefix(w.key.clone()) => {
+                format!("{}...", key(&w.key))
+            }
             RangeEnd::Before(end) => format!("[{}, {})", key(&w.key), key(end)),
         }
     }
@@ -145,8 +216,8 @@ impl Printer {
 
 fn stream_rows(list: &WatcherList) -> Table {
     let mut header = vec![
-        "stream", "peer", "client", "age", "watchers", "synced", "unsynced", "blocked", "lag", "behind", "events",
-        "bytes",
+        "stream", "peer", "client", "age", "watchers", "synced", "unsynced", "blocked", "lag",
+        "behind", "events", "bytes",
     ];
     if list.rates.is_some() {
         header.extend(["events/s", "bytes/s"]);
@@ -164,7 +235,10 @@ fn stream_rows(list: &WatcherList) -> Table {
             s.unsynced.to_string(),
             s.blocked.to_string(),
             s.lag_revisions.to_string(),
-            behind(s.lag_ms, s.unsynced + s.blocked > 0 && s.behind_since_unix_ms == 0),
+            behind(
+                s.lag_ms,
+                s.unsynced + s.blocked > 0 && s.behind_since_unix_ms == 0,
+            ),
             s.events.to_string(),
             size(s.bytes),
         ];
@@ -181,16 +255,29 @@ fn stream_rows(list: &WatcherList) -> Table {
 fn summary(r: &WatchersResponse) -> String {
     let t = r.totals.unwrap_or_default();
     let revision = r.header.map_or(0, |h| h.revision);
-    let compacted = if t.compact_revision < 0 { String::new() } else { format!(", compacted {}", t.compact_revision) };
+    let compacted = if t.compact_revision < 0 {
+        String::new()
+    } else {
+        format!(", compacted {}", t.compact_revision)
+    };
     let slowest = match (t.slowest_lag_revisions, t.slowest_lag_ms) {
         (0, 0) => "none behind".to_owned(),
         (revisions, 0) => format!("slowest {revisions} revisions behind"),
         (revisions, ms) => format!("slowest {revisions} revisions and {} behind", age(ms)),
     };
-    let members = r.coverage.as_ref().map_or(&[][..], |coverage| &coverage.members);
-    let included = members.iter().filter(|member| member.error.is_empty()).count();
+    let members = r
+        .coverage
+        .as_ref()
+        .map_or(&[][..], |coverage| &coverage.members);
+    let included = members
+        .iter()
+        .filter(|member| member.error.is_empty())
+        .count();
     let (scope, elsewhere) = match included < members.len() {
-        true => (format!("only {included} of {} members: ", members.len()), " there, unknown elsewhere"),
+        true => (
+            format!("only {included} of {} members: ", members.len()),
+            " there, unknown elsewhere",
+        ),
         false => (String::new(), ""),
     };
     format!(
@@ -210,23 +297,38 @@ fn summary(r: &WatchersResponse) -> String {
 fn notes(list: &WatcherList) -> String {
     let r = &list.response;
     let all = list.response.totals.unwrap_or_default().matching;
-    let listed = if list.streams_only { r.streams.iter().map(|s| s.matching).sum() } else { r.watchers.len() as u64 };
+    let listed = if list.streams_only {
+        r.streams.iter().map(|s| s.matching).sum()
+    } else {
+        r.watchers.len() as u64
+    };
     let mut out = String::new();
     if listed < all {
-        out = format!("Watchers that are not listed: {}. See --limit.\n", all - listed);
+        out = format!(
+            "Watchers that are not listed: {}. See --limit.\n",
+            all - listed
+        );
     }
     out + &coverage::notes(r.coverage.as_ref())
 }
 
 /// Formats the name of a client. Stentor's library adds its own to the user agent.
 fn client(user_agent: &str) -> String {
-    let name = user_agent.split_once(" stentor-client/").map_or(user_agent, |(name, _)| name);
+    let name = user_agent
+        .split_once(" stentor-client/")
+        .map_or(user_agent, |(name, _)| name);
     cut(known(&escape::text(name)), AGENT_CHARS)
 }
 
 fn options(w: &Watcher) -> Vec<&'static str> {
-    let all = [(w.prev_kv, "prev-kv"), (w.progress_notify, "progress-notify"), (w.fragment, "fragment")];
-    all.into_iter().filter_map(|(on, name)| on.then_some(name)).collect()
+    let all = [
+        (w.prev_kv, "prev-kv"),
+        (w.progress_notify, "progress-notify"),
+        (w.fragment, "fragment"),
+    ];
+    all.into_iter()
+        .filter_map(|(on, name)| on.then_some(name))
+        .collect()
 }
 
 /// Formats a lag in time. It is unknown until the server has read the first event that is missing.
@@ -246,7 +348,11 @@ fn age(ms: u64) -> String {
 }
 
 fn known(text: &str) -> String {
-    if text.is_empty() { "-".to_owned() } else { text.to_owned() }
+    if text.is_empty() {
+        "-".to_owned()
+    } else {
+        text.to_owned()
+    }
 }
 
 fn cut(text: String, chars: usize) -> String {

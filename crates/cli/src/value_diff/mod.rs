@@ -33,14 +33,20 @@ const TIME_LIMIT: Duration = Duration::from_secs(1);
 
 /// Compares two values. Pass an empty value for a key that doesn't exist.
 pub(crate) fn compare(old: &[u8], new: &[u8]) -> Vec<Line> {
-    let (Some(old_text), Some(new_text)) = (as_text(old), as_text(new)) else { return binary(old, new) };
+    let (Some(old_text), Some(new_text)) = (as_text(old), as_text(new)) else {
+        return binary(old, new);
+    };
     let by_path = structure::compare(old_text, new_text);
     // Documents with equal data can still differ, for example in their comments.
-    by_path.filter(|lines| !lines.is_empty()).unwrap_or_else(|| by_line(old_text, new_text))
+    by_path
+        .filter(|lines| !lines.is_empty())
+        .unwrap_or_else(|| by_line(old_text, new_text))
 }
 
 fn as_text(value: &[u8]) -> Option<&str> {
-    str::from_utf8(value).ok().filter(|text| !text.contains('\0'))
+    str::from_utf8(value)
+        .ok()
+        .filter(|text| !text.contains('\0'))
 }
 
 /// Shows the sizes of two values, and their bytes from the first difference on.
@@ -48,19 +54,40 @@ pub(crate) fn binary(old: &[u8], new: &[u8]) -> Vec<Line> {
     if old == new {
         return Vec::new();
     }
-    let offset = old.iter().zip(new).take_while(|(old, new)| old == new).count();
+    let offset = old
+        .iter()
+        .zip(new)
+        .take_while(|(old, new)| old == new)
+        .count();
     let describe = |value: &[u8]| {
         let rest = value.get(offset..).unwrap_or_default();
-        let bytes: String = rest.iter().take(BINARY_BYTES).map(|byte| format!(" {byte:02x}")).collect();
-        let more = if rest.len() > BINARY_BYTES { " ..." } else { "" };
-        let shown = if rest.is_empty() { String::new() } else { format!(", at offset {offset}:{bytes}{more}") };
+        let bytes: String = rest
+            .iter()
+            .take(BINARY_BYTES)
+            .map(|byte| format!(" {byte:02x}"))
+            .collect();
+        let more = if rest.len() > BINARY_BYTES {
+            " ..."
+        } else {
+            ""
+        };
+        let shown = if rest.is_empty() {
+            String::new()
+        } else {
+            format!(", at offset {offset}:{bytes}{more}")
+        };
         (!value.is_empty()).then(|| format!("binary data of length {}{shown}", value.len()))
     };
-    describe(old).map(Line::Removed).into_iter().chain(describe(new).map(Line::Added)).collect()
+    describe(old)
+        .map(Line::Removed)
+        .into_iter()
+        .chain(describe(new).map(Line::Added))
+        .collect()
 }
 
 fn by_line(old: &str, new: &str) -> Vec<Line> {
-    let [old_lines, new_lines] = [old, new].map(|text| text.split_terminator('\n').collect::<Vec<_>>());
+    let [old_lines, new_lines] =
+        [old, new].map(|text| text.split_terminator('\n').collect::<Vec<_>>());
     let mut out = Vec::new();
     for group in similar::group_diff_ops(edits(&old_lines, &new_lines), CONTEXT_LINES) {
         if let Some(skipped @ 1..) = group.first().map(|edit| edit.new_range().start) {
@@ -76,7 +103,11 @@ fn by_line(old: &str, new: &str) -> Vec<Line> {
         }
     }
     if !old.is_empty() && !new.is_empty() && old.ends_with('\n') != new.ends_with('\n') {
-        let change = if new.ends_with('\n') { "added" } else { "removed" };
+        let change = if new.ends_with('\n') {
+            "added"
+        } else {
+            "removed"
+        };
         out.push(Line::Note(format!("final newline {change}")));
     }
     out
@@ -90,9 +121,13 @@ fn edits<T: Eq + Hash>(old: &[T], new: &[T]) -> Vec<DiffOp> {
         let next = numbers.len();
         *numbers.entry(item).or_insert(next)
     };
-    let (old, new): (Vec<_>, Vec<_>) = (old.iter().map(&mut number).collect(), new.iter().map(&mut number).collect());
+    let (old, new): (Vec<_>, Vec<_>) = (
+        old.iter().map(&mut number).collect(),
+        new.iter().map(&mut number).collect(),
+    );
     let mut edits = Compact::new(Replace::new(Capture::new()), &old, &new);
     let deadline = Some(Instant::now() + TIME_LIMIT);
-    let Ok(()) = patience::diff_deadline(&mut edits, &old, 0..old.len(), &new, 0..new.len(), deadline);
+    let Ok(()) =
+        patience::diff_deadline(&mut edits, &old, 0..old.len(), &new, 0..new.len(), deadline);
     edits.into_inner().into_inner().into_ops()
 }

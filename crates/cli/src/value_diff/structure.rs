@@ -9,7 +9,9 @@ use super::{Line, by_line, edits};
 
 /// Returns `None` unless both texts are JSON or both are YAML, with an object or a list at the top.
 pub(super) fn compare(old: &str, new: &str) -> Option<Vec<Line>> {
-    let (old, new) = json(old).zip(json(new)).or_else(|| Some((yaml(old)?, yaml(new)?)))?;
+    let (old, new) = json(old)
+        .zip(json(new))
+        .or_else(|| Some((yaml(old)?, yaml(new)?)))?;
     let mut out = Vec::new();
     values("", Some(&old), Some(&new), &mut out);
     Some(out)
@@ -25,7 +27,9 @@ fn yaml(text: &str) -> Option<Value> {
         return None;
     }
     let options = serde_saphyr::options! { strict_booleans: true };
-    serde_saphyr::from_str_with_options(text, options).ok().filter(is_collection)
+    serde_saphyr::from_str_with_options(text, options)
+        .ok()
+        .filter(is_collection)
 }
 
 fn is_collection(value: &Value) -> bool {
@@ -34,7 +38,13 @@ fn is_collection(value: &Value) -> bool {
 
 /// Compares the values at a path. Both parsers limit the depth of documents, and thus of this recursion.
 fn values(path: &str, old: Option<&Value>, new: Option<&Value>, out: &mut Vec<Line>) {
-    let shown = || if path.starts_with('.') { path.to_owned() } else { format!(".{path}") };
+    let shown = || {
+        if path.starts_with('.') {
+            path.to_owned()
+        } else {
+            format!(".{path}")
+        }
+    };
     match (old, new) {
         _ if old == new => {}
         (Some(Value::Object(old)), Some(Value::Object(new))) => {
@@ -43,7 +53,9 @@ fn values(path: &str, old: Option<&Value>, new: Option<&Value>, out: &mut Vec<Li
             }
         }
         (Some(Value::Array(old)), Some(Value::Array(new))) => lists(path, old, new, out),
-        (Some(Value::String(old)), Some(Value::String(new))) if old.contains('\n') && new.contains('\n') => {
+        (Some(Value::String(old)), Some(Value::String(new)))
+            if old.contains('\n') && new.contains('\n') =>
+        {
             out.push(Line::Note(format!("text of {}", shown())));
             out.extend(by_line(old, new));
         }
@@ -64,13 +76,22 @@ fn lists(path: &str, old: &[Value], new: &[Value], out: &mut Vec<Line>) {
             let from = removed.next();
             let to = added.next();
             let Some(index) = to.or(from) else { break };
-            values(&format!("{path}[{index}]"), from.and_then(|at| old.get(at)), to.and_then(|at| new.get(at)), out);
+            values(
+                &format!("{path}[{index}]"),
+                from.and_then(|at| old.get(at)),
+                to.and_then(|at| new.get(at)),
+                out,
+            );
         }
     }
 }
 
 fn field(path: &str, name: &str) -> String {
-    let is_identifier =
-        name.starts_with(|c: char| !c.is_ascii_digit()) && name.chars().all(|c| c.is_ascii_alphanumeric() || c == '_');
-    if is_identifier { format!("{path}.{name}") } else { format!("{path}.{}", Value::from(name)) }
+    let is_identifier = name.starts_with(|c: char| !c.is_ascii_digit())
+        && name.chars().all(|c| c.is_ascii_alphanumeric() || c == '_');
+    if is_identifier {
+        format!("{path}.{name}")
+    } else {
+        format!("{path}.{}", Value::from(name))
+    }
 }

@@ -7,7 +7,10 @@ fn diff(old: impl AsRef<[u8]>, new: impl AsRef<[u8]>) -> Vec<String> {
         Line::Context(text) => format!(" {text}"),
         Line::Note(text) => format!("@{text}"),
     };
-    compare(old.as_ref(), new.as_ref()).into_iter().map(show).collect()
+    compare(old.as_ref(), new.as_ref())
+        .into_iter()
+        .map(show)
+        .collect()
 }
 
 #[test]
@@ -52,21 +55,33 @@ fn yaml_is_compared_by_path() {
 
 #[test]
 fn broken_json_and_changed_comments_are_compared_by_line() {
-    assert_eq!(diff(r#"{"a": 1}"#, r#"{"a": 2,}"#), [r#"-{"a": 1}"#, r#"+{"a": 2,}"#]);
-    assert_eq!(diff("a: 1 # old", "a: 1 # new"), ["-a: 1 # old", "+a: 1 # new"]);
+    assert_eq!(
+        diff(r#"{"a": 1}"#, r#"{"a": 2,}"#),
+        [r#"-{"a": 1}"#, r#"+{"a": 2,}"#]
+    );
+    assert_eq!(
+        diff("a: 1 # old", "a: 1 # new"),
+        ["-a: 1 # old", "+a: 1 # new"]
+    );
 }
 
 #[test]
 fn deeply_nested_documents_are_compared_by_line() {
     for (open, close) in [("[", "]"), ("- ", "")] {
         let nested = |value| format!("{}{value}{}", open.repeat(10_000), close.repeat(10_000));
-        assert_eq!(diff(nested(1), nested(2)), [format!("-{}", nested(1)), format!("+{}", nested(2))]);
+        assert_eq!(
+            diff(nested(1), nested(2)),
+            [format!("-{}", nested(1)), format!("+{}", nested(2))]
+        );
     }
 }
 
 #[test]
 fn text_has_context_and_line_numbers() {
-    assert_eq!(diff("a\nb\nc\nd\ne\nf\ng", "a\nb\nc\nD\ne\nf\ng"), ["@line 2", " b", " c", "-d", "+D", " e", " f"]);
+    assert_eq!(
+        diff("a\nb\nc\nd\ne\nf\ng", "a\nb\nc\nD\ne\nf\ng"),
+        ["@line 2", " b", " c", "-d", "+D", " e", " f"]
+    );
     assert_eq!(diff("", "a\nb\n"), ["+a", "+b"]);
     assert_eq!(diff("a", "a\n"), ["@final newline added"]);
     assert_eq!(diff("a\n", "a\r\n"), ["-a", "+a\r"]);
@@ -75,8 +90,17 @@ fn text_has_context_and_line_numbers() {
 
 #[test]
 fn binary_data_is_shown_from_the_first_difference() {
-    let expected = ["-binary data of length 5, at offset 4: 01", "+binary data of length 6, at offset 4: ff 02"];
+    let expected = [
+        "-binary data of length 5, at offset 4: 01",
+        "+binary data of length 6, at offset 4: ff 02",
+    ];
     assert_eq!(diff(b"k8s\0\x01", b"k8s\0\xff\x02"), expected);
-    assert_eq!(diff("", [0; 17]), [format!("+binary data of length 17, at offset 0:{} ...", " 00".repeat(16))]);
+    assert_eq!(
+        diff("", [0; 17]),
+        [format!(
+            "+binary data of length 17, at offset 0:{} ...",
+            " 00".repeat(16)
+        )]
+    );
     assert_eq!(diff([0], [0]), [""; 0]);
 }

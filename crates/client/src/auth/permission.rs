@@ -39,21 +39,33 @@ pub struct Permission {
 impl Permission {
     /// Allows reading and watching keys.
     pub fn read(range: KeyRange) -> Permission {
-        Permission { range, access: Access::Read }
+        Permission {
+            range,
+            access: Access::Read,
+        }
     }
 
     /// Allows writing and deleting keys, but not reading them.
     pub fn write(range: KeyRange) -> Permission {
-        Permission { range, access: Access::Write }
+        Permission {
+            range,
+            access: Access::Write,
+        }
     }
 
     /// Allows reading, watching, writing and deleting keys.
     pub fn read_write(range: KeyRange) -> Permission {
-        Permission { range, access: Access::ReadWrite }
+        Permission {
+            range,
+            access: Access::ReadWrite,
+        }
     }
 
     /// Converts a permission of a response. Returns `None` if it contains no key of the namespace.
-    pub(super) fn read_wire(wire: authpb::Permission, namespace: &Namespace) -> Result<Option<Permission>> {
+    pub(super) fn read_wire(
+        wire: authpb::Permission,
+        namespace: &Namespace,
+    ) -> Result<Option<Permission>> {
         let access = match Type::try_from(wire.perm_type) {
             Ok(Type::Read) => Access::Read,
             Ok(Type::Write) => Access::Write,
@@ -61,7 +73,10 @@ impl Permission {
             Err(_) => return Err(Error::unexpected("a permission of an unknown type")),
         };
         let range = namespace.visible(&KeyInterval::from_wire(wire.key, wire.range_end));
-        Ok(range.map(|range| Permission { range: KeyRange::from_interval(range), access }))
+        Ok(range.map(|range| Permission {
+            range: KeyRange::from_interval(range),
+            access,
+        }))
     }
 }
 
@@ -74,7 +89,11 @@ impl Access {
             Access::Write => Type::Write,
             Access::ReadWrite => Type::Readwrite,
         };
-        authpb::Permission { perm_type: access.into(), key, range_end }
+        authpb::Permission {
+            perm_type: access.into(),
+            key,
+            range_end,
+        }
     }
 }
 
@@ -83,30 +102,48 @@ mod tests {
     use super::*;
 
     fn read_back(permission: &authpb::Permission) -> Permission {
-        Permission::read_wire(permission.clone(), &Namespace::default()).unwrap().unwrap()
+        Permission::read_wire(permission.clone(), &Namespace::default())
+            .unwrap()
+            .unwrap()
     }
 
     #[test]
     fn permissions_survive_the_protocol() {
         for access in [Access::Read, Access::Write, Access::ReadWrite] {
-            for interval in
-                [KeyInterval::key("a"), KeyInterval::prefix("a/"), KeyInterval::from_key("a"), KeyInterval::all()]
-            {
+            for interval in [
+                KeyInterval::key("a"),
+                KeyInterval::prefix("a/"),
+                KeyInterval::from_key("a"),
+                KeyInterval::all(),
+            ] {
                 let permission = read_back(&access.of(&interval));
-                assert_eq!(permission, Permission { range: KeyRange::from_interval(interval), access });
+                assert_eq!(
+                    permission,
+                    Permission {
+                        range: KeyRange::from_interval(interval),
+                        access
+                    }
+                );
             }
         }
     }
 
     #[test]
     fn the_permission_of_the_role_root_covers_all_keys() {
-        let root = authpb::Permission { perm_type: 2, key: "".into(), range_end: "\0".into() };
+        let root = authpb::Permission {
+            perm_type: 2,
+            key: "".into(),
+            range_end: "\0".into(),
+        };
         assert_eq!(read_back(&root), Permission::read_write(KeyRange::all()));
     }
 
     #[test]
     fn unknown_access_is_an_error() {
-        let unknown = authpb::Permission { perm_type: 3, ..authpb::Permission::default() };
+        let unknown = authpb::Permission {
+            perm_type: 3,
+            ..authpb::Permission::default()
+        };
         assert!(Permission::read_wire(unknown, &Namespace::default()).is_err());
     }
 }

@@ -1,8 +1,8 @@
 //! Manages roles and their permissions.
 
 use stentor_proto::etcdserverpb::{
-    AuthRoleAddRequest, AuthRoleDeleteRequest, AuthRoleGetRequest, AuthRoleGrantPermissionRequest, AuthRoleListRequest,
-    AuthRoleRevokePermissionRequest,
+    AuthRoleAddRequest, AuthRoleDeleteRequest, AuthRoleGetRequest, AuthRoleGrantPermissionRequest,
+    AuthRoleListRequest, AuthRoleRevokePermissionRequest,
 };
 
 use crate::auth::Permission;
@@ -26,9 +26,22 @@ impl Client {
     /// user is no administrator and does not have the role.
     pub async fn role_get(&self, name: impl Into<String>) -> Result<Vec<Permission>> {
         let request = AuthRoleGetRequest { role: name.into() };
-        let Completed { response, connection, .. } = self.core.call(Purpose::Call, Retry::Always, request).await?;
-        let permissions = response.perm.into_iter().map(|wire| Permission::read_wire(wire, &self.namespace));
-        permissions.filter_map(Result::transpose).collect::<Result<_>>().map_err(|error| error.at(&connection.endpoint))
+        let Completed {
+            response,
+            connection,
+            ..
+        } = self
+            .core
+            .call(Purpose::Call, Retry::Always, request)
+            .await?;
+        let permissions = response
+            .perm
+            .into_iter()
+            .map(|wire| Permission::read_wire(wire, &self.namespace));
+        permissions
+            .filter_map(Result::transpose)
+            .collect::<Result<_>>()
+            .map_err(|error| error.at(&connection.endpoint))
     }
 
     /// Returns the names of all roles.
@@ -45,7 +58,8 @@ impl Client {
     /// Returns [`RoleNotFound`](ErrorKind::RoleNotFound), [`InvalidArgument`](ErrorKind::InvalidArgument) for the role
     /// `root` while authentication is enabled, and the errors of [`auth_disable`](Self::auth_disable).
     pub async fn role_delete(&self, name: impl Into<String>) -> Result<()> {
-        self.change(AuthRoleDeleteRequest { role: name.into() }).await
+        self.change(AuthRoleDeleteRequest { role: name.into() })
+            .await
     }
 
     /// Grants a permission to a role. Replaces the access of an earlier permission for exactly the same range.
@@ -56,11 +70,17 @@ impl Client {
     /// # Errors
     /// Returns [`RoleNotFound`](ErrorKind::RoleNotFound), [`InvalidArgument`](ErrorKind::InvalidArgument) if the range
     /// is empty, and the errors of [`auth_disable`](Self::auth_disable).
-    pub async fn role_grant_permission(&self, role: impl Into<String>, permission: Permission) -> Result<()> {
+    pub async fn role_grant_permission(
+        &self,
+        role: impl Into<String>,
+        permission: Permission,
+    ) -> Result<()> {
         let name = role.into();
         for range in self.namespace.range(&permission.range)?.parts() {
-            let request =
-                AuthRoleGrantPermissionRequest { name: name.clone(), perm: Some(permission.access.of(&range)) };
+            let request = AuthRoleGrantPermissionRequest {
+                name: name.clone(),
+                perm: Some(permission.access.of(&range)),
+            };
             self.change(request).await?;
         }
         Ok(())
@@ -72,13 +92,21 @@ impl Client {
     /// # Errors
     /// Returns [`RoleNotFound`](ErrorKind::RoleNotFound), [`NotGranted`](ErrorKind::NotGranted) if the role has no
     /// permission for exactly this range, and the errors of [`auth_disable`](Self::auth_disable).
-    pub async fn role_revoke_permission(&self, role: impl Into<String>, range: KeyRange) -> Result<()> {
+    pub async fn role_revoke_permission(
+        &self,
+        role: impl Into<String>,
+        range: KeyRange,
+    ) -> Result<()> {
         let role = role.into();
         let mut revoked = false;
         let mut missing = None;
         for part in self.namespace.range(&range)?.parts() {
             let (key, range_end) = part.to_wire();
-            let request = AuthRoleRevokePermissionRequest { role: role.clone(), key, range_end };
+            let request = AuthRoleRevokePermissionRequest {
+                role: role.clone(),
+                key,
+                range_end,
+            };
             match self.change(request).await {
                 Ok(()) => revoked = true,
                 // An earlier call may have revoked only one part of a segment.

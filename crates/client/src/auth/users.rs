@@ -2,9 +2,9 @@
 
 use stentor_proto::authpb::UserAddOptions;
 use stentor_proto::etcdserverpb::{
-    AuthDisableRequest, AuthEnableRequest, AuthStatusRequest, AuthUserAddRequest, AuthUserChangePasswordRequest,
-    AuthUserDeleteRequest, AuthUserGetRequest, AuthUserGrantRoleRequest, AuthUserListRequest,
-    AuthUserRevokeRoleRequest,
+    AuthDisableRequest, AuthEnableRequest, AuthStatusRequest, AuthUserAddRequest,
+    AuthUserChangePasswordRequest, AuthUserDeleteRequest, AuthUserGetRequest,
+    AuthUserGrantRoleRequest, AuthUserListRequest, AuthUserRevokeRoleRequest,
 };
 
 use crate::{Client, Error, ErrorKind, Result};
@@ -76,7 +76,10 @@ impl Client {
     /// Returns [`Unsupported`](ErrorKind::Unsupported) from etcd 3.4, and the errors of a read.
     pub async fn auth_status(&self) -> Result<AuthStatus> {
         let response = self.read(AuthStatusRequest {}).await?;
-        Ok(AuthStatus { enabled: response.enabled, revision: response.auth_revision })
+        Ok(AuthStatus {
+            enabled: response.enabled,
+            revision: response.auth_revision,
+        })
     }
 
     /// Adds a user that logs in with a password. It has no permissions until it is
@@ -85,10 +88,19 @@ impl Client {
     /// # Errors
     /// Returns [`UserExists`](ErrorKind::UserExists), [`InvalidArgument`](ErrorKind::InvalidArgument) if the name or
     /// the password is empty, and the errors of [`auth_disable`](Self::auth_disable).
-    pub async fn user_add(&self, name: impl Into<String>, password: impl Into<String>) -> Result<()> {
+    pub async fn user_add(
+        &self,
+        name: impl Into<String>,
+        password: impl Into<String>,
+    ) -> Result<()> {
         let name = given("name", name.into())?;
         let password = given("password", password.into())?;
-        self.change(AuthUserAddRequest { name, password, ..AuthUserAddRequest::default() }).await
+        self.change(AuthUserAddRequest {
+            name,
+            password,
+            ..AuthUserAddRequest::default()
+        })
+        .await
     }
 
     /// Adds a user that can't log in with a password, only with a client certificate that has the user's name as its
@@ -99,7 +111,12 @@ impl Client {
     pub async fn user_add_without_password(&self, name: impl Into<String>) -> Result<()> {
         let name = given("name", name.into())?;
         let options = Some(UserAddOptions { no_password: true });
-        self.change(AuthUserAddRequest { name, options, ..AuthUserAddRequest::default() }).await
+        self.change(AuthUserAddRequest {
+            name,
+            options,
+            ..AuthUserAddRequest::default()
+        })
+        .await
     }
 
     /// Returns the names of the user's roles.
@@ -126,7 +143,8 @@ impl Client {
     /// Returns [`UserNotFound`](ErrorKind::UserNotFound), [`InvalidArgument`](ErrorKind::InvalidArgument) for the user
     /// `root` while authentication is enabled, and the errors of [`auth_disable`](Self::auth_disable).
     pub async fn user_delete(&self, name: impl Into<String>) -> Result<()> {
-        self.change(AuthUserDeleteRequest { name: name.into() }).await
+        self.change(AuthUserDeleteRequest { name: name.into() })
+            .await
     }
 
     /// Changes the password of a user. Its tokens become invalid immediately, and its clients need the new password.
@@ -135,10 +153,18 @@ impl Client {
     /// # Errors
     /// Returns [`UserNotFound`](ErrorKind::UserNotFound), [`InvalidArgument`](ErrorKind::InvalidArgument) if the
     /// password is empty, and the errors of [`auth_disable`](Self::auth_disable).
-    pub async fn user_change_password(&self, name: impl Into<String>, password: impl Into<String>) -> Result<()> {
+    pub async fn user_change_password(
+        &self,
+        name: impl Into<String>,
+        password: impl Into<String>,
+    ) -> Result<()> {
         let name = name.into();
         let password = given("password", password.into())?;
-        let request = AuthUserChangePasswordRequest { name, password, ..AuthUserChangePasswordRequest::default() };
+        let request = AuthUserChangePasswordRequest {
+            name,
+            password,
+            ..AuthUserChangePasswordRequest::default()
+        };
         self.change(request).await
     }
 
@@ -147,8 +173,16 @@ impl Client {
     /// # Errors
     /// Returns [`UserNotFound`](ErrorKind::UserNotFound), [`RoleNotFound`](ErrorKind::RoleNotFound), and the errors of
     /// [`auth_disable`](Self::auth_disable).
-    pub async fn user_grant_role(&self, user: impl Into<String>, role: impl Into<String>) -> Result<()> {
-        self.change(AuthUserGrantRoleRequest { user: user.into(), role: role.into() }).await
+    pub async fn user_grant_role(
+        &self,
+        user: impl Into<String>,
+        role: impl Into<String>,
+    ) -> Result<()> {
+        self.change(AuthUserGrantRoleRequest {
+            user: user.into(),
+            role: role.into(),
+        })
+        .await
     }
 
     /// Revokes a role from a user.
@@ -157,8 +191,16 @@ impl Client {
     /// Returns [`UserNotFound`](ErrorKind::UserNotFound), [`NotGranted`](ErrorKind::NotGranted) if the user does not
     /// have the role, [`InvalidArgument`](ErrorKind::InvalidArgument) for the role `root` of the user `root` while
     /// authentication is enabled, and the errors of [`auth_disable`](Self::auth_disable).
-    pub async fn user_revoke_role(&self, user: impl Into<String>, role: impl Into<String>) -> Result<()> {
-        self.change(AuthUserRevokeRoleRequest { name: user.into(), role: role.into() }).await
+    pub async fn user_revoke_role(
+        &self,
+        user: impl Into<String>,
+        role: impl Into<String>,
+    ) -> Result<()> {
+        self.change(AuthUserRevokeRoleRequest {
+            name: user.into(),
+            role: role.into(),
+        })
+        .await
     }
 }
 
@@ -166,7 +208,10 @@ impl Client {
 /// an empty name like a missing login.
 fn given(what: &str, text: String) -> Result<String> {
     if text.is_empty() {
-        return Err(Error::with(ErrorKind::InvalidArgument, format!("the {what} is empty")));
+        return Err(Error::with(
+            ErrorKind::InvalidArgument,
+            format!("the {what} is empty"),
+        ));
     }
     Ok(text)
 }

@@ -12,8 +12,8 @@ use crate::keyspace::NewestRevision;
 use crate::reason::{BoxError, Reason};
 use crate::transport::runtime::Owner;
 use crate::transport::{
-    Auth, ClientEvent, Core, Dial, DialOptions, EndpointSync, KeepAlive, Lifetime, Metrics, Observer, Pool,
-    PoolOptions, Random, Source, Successors, bounded, user_agent,
+    Auth, ClientEvent, Core, Dial, DialOptions, EndpointSync, KeepAlive, Lifetime, Metrics,
+    Observer, Pool, PoolOptions, Random, Source, Successors, bounded, user_agent,
 };
 use crate::{Backoff, Client, Endpoint, Error, ErrorKind, Result, Secret};
 
@@ -70,7 +70,10 @@ impl Client {
     /// Returns a builder for a client of these endpoints, each `host:port` or `http://host:port`.
     pub fn builder(endpoints: impl IntoIterator<Item: AsRef<str>>) -> ClientBuilder {
         ClientBuilder {
-            endpoints: endpoints.into_iter().map(|endpoint| endpoint.as_ref().to_owned()).collect(),
+            endpoints: endpoints
+                .into_iter()
+                .map(|endpoint| endpoint.as_ref().to_owned())
+                .collect(),
             name: String::new(),
             credentials: Source::None,
             call_timeout: Some(Duration::from_secs(5)),
@@ -299,15 +302,23 @@ impl ClientBuilder {
 
     /// Returns the endpoints and the options for connections to them. Reads the TLS files.
     pub(crate) fn dialling(&self) -> std::result::Result<(Vec<Endpoint>, DialOptions), Fault> {
-        let endpoints =
-            self.endpoints.iter().map(|e| Endpoint::parse(e)).collect::<std::result::Result<Vec<_>, _>>()?;
+        let endpoints = self
+            .endpoints
+            .iter()
+            .map(|e| Endpoint::parse(e))
+            .collect::<std::result::Result<Vec<_>, _>>()?;
         if endpoints.is_empty() {
             return Err(Fault::NoEndpoint);
         }
         let dial = DialOptions {
             dial: self.dial.clone(),
             #[cfg(feature = "tls")]
-            tls: self.tls.clone().map(crate::transport::TlsConnector::new).transpose()?.map(Arc::new),
+            tls: self
+                .tls
+                .clone()
+                .map(crate::transport::TlsConnector::new)
+                .transpose()?
+                .map(Arc::new),
             connect_timeout: self.connect_timeout,
             keep_alive: KeepAlive::new(self.keep_alive.0, self.keep_alive.1),
             observer: self.observer.clone(),
@@ -329,9 +340,18 @@ impl ClientBuilder {
     pub fn build(self) -> Result<Client> {
         let (endpoints, dial) = self.dialling().map_err(|fault| Error::from_fault(&fault))?;
         let mut random = Random::seeded(self.seed.unwrap_or_else(Random::seed_of_system));
-        let ClientBuilder { backoff, try_timeout, successors, observer, .. } = self;
+        let ClientBuilder {
+            backoff,
+            try_timeout,
+            successors,
+            observer,
+            ..
+        } = self;
         let owner = Owner::new(self.runtime).map_err(|error| {
-            Error::with(ErrorKind::Other, Reason::of(error).context("can't start the client's thread"))
+            Error::with(
+                ErrorKind::Other,
+                Reason::of(error).context("can't start the client's thread"),
+            )
         })?;
         let options = PoolOptions {
             endpoints,
@@ -345,7 +365,12 @@ impl ClientBuilder {
         };
         let pool = Pool::new(options, random.fork());
         Ok(Client::new(Core {
-            auth: Arc::new(Auth::new(self.credentials, pool.clone(), backoff, random.fork())?),
+            auth: Arc::new(Auth::new(
+                self.credentials,
+                pool.clone(),
+                backoff,
+                random.fork(),
+            )?),
             pool,
             backoff,
             call_timeout: self.call_timeout,
@@ -410,19 +435,31 @@ mod tests {
 
     #[test]
     fn the_ping_interval_has_a_minimum() {
-        let builder = Client::builder(["a:1"]).keep_alive(Duration::from_secs(2), Duration::from_secs(6));
-        assert_eq!(builder.keep_alive, (Duration::from_secs(10), Duration::from_secs(6)));
+        let builder =
+            Client::builder(["a:1"]).keep_alive(Duration::from_secs(2), Duration::from_secs(6));
+        assert_eq!(
+            builder.keep_alive,
+            (Duration::from_secs(10), Duration::from_secs(6))
+        );
     }
 
     #[test]
     fn tokens_that_are_invalid_in_headers_are_refused() {
-        let error = Client::builder(["a:1"]).token("two\nlines").build().unwrap_err();
+        let error = Client::builder(["a:1"])
+            .token("two\nlines")
+            .build()
+            .unwrap_err();
         assert_eq!(error.kind(), ErrorKind::Unauthenticated);
     }
 
     #[test]
     fn names_that_are_invalid_in_headers_are_refused() {
-        assert!(Client::builder(["a:1"]).name("billing service/1.4").build().is_ok());
+        assert!(
+            Client::builder(["a:1"])
+                .name("billing service/1.4")
+                .build()
+                .is_ok()
+        );
         for name in ["two\nlines", "büro"] {
             let error = Client::builder(["a:1"]).name(name).build().unwrap_err();
             assert_eq!(error.kind(), ErrorKind::InvalidArgument, "{error}");
@@ -431,10 +468,17 @@ mod tests {
 
     #[test]
     fn https_without_tls_settings_is_explained() {
-        let error = Client::builder(["https://a:1"]).build().unwrap_err().to_string();
+        let error = Client::builder(["https://a:1"])
+            .build()
+            .unwrap_err()
+            .to_string();
         assert!(error.contains("`ClientBuilder::tls`"), "{error}");
         // Without the feature, the program has no such method.
-        assert_eq!(error.contains("feature `tls-ring`"), cfg!(not(feature = "tls")), "{error}");
+        assert_eq!(
+            error.contains("feature `tls-ring`"),
+            cfg!(not(feature = "tls")),
+            "{error}"
+        );
     }
 
     #[test]

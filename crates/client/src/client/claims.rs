@@ -33,23 +33,39 @@ impl Claims {
     /// Claims a key, or returns `None` if it is taken.
     pub(crate) fn try_claim(&self, key: &Bytes) -> Option<Claim> {
         let queue = self.queue(key);
-        Some(Claim { _head: queue.head.clone().try_lock_owned().ok()?, queue })
+        Some(Claim {
+            _head: queue.head.clone().try_lock_owned().ok()?,
+            queue,
+        })
     }
 
     /// Waits until the key is free, and claims it. Cancel safe.
     pub(crate) async fn claim(&self, key: &Bytes) -> Claim {
         let queue = self.queue(key);
-        Claim { _head: queue.head.clone().lock_owned().await, queue }
+        Claim {
+            _head: queue.head.clone().lock_owned().await,
+            queue,
+        }
     }
 
     /// Like [`claim`](Self::claim), but gives up if no holder has [advanced](Claim::advance) for `timeout`.
-    pub(crate) async fn claim_unless_stalled(&self, key: &Bytes, timeout: Duration) -> Option<Claim> {
+    pub(crate) async fn claim_unless_stalled(
+        &self,
+        key: &Bytes,
+        timeout: Duration,
+    ) -> Option<Claim> {
         let mut waiting = pin!(self.claim(key));
         let mut since = Instant::now();
         loop {
             match timeout_at(since + timeout, &mut waiting).await {
                 Ok(claim) => return Some(claim),
-                Err(_) => since = self.queue(key).activity.last().filter(|last| *last > since)?,
+                Err(_) => {
+                    since = self
+                        .queue(key)
+                        .activity
+                        .last()
+                        .filter(|last| *last > since)?
+                }
             }
         }
     }
@@ -58,7 +74,12 @@ impl Claims {
         let mut queues = self.0.lock();
         let slot = queues.entry(key.clone()).or_default();
         let new = || {
-            Arc::new(Queue { all: self.clone(), key: key.clone(), head: Arc::default(), activity: Activity::default() })
+            Arc::new(Queue {
+                all: self.clone(),
+                key: key.clone(),
+                head: Arc::default(),
+                activity: Activity::default(),
+            })
         };
         let queue = slot.upgrade().unwrap_or_else(new);
         *slot = Arc::downgrade(&queue);
@@ -77,7 +98,10 @@ impl Drop for Queue {
     fn drop(&mut self) {
         let mut queues = self.all.0.lock();
         // Another thread may have begun a new queue already.
-        if queues.get(&self.key).is_some_and(|queue| queue.strong_count() == 0) {
+        if queues
+            .get(&self.key)
+            .is_some_and(|queue| queue.strong_count() == 0)
+        {
             queues.remove(&self.key);
         }
     }

@@ -5,7 +5,12 @@ use crate::{Client, Endpoint, Error, ErrorKind, Result};
 impl Client {
     /// Returns the current endpoints, set by the program or reported by the cluster.
     pub fn endpoints(&self) -> Vec<Endpoint> {
-        self.core.pool.endpoints().into_iter().map(|(_, endpoint)| endpoint).collect()
+        self.core
+            .pool
+            .endpoints()
+            .into_iter()
+            .map(|(_, endpoint)| endpoint)
+            .collect()
     }
 
     /// Replaces the endpoints. Endpoints that are in both lists keep their connections and state. Watch streams move
@@ -20,9 +25,15 @@ impl Client {
             self.core.pool.admit(&endpoint)?;
             Ok(endpoint)
         };
-        let endpoints = endpoints.into_iter().map(|text| read(text.as_ref())).collect::<Result<Vec<_>>>()?;
+        let endpoints = endpoints
+            .into_iter()
+            .map(|text| read(text.as_ref()))
+            .collect::<Result<Vec<_>>>()?;
         if endpoints.is_empty() {
-            return Err(Error::with(ErrorKind::InvalidEndpoint, "specify at least one, as HOST:PORT"));
+            return Err(Error::with(
+                ErrorKind::InvalidEndpoint,
+                "specify at least one, as HOST:PORT",
+            ));
         }
         self.core.pool.set_endpoints(endpoints);
         Ok(())

@@ -103,7 +103,10 @@ impl Client {
     /// ```
     #[must_use]
     pub fn namespaced(&self, prefix: impl IntoBytes) -> Client {
-        Client { namespace: self.namespace.below(prefix.into_bytes()), ..self.clone() }
+        Client {
+            namespace: self.namespace.below(prefix.into_bytes()),
+            ..self.clone()
+        }
     }
 
     /// Returns a client with a different call timeout, which includes retries and pauses; `None` for no limit.
@@ -128,7 +131,13 @@ impl Client {
     #[must_use]
     pub fn with_call_timeout(&self, timeout: impl Into<Option<Duration>>) -> Client {
         let call_timeout = timeout.into().map(bounded);
-        Client { core: Arc::new(Core { call_timeout, ..(*self.core).clone() }), ..self.clone() }
+        Client {
+            core: Arc::new(Core {
+                call_timeout,
+                ..(*self.core).clone()
+            }),
+            ..self.clone()
+        }
     }
 
     /// Closes this client and its clones, and waits until that has taken effect on the server: releases all locks,
@@ -186,7 +195,11 @@ impl Client {
 
     /// Runs a small call that may be repeated.
     pub(crate) async fn read<Q: Unary>(&self, request: Q) -> Result<Q::Response> {
-        Ok(self.core.call(Purpose::Call, Retry::Always, request).await?.response)
+        Ok(self
+            .core
+            .call(Purpose::Call, Retry::Always, request)
+            .await?
+            .response)
     }
 
     /// Runs a call that must not be applied twice, and whose response only confirms it.

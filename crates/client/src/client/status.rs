@@ -53,8 +53,12 @@ impl Client {
         let health = pool.health();
         let status = |(index, endpoint)| EndpointStatus {
             endpoint,
-            problem: health.problem(index).map(|(t, since)| (t.text().to_owned(), now.duration_since(since))),
-            last_error: health.last_problem(index).map(|(t, at)| (t.text().to_owned(), now.duration_since(*at))),
+            problem: health
+                .problem(index)
+                .map(|(t, since)| (t.text().to_owned(), now.duration_since(since))),
+            last_error: health
+                .last_problem(index)
+                .map(|(t, at)| (t.text().to_owned(), now.duration_since(*at))),
             watch_streams: counts.streams.get(&index).copied().unwrap_or(0),
         };
         ClientStatus {

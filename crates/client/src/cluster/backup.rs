@@ -54,14 +54,22 @@ impl Member {
     /// Dropping the future cancels the request, which has no side effects.
     pub async fn snapshot(&self) -> Result<Backup> {
         let send = |channel, head: Request<()>| async move {
-            Ok(stub!(MaintenanceClient<_>, channel).snapshot(head.map(|()| SnapshotRequest {})).await?.into_inner())
+            Ok(stub!(MaintenanceClient<_>, channel)
+                .snapshot(head.map(|()| SnapshotRequest {}))
+                .await?
+                .into_inner())
         };
         let timeouts = self.core.timeouts().only_for_sending();
         let plan = Plan::new::<SnapshotRequest>(Purpose::Bulk, Retry::Always, timeouts);
         let completed = self.core.call_with(plan, send, |_| None).await?;
         let endpoint = completed.connection.endpoint;
         let chunks = Box::pin(verified(completed.response, endpoint.clone()));
-        Ok(Backup { chunks, endpoint, remaining: None, ended: false })
+        Ok(Backup {
+            chunks,
+            endpoint,
+            remaining: None,
+            ended: false,
+        })
     }
 }
 
@@ -124,4 +132,7 @@ impl FusedStream for Backup {
     }
 }
 
-debug_fields!(Backup { endpoint, remaining });
+debug_fields!(Backup {
+    endpoint,
+    remaining
+});

@@ -25,8 +25,14 @@ impl Client {
     /// Removes the history before a revision to free its space. Reads and watches below that revision then fail with
     /// [`Compacted`](crate::ErrorKind::Compacted).
     pub fn compact(&self, revision: Revision) -> Compact {
-        let request = CompactionRequest { revision: revision.get(), physical: false };
-        Compact { client: self.clone(), request }
+        let request = CompactionRequest {
+            revision: revision.get(),
+            physical: false,
+        };
+        Compact {
+            client: self.clone(),
+            request,
+        }
     }
 }
 
@@ -41,8 +47,15 @@ impl Compact {
     async fn send(self) -> Result<()> {
         let core = &self.client.core;
         let timeouts = core.timeouts();
-        let timeouts = if self.request.physical { timeouts.only_for_sending() } else { timeouts };
-        match core.call_within(timeouts, Purpose::Call, Retry::Always, self.request).await {
+        let timeouts = if self.request.physical {
+            timeouts.only_for_sending()
+        } else {
+            timeouts
+        };
+        match core
+            .call_within(timeouts, Purpose::Call, Retry::Always, self.request)
+            .await
+        {
             // Compacted by an earlier attempt, or by another client in the meantime.
             Err(error) if error.attempts() > 1 && error.kind() == ErrorKind::Compacted => Ok(()),
             other => other.map(|_| ()),

@@ -5,8 +5,8 @@ use std::sync::Arc;
 use stentor_proto::debug_fields;
 use stentor_proto::etcdserverpb::alarm_request::AlarmAction;
 use stentor_proto::etcdserverpb::{
-    AlarmMember, AlarmRequest, AlarmType, DefragmentRequest, HashKvRequest, MoveLeaderRequest, StatusRequest,
-    StatusResponse,
+    AlarmMember, AlarmRequest, AlarmType, DefragmentRequest, HashKvRequest, MoveLeaderRequest,
+    StatusRequest, StatusResponse,
 };
 
 use crate::cluster::MemberId;
@@ -103,7 +103,10 @@ impl Client {
     /// Returns [`InvalidEndpoint`](crate::ErrorKind::InvalidEndpoint) for an invalid address.
     pub fn member(&self, endpoint: &str) -> Result<Member> {
         let endpoint = Endpoint::parse(endpoint)?;
-        Ok(Member { core: Arc::new(self.core.for_endpoint(&endpoint)), endpoint })
+        Ok(Member {
+            core: Arc::new(self.core.for_endpoint(&endpoint)),
+            endpoint,
+        })
     }
 
     /// Returns the alarms of all members.
@@ -129,7 +132,11 @@ impl Client {
     /// # Cancel safety
     /// Dropping the future cancels the request, which has no side effects.
     pub async fn alarm_list(&self) -> Result<Vec<Alarm>> {
-        self.alarm(AlarmRequest { action: AlarmAction::Get as i32, ..AlarmRequest::default() }).await
+        self.alarm(AlarmRequest {
+            action: AlarmAction::Get as i32,
+            ..AlarmRequest::default()
+        })
+        .await
     }
 
     /// Disarms an alarm, so that the writes it blocked are accepted again. If its cause persists, it is raised again.
@@ -143,7 +150,12 @@ impl Client {
     pub async fn alarm_disarm(&self, alarm: Alarm) -> Result<Vec<Alarm>> {
         let action = AlarmAction::Deactivate as i32;
         let member_id = alarm.member.get();
-        self.alarm(AlarmRequest { action, member_id, alarm: alarm.kind.to_wire() }).await
+        self.alarm(AlarmRequest {
+            action,
+            member_id,
+            alarm: alarm.kind.to_wire(),
+        })
+        .await
     }
 
     async fn alarm(&self, request: AlarmRequest) -> Result<Vec<Alarm>> {
@@ -166,7 +178,11 @@ impl Member {
     /// # Cancel safety
     /// Dropping the future cancels the request, which has no side effects.
     pub async fn status(&self) -> Result<MemberStatus> {
-        let response = self.core.call(Purpose::Call, Retry::Always, StatusRequest {}).await?.response;
+        let response = self
+            .core
+            .call(Purpose::Call, Retry::Always, StatusRequest {})
+            .await?
+            .response;
         Ok(MemberStatus::read(response))
     }
 
@@ -190,7 +206,9 @@ impl Member {
     /// # Cancel safety
     /// Dropping the future cancels the request, which has no side effects.
     pub async fn hash_kv(&self, at: Revision) -> Result<HashKv> {
-        let response = self.call_slow(Retry::Always, HashKvRequest { revision: at.get() }).await?;
+        let response = self
+            .call_slow(Retry::Always, HashKvRequest { revision: at.get() })
+            .await?;
         Ok(HashKv {
             hash: response.hash,
             revision: revision(response.hash_revision),
@@ -208,7 +226,9 @@ impl Member {
     /// # Cancel safety
     /// If the future is dropped, the call may or may not have been applied.
     pub async fn defragment(&self) -> Result<()> {
-        self.call_slow(Retry::IfNotApplied, DefragmentRequest {}).await.map(drop)
+        self.call_slow(Retry::IfNotApplied, DefragmentRequest {})
+            .await
+            .map(drop)
     }
 
     /// Transfers leadership from this member to another one.
@@ -220,14 +240,24 @@ impl Member {
     /// # Cancel safety
     /// If the future is dropped, the call may or may not have been applied.
     pub async fn move_leader(&self, to: MemberId) -> Result<()> {
-        let request = MoveLeaderRequest { target_id: to.get() };
+        let request = MoveLeaderRequest {
+            target_id: to.get(),
+        };
         self.core.write(request).await.map(drop)
     }
 
     /// Runs a call whose work grows with the store. The call timeout limits only the time to reach the member.
-    pub(super) async fn call_slow<Q: Unary>(&self, retry: Retry, request: Q) -> Result<Q::Response> {
+    pub(super) async fn call_slow<Q: Unary>(
+        &self,
+        retry: Retry,
+        request: Q,
+    ) -> Result<Q::Response> {
         let timeouts = self.core.timeouts().only_for_sending();
-        Ok(self.core.call_within(timeouts, Purpose::Bulk, retry, request).await?.response)
+        Ok(self
+            .core
+            .call_within(timeouts, Purpose::Bulk, retry, request)
+            .await?
+            .response)
     }
 }
 
@@ -250,7 +280,10 @@ impl MemberStatus {
             raft_applied_index: response.raft_applied_index,
             is_learner: response.is_learner,
             errors: response.errors,
-            downgrading_to: response.downgrade_info.filter(|info| info.enabled).map(|info| info.target_version),
+            downgrading_to: response
+                .downgrade_info
+                .filter(|info| info.enabled)
+                .map(|info| info.target_version),
         }
     }
 }
@@ -262,7 +295,10 @@ impl Alarm {
             Ok(AlarmType::Corrupt) => AlarmKind::Corrupt,
             Ok(AlarmType::None) | Err(_) => AlarmKind::Unknown(alarm.alarm),
         };
-        Alarm { member: MemberId::new(alarm.member_id), kind }
+        Alarm {
+            member: MemberId::new(alarm.member_id),
+            kind,
+        }
     }
 }
 

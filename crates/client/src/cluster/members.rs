@@ -3,7 +3,8 @@
 use std::fmt;
 
 use stentor_proto::etcdserverpb::{
-    Member as Wire, MemberAddRequest, MemberListRequest, MemberPromoteRequest, MemberRemoveRequest, MemberUpdateRequest,
+    Member as Wire, MemberAddRequest, MemberListRequest, MemberPromoteRequest, MemberRemoveRequest,
+    MemberUpdateRequest,
 };
 
 use crate::awaitable::awaitable;
@@ -72,7 +73,10 @@ pub struct MemberAdd {
 impl Client {
     /// Lists the members of the cluster.
     pub fn member_list(&self) -> MemberList {
-        MemberList { client: self.clone(), linearizable: true }
+        MemberList {
+            client: self.clone(),
+            linearizable: true,
+        }
     }
 
     /// Adds a member that other members reach at these URLs. Start it afterwards.
@@ -89,7 +93,13 @@ impl Client {
     /// ```
     pub fn member_add<S: Into<String>>(&self, peer_urls: impl IntoIterator<Item = S>) -> MemberAdd {
         let peer_ur_ls = peer_urls.into_iter().map(Into::into).collect();
-        MemberAdd { client: self.clone(), request: MemberAddRequest { peer_ur_ls, is_learner: false } }
+        MemberAdd {
+            client: self.clone(),
+            request: MemberAddRequest {
+                peer_ur_ls,
+                is_learner: false,
+            },
+        }
     }
 
     /// Removes a member from the cluster and returns the remaining members.
@@ -117,7 +127,10 @@ impl Client {
         peer_urls: impl IntoIterator<Item = S>,
     ) -> Result<Vec<MemberInfo>> {
         let peer_ur_ls = peer_urls.into_iter().map(Into::into).collect();
-        let request = MemberUpdateRequest { id: id.get(), peer_ur_ls };
+        let request = MemberUpdateRequest {
+            id: id.get(),
+            peer_ur_ls,
+        };
         Ok(infos(self.core.write(request).await?.response.members))
     }
 
@@ -142,7 +155,9 @@ impl MemberList {
     }
 
     async fn send(self) -> Result<Vec<MemberInfo>> {
-        let request = MemberListRequest { linearizable: self.linearizable };
+        let request = MemberListRequest {
+            linearizable: self.linearizable,
+        };
         Ok(infos(self.client.read(request).await?.members))
     }
 }
@@ -156,13 +171,22 @@ impl MemberAdd {
     }
 
     async fn send(self) -> Result<MemberAdded> {
-        let Completed { response, connection, .. } = self.client.core.write(self.request).await?;
+        let Completed {
+            response,
+            connection,
+            ..
+        } = self.client.core.write(self.request).await?;
         let Some(member) = response.member else {
-            return Err(Error::unexpected("the response doesn't contain the added member")
-                .ambiguous()
-                .at(&connection.endpoint));
+            return Err(
+                Error::unexpected("the response doesn't contain the added member")
+                    .ambiguous()
+                    .at(&connection.endpoint),
+            );
         };
-        Ok(MemberAdded { member: MemberInfo::read(member), members: infos(response.members) })
+        Ok(MemberAdded {
+            member: MemberInfo::read(member),
+            members: infos(response.members),
+        })
     }
 }
 

@@ -108,7 +108,13 @@ impl Member {
     /// # }
     /// ```
     pub fn top(&self, prefix: impl IntoBytes) -> Top {
-        Top { member: self.clone(), request: TopRequest { prefix: prefix.into_bytes(), ..TopRequest::default() } }
+        Top {
+            member: self.clone(),
+            request: TopRequest {
+                prefix: prefix.into_bytes(),
+                ..TopRequest::default()
+            },
+        }
     }
 }
 

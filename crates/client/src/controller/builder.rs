@@ -30,7 +30,8 @@ pub struct Controller<'a, T, S = ()> {
 }
 
 /// Function that is called before the first run.
-pub(super) type OnStart<'a, T, S> = Box<dyn Fn(Snapshot<Entry<T>>, Context<S>) -> Started<'a> + Send + Sync + 'a>;
+pub(super) type OnStart<'a, T, S> =
+    Box<dyn Fn(Snapshot<Entry<T>>, Context<S>) -> Started<'a> + Send + Sync + 'a>;
 type Started<'a> = BoxFuture<'a, Result<(), BoxError>>;
 
 /// Has an item whenever keys should be run again.
@@ -69,12 +70,32 @@ impl<'a, T: 'a> Controller<'a, T> {
     /// share it, so parts that they change need a mutex or atomics. Call this before [`on_start`](Self::on_start) if that
     /// needs the state. See the [module](crate::controller#handlers) for an example.
     pub fn with_state<S: 'a>(self, state: S) -> Controller<'a, T, S> {
-        let Controller { collection, concurrency, backoff, campaign, on_start, related, reruns, shutdown, .. } = self;
+        let Controller {
+            collection,
+            concurrency,
+            backoff,
+            campaign,
+            on_start,
+            related,
+            reruns,
+            shutdown,
+            ..
+        } = self;
         let on_start = on_start.map(|start| -> OnStart<'a, T, S> {
             Box::new(move |keys, context: Context<S>| start(keys, context.without_state()))
         });
         let state = Arc::new(state);
-        Controller { collection, concurrency, backoff, campaign, on_start, state, related, reruns, shutdown }
+        Controller {
+            collection,
+            concurrency,
+            backoff,
+            campaign,
+            on_start,
+            state,
+            related,
+            reruns,
+            shutdown,
+        }
     }
 }
 
@@ -146,7 +167,10 @@ impl<'a, T, S> Controller<'a, T, S> {
     /// run.await
     /// # }
     /// ```
-    pub fn rerun_when_changed<C: Send + Sync + 'static>(mut self, channel: &watch::Receiver<C>) -> Self {
+    pub fn rerun_when_changed<C: Send + Sync + 'static>(
+        mut self,
+        channel: &watch::Receiver<C>,
+    ) -> Self {
         let changes = stream::unfold(channel.clone(), async |mut channel| {
             channel.changed().await.ok()?;
             Some((Ok(Rerun::All), channel))

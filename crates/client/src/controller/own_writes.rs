@@ -34,7 +34,11 @@ impl OwnWrites {
         if self.authors.get(&write) == Some(key) {
             return false;
         }
-        let Some(changes) = self.undecided.get_mut(key).filter(|changes| changes.len() < UNDECIDED) else {
+        let Some(changes) = self
+            .undecided
+            .get_mut(key)
+            .filter(|changes| changes.len() < UNDECIDED)
+        else {
             return true;
         };
         changes.push(write);
@@ -42,7 +46,12 @@ impl OwnWrites {
     }
 
     /// Takes the writes of a run, and returns whether others have changed something for its key meanwhile.
-    pub(super) fn finished(&mut self, key: &Bytes, writes: impl IntoIterator<Item = WriteId>, now: Instant) -> bool {
+    pub(super) fn finished(
+        &mut self,
+        key: &Bytes,
+        writes: impl IntoIterator<Item = WriteId>,
+        now: Instant,
+    ) -> bool {
         let expired = self.expiries.partition_point(|(expiry, _)| *expiry <= now);
         for (_, write) in self.expiries.drain(..expired) {
             self.authors.remove(&write);
@@ -54,7 +63,9 @@ impl OwnWrites {
             self.expiries.push_back((now + MEMORY, write));
         }
         let changes = self.undecided.remove(key).unwrap_or_default();
-        changes.iter().any(|write| self.authors.get(write) != Some(key))
+        changes
+            .iter()
+            .any(|write| self.authors.get(write) != Some(key))
     }
 
     /// Forgets the writes before a gap, since a restored store may use their revisions again.
@@ -70,7 +81,10 @@ mod tests {
     use crate::keyspace::revision;
 
     fn write(n: i64) -> WriteId {
-        WriteId { client: 1, revision: revision(n) }
+        WriteId {
+            client: 1,
+            revision: revision(n),
+        }
     }
 
     #[test]
@@ -82,13 +96,31 @@ mod tests {
         assert!(!own.changed(&key, write(2)));
         assert!(!own.finished(&key, [2, 3, 4].map(write), now));
         assert!(!own.changed(&key, write(3)));
-        assert!(own.changed(&"b".into(), write(3)), "other keys see it as a change");
-        assert!(own.changed(&key, WriteId { client: 2, ..write(3) }), "the same revision of another store");
+        assert!(
+            own.changed(&"b".into(), write(3)),
+            "other keys see it as a change"
+        );
+        assert!(
+            own.changed(
+                &key,
+                WriteId {
+                    client: 2,
+                    ..write(3)
+                }
+            ),
+            "the same revision of another store"
+        );
 
         own.started(key.clone());
         assert!(!own.changed(&key, write(5)));
-        assert!(own.finished(&key, [write(6)], now), "somebody else wrote during the run");
-        assert!(!own.changed(&key, write(4)), "the event is a whole run late");
+        assert!(
+            own.finished(&key, [write(6)], now),
+            "somebody else wrote during the run"
+        );
+        assert!(
+            !own.changed(&key, write(4)),
+            "the event is a whole run late"
+        );
 
         own.finished(&key, [write(7)], now + MEMORY);
         assert_eq!(own.authors.len(), 1);

@@ -12,7 +12,9 @@ use crate::controller::builder::Controller;
 use crate::transport::caught_call;
 use crate::typed::Collection;
 use crate::writes::WriteId;
-use crate::{Client, DecodeError, Entry, Follow, IntoBytes, KeyRange, KeyValue, Reflector, Result, Update};
+use crate::{
+    Client, DecodeError, Entry, Follow, IntoBytes, KeyRange, KeyValue, Reflector, Result, Update,
+};
 
 /// Keys that must be run again.
 pub(super) enum Rerun {
@@ -44,12 +46,22 @@ impl<'a, T: Send + Sync + 'static, S> Controller<'a, T, S> {
     /// The controller keeps a copy of the other collection in memory. If it may have missed a change, it runs all keys.
     pub fn owns<U: Send + Sync + 'static>(self, owned: &Collection<U>) -> Self {
         // Not decoded, since an invalid value needs a repair too.
-        let updates =
-            Follow::new(&owned.client, KeyRange::all(), |pair| Ok(Entry { pair: pair.detached(), value: () }));
+        let updates = Follow::new(&owned.client, KeyRange::all(), |pair| {
+            Ok(Entry {
+                pair: pair.detached(),
+                value: (),
+            })
+        });
         self.related(owned.client.clone(), updates, |entry, _| {
             let key = entry.key();
-            let ends = key.iter().enumerate().filter(|(_, byte)| **byte == b'/').map(|(at, _)| at);
-            ends.chain([key.len()]).map(|end| key.slice(..end)).collect()
+            let ends = key
+                .iter()
+                .enumerate()
+                .filter(|(_, byte)| **byte == b'/')
+                .map(|(at, _)| at);
+            ends.chain([key.len()])
+                .map(|end| key.slice(..end))
+                .collect()
         })
     }
 
@@ -87,7 +99,10 @@ impl<'a, T: Send + Sync + 'static, S> Controller<'a, T, S> {
         K: IntoIterator<Item: IntoBytes>,
     {
         self.related(other.client.clone(), other.follow(), move |entry, own| {
-            keys(entry, own).into_iter().map(IntoBytes::into_bytes).collect()
+            keys(entry, own)
+                .into_iter()
+                .map(IntoBytes::into_bytes)
+                .collect()
         })
     }
 
@@ -99,8 +114,13 @@ impl<'a, T: Send + Sync + 'static, S> Controller<'a, T, S> {
     ) -> Self {
         self.related.push(Box::new(move |own| {
             Box::pin(async move {
-                let mut other = OtherKeys { client, entries: HashMap::new() };
-                updates.existing(|update| drop(other.apply(update, |_| Vec::new()))).await?;
+                let mut other = OtherKeys {
+                    client,
+                    entries: HashMap::new(),
+                };
+                updates
+                    .existing(|update| drop(other.apply(update, |_| Vec::new())))
+                    .await?;
                 let rerun = move |update| ready(Ok(other.apply(update, |entry| keys(entry, &own))));
                 let trigger: Trigger<'a> = Box::pin(updates.try_filter_map(rerun));
                 Ok(trigger)
@@ -120,7 +140,11 @@ struct OtherKeys<U> {
 
 impl<U> OtherKeys<U> {
     /// Applies an update, and returns the keys that its old and new entry belong to.
-    fn apply(&mut self, update: Update<Decoded<U>>, keys: impl Fn(&Entry<U>) -> Vec<Bytes>) -> Option<Rerun> {
+    fn apply(
+        &mut self,
+        update: Update<Decoded<U>>,
+        keys: impl Fn(&Entry<U>) -> Vec<Bytes>,
+    ) -> Option<Rerun> {
         let (pair, old) = match update {
             Update::Put(Ok(new)) => {
                 let pair = new.pair.clone();
@@ -128,7 +152,9 @@ impl<U> OtherKeys<U> {
                 self.entries.insert(pair.key().clone(), new);
                 // If a version was skipped, such as an invalid one, a handler may have seen that.
                 let is_same = |old: &KeyValue| {
-                    old.version() + 1 == pair.version() && old.value() == pair.value() && old.lease() == pair.lease()
+                    old.version() + 1 == pair.version()
+                        && old.value() == pair.value()
+                        && old.lease() == pair.lease()
                 };
                 if old.as_ref().is_some_and(|old| is_same(&old.pair)) {
                     return None;

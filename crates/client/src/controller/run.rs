@@ -18,7 +18,9 @@ use crate::reflector::Changed;
 use crate::transport::{Random, bounded, caught, runtime, sleep_until};
 use crate::typed::Collection;
 use crate::writes::{self, Write};
-use crate::{Backoff, Client, Entry, Error, ErrorKind, Leadership, Reflector, Result, Snapshot, Subscription};
+use crate::{
+    Backoff, Client, Entry, Error, ErrorKind, Leadership, Reflector, Result, Snapshot, Subscription,
+};
 
 /// Maximum time for which a run waits until the copy has its write.
 const OWN_WRITE_TIMEOUT: Duration = Duration::from_secs(5);
@@ -87,15 +89,25 @@ impl<S> Context<S> {
     /// # Errors
     /// Returns [`InvalidArgument`](ErrorKind::InvalidArgument) if the controller doesn't run
     /// [`while_leading`](Controller::while_leading).
-    pub fn fenced<U: Send + Sync + 'static>(&self, collection: &Collection<U>) -> Result<Collection<U>> {
+    pub fn fenced<U: Send + Sync + 'static>(
+        &self,
+        collection: &Collection<U>,
+    ) -> Result<Collection<U>> {
         match self.leadership() {
             Some(leadership) => Ok(collection.fenced(leadership)),
-            None => Err(Error::with(ErrorKind::InvalidArgument, "fenced writes need `Controller::while_leading`")),
+            None => Err(Error::with(
+                ErrorKind::InvalidArgument,
+                "fenced writes need `Controller::while_leading`",
+            )),
         }
     }
 
     pub(super) fn without_state(self) -> Context {
-        Context { state: Arc::new(()), failures: self.failures, leadership: self.leadership }
+        Context {
+            state: Arc::new(()),
+            failures: self.failures,
+            leadership: self.leadership,
+        }
     }
 
     /// Returns how often the run has failed since its last success, or how often the function
@@ -161,8 +173,15 @@ impl<T: Send + Sync + 'static, S: Send + Sync> Controller<'_, T, S> {
     ///
     /// # Cancel safety
     /// The same as for [`run`](Self::run).
-    #[allow(clippy::manual_async_fn, reason = "the future is `Send` whatever the functions borrow")]
-    pub fn run_with_cleanup<H, R, E, C, D, F>(self, handler: H, cleanup: C) -> impl Future<Output = Result<()>> + Send
+    #[allow(
+        clippy::manual_async_fn,
+        reason = "the future is `Send` whatever the functions borrow"
+    )]
+    pub fn run_with_cleanup<H, R, E, C, D, F>(
+        self,
+        handler: H,
+        cleanup: C,
+    ) -> impl Future<Output = Result<()>> + Send
     where
         H: FnOnce(Arc<Entry<T>>, Context<S>) -> R + Clone + Send + Sync,
         R: Future<Output = std::result::Result<Next, E>> + Send,
@@ -176,14 +195,25 @@ impl<T: Send + Sync + 'static, S: Send + Sync> Controller<'_, T, S> {
             let cleanup = &cleanup;
             let namespace = &self.collection.client.namespace.clone();
             let state = &self.state.clone();
-            let execute = |Run { key, value, exists, failures }, leadership| async move {
-                let context = Context { state: Arc::clone(state), failures, leadership };
+            let execute = |Run {
+                               key,
+                               value,
+                               exists,
+                               failures,
+                           },
+                           leadership| async move {
+                let context = Context {
+                    state: Arc::clone(state),
+                    failures,
+                    leadership,
+                };
                 let run = async {
                     match exists {
                         true => H::clone(handler)(value, context).await.map_err(Into::into),
-                        false => {
-                            C::clone(cleanup)(value, context).await.map(|()| Next::on_change()).map_err(Into::into)
-                        }
+                        false => C::clone(cleanup)(value, context)
+                            .await
+                            .map(|()| Next::on_change())
+                            .map_err(Into::into),
                     }
                 };
                 let outcome = outcome(run, || namespace.text(&key), failures).await;
@@ -200,8 +230,17 @@ impl<T: Send + Sync + 'static, S: Send + Sync> Controller<'_, T, S> {
         F: Future<Output = (Bytes, Outcome)>,
     {
         runtime::current()?;
-        let Controller { collection, concurrency, backoff, campaign, on_start, state, related, reruns, shutdown } =
-            self;
+        let Controller {
+            collection,
+            concurrency,
+            backoff,
+            campaign,
+            on_start,
+            state,
+            related,
+            reruns,
+            shutdown,
+        } = self;
         let mut work = Work {
             client: collection.client.clone(),
             schedule: Schedule::new(concurrency, backoff),
@@ -257,7 +296,11 @@ async fn skip(reruns: &mut Reruns<'_>) -> Error {
 
 impl<T: Send + Sync + 'static> Term<T> {
     /// Waits until the copy is complete and, if there is an election, until it is won.
-    async fn begin(copy: &Reflector<Entry<T>>, campaign: Option<&Campaign>, random: &mut Random) -> Result<Term<T>> {
+    async fn begin(
+        copy: &Reflector<Entry<T>>,
+        campaign: Option<&Campaign>,
+        random: &mut Random,
+    ) -> Result<Term<T>> {
         let mut pauses = Backoff::default().start();
         loop {
             let error = match Term::try_begin(copy, campaign).await {
@@ -267,7 +310,10 @@ impl<T: Send + Sync + 'static> Term<T> {
             if is_final(&error) || campaign.is_some_and(|campaign| campaign.is_ended_by(&error)) {
                 return Err(error);
             }
-            tracing::warn!(error = format_args!("{error:#}"), "the controller can't start yet, and tries again");
+            tracing::warn!(
+                error = format_args!("{error:#}"),
+                "the controller can't start yet, and tries again"
+            );
             sleep(pauses.after_failure(random)).await;
         }
     }
@@ -275,10 +321,16 @@ impl<T: Send + Sync + 'static> Term<T> {
     async fn try_begin(copy: &Reflector<Entry<T>>, campaign: Option<&Campaign>) -> Result<Term<T>> {
         copy.ready().await?;
         let leadership = match campaign {
-            Some(campaign) => Some(coordination::Term::begin(campaign, lead(copy, campaign).await?)),
+            Some(campaign) => Some(coordination::Term::begin(
+                campaign,
+                lead(copy, campaign).await?,
+            )),
             None => None,
         };
-        Ok(Term { copy: copy.clone(), leadership })
+        Ok(Term {
+            copy: copy.clone(),
+            leadership,
+        })
     }
 
     /// Runs all keys until the leadership is lost or the controller ends.
@@ -297,12 +349,23 @@ impl<T: Send + Sync + 'static> Term<T> {
             Ok(started) => started,
             Err(end) => return end,
         };
-        let Work { client, schedule, random, reruns, shutdown, .. } = work;
+        let Work {
+            client,
+            schedule,
+            random,
+            reruns,
+            shutdown,
+            ..
+        } = work;
         // Every key is run anyway.
         if let Some(error) = skip(reruns).now_or_never() {
             return End::Final(Err(error));
         }
-        schedule.begin(content.iter().map(|entry| (entry.pair().key().clone(), entry.clone())));
+        schedule.begin(
+            content
+                .iter()
+                .map(|entry| (entry.pair().key().clone(), entry.clone())),
+        );
         let mut runs = FuturesUnordered::new();
         let mut own = OwnWrites::default();
         // Result of the controller, once it has stopped starting runs.
@@ -362,10 +425,19 @@ impl<T: Send + Sync + 'static> Term<T> {
     ) -> (Bytes, Outcome, Vec<Write>) {
         let ((key, outcome), mut writes) = writes::recorded(run).await;
         let stored = client.namespace.absolute(&key);
-        let is_to_key = |write: &Write| write.id == client.write_id(write.id.revision) && write.keys.contains(&stored);
-        let newest = writes.iter().filter(|write| is_to_key(write)).map(|write| write.id.revision).max();
+        let is_to_key = |write: &Write| {
+            write.id == client.write_id(write.id.revision) && write.keys.contains(&stored)
+        };
+        let newest = writes
+            .iter()
+            .filter(|write| is_to_key(write))
+            .map(|write| write.id.revision)
+            .max();
         if let Some(revision) = newest
-            && !matches!(timeout(OWN_WRITE_TIMEOUT, self.copy.wait_for(revision)).await, Ok(Ok(())))
+            && !matches!(
+                timeout(OWN_WRITE_TIMEOUT, self.copy.wait_for(revision)).await,
+                Ok(Ok(()))
+            )
         {
             // The key runs again when the change arrives.
             writes.retain(|write| !is_to_key(write));
@@ -383,8 +455,14 @@ impl<T: Send + Sync + 'static> Term<T> {
         let mut pauses = work.backoff.start();
         loop {
             let (content, mut changes) = self.copy.subscribe();
-            let Some(on_start) = &work.on_start else { return Ok((content, changes)) };
-            let context = Context { state: work.state.clone(), failures, leadership: self.leadership() };
+            let Some(on_start) = &work.on_start else {
+                return Ok((content, changes));
+            };
+            let context = Context {
+                state: work.state.clone(),
+                failures,
+                leadership: self.leadership(),
+            };
             // The function is called inside the future, so that a panic before its first `.await` is caught too.
             let error = match caught(async { on_start(content.clone(), context).await }).await {
                 Ok(Ok(())) => return Ok((content, changes)),
@@ -453,12 +531,20 @@ async fn compare<V>(copy: &Reflector<V>) {
         match copy.matches_store().await {
             Ok(()) => return,
             // Permanent errors also end the copy.
-            Err(error) => tracing::debug!(error = format_args!("{error:#}"), "the controller can't compare its copy"),
+            Err(error) => tracing::debug!(
+                error = format_args!("{error:#}"),
+                "the controller can't compare its copy"
+            ),
         }
     }
 }
 
-fn apply<V>(schedule: &mut Schedule<Arc<V>>, own: &mut OwnWrites, client: &Client, changed: Changed<V>) {
+fn apply<V>(
+    schedule: &mut Schedule<Arc<V>>,
+    own: &mut OwnWrites,
+    client: &Client,
+    changed: Changed<V>,
+) {
     let now = Instant::now();
     let mut values = Vec::from_iter(changed.values);
     // Deletions come first, because new keys may depend on their cleanup.
@@ -470,7 +556,9 @@ fn apply<V>(schedule: &mut Schedule<Arc<V>>, own: &mut OwnWrites, client: &Clien
             Some(value) => schedule.changed(key, value, now),
         }
     }
-    let Some(writes) = changed.writes else { return own.forget() };
+    let Some(writes) = changed.writes else {
+        return own.forget();
+    };
     for (key, revision) in writes {
         if own.changed(&key, client.write_id(revision)) {
             schedule.rerun(&key, now);
@@ -479,7 +567,11 @@ fn apply<V>(schedule: &mut Schedule<Arc<V>>, own: &mut OwnWrites, client: &Clien
 }
 
 /// Waits for a run, and logs its error.
-async fn outcome(run: impl Future<Output = RunResult>, key: impl FnOnce() -> String, failures: u32) -> Outcome {
+async fn outcome(
+    run: impl Future<Output = RunResult>,
+    key: impl FnOnce() -> String,
+    failures: u32,
+) -> Outcome {
     let error = match caught(run).await {
         Ok(Ok(Next(None))) => return Outcome::Done,
         Ok(Ok(Next(Some(pause)))) => return Outcome::Again(pause),

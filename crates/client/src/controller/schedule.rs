@@ -114,7 +114,9 @@ impl<V: Clone> Schedule<V> {
         for (key, slot) in before.into_iter().filter(|(_, slot)| slot.handled) {
             self.insert(key, slot.value, Found::Deleted);
         }
-        content.into_iter().for_each(|(key, value)| self.insert(key, value, Found::Listed));
+        content
+            .into_iter()
+            .for_each(|(key, value)| self.insert(key, value, Found::Listed));
     }
 
     /// Records a new key or value.
@@ -139,7 +141,9 @@ impl<V: Clone> Schedule<V> {
 
     /// Records that a key was deleted.
     pub(super) fn removed(&mut self, key: &Bytes, now: Instant) {
-        let Some(slot) = self.keys.get_mut(key) else { return };
+        let Some(slot) = self.keys.get_mut(key) else {
+            return;
+        };
         slot.exists = false;
         match slot.phase {
             // No handler has seen it.
@@ -153,7 +157,12 @@ impl<V: Clone> Schedule<V> {
 
     /// Runs all existing keys again, as if they had changed.
     pub(super) fn rerun_all(&mut self, now: Instant) {
-        let keys: Vec<_> = self.keys.iter().filter(|(_, slot)| slot.exists).map(|(key, _)| key.clone()).collect();
+        let keys: Vec<_> = self
+            .keys
+            .iter()
+            .filter(|(_, slot)| slot.exists)
+            .map(|(key, _)| key.clone())
+            .collect();
         keys.iter().for_each(|key| self.wake_up(key, now));
     }
 
@@ -178,14 +187,28 @@ impl<V: Clone> Schedule<V> {
             bug!("{key:?} is ready, but unknown");
             return None;
         };
-        slot.phase = Phase::Running { cleanup: !slot.exists, changed: false };
+        slot.phase = Phase::Running {
+            cleanup: !slot.exists,
+            changed: false,
+        };
         slot.handled = true;
         self.running += 1;
-        Some(Run { value: slot.value.clone(), exists: slot.exists, failures: slot.failures, key })
+        Some(Run {
+            value: slot.value.clone(),
+            exists: slot.exists,
+            failures: slot.failures,
+            key,
+        })
     }
 
     /// Records the end of a run.
-    pub(super) fn finished(&mut self, key: &Bytes, outcome: Outcome, now: Instant, random: &mut Random) {
+    pub(super) fn finished(
+        &mut self,
+        key: &Bytes,
+        outcome: Outcome,
+        now: Instant,
+        random: &mut Random,
+    ) {
         let Some(slot) = self.keys.get_mut(key) else {
             bug!("{key:?} has finished, but is unknown");
             return;
@@ -197,7 +220,10 @@ impl<V: Clone> Schedule<V> {
         self.running -= 1;
         if outcome == Outcome::Failed {
             slot.failures = slot.failures.saturating_add(1);
-            let pause = slot.pauses.get_or_insert_with(|| Box::new(self.backoff.start())).after_failure(random);
+            let pause = slot
+                .pauses
+                .get_or_insert_with(|| Box::new(self.backoff.start()))
+                .after_failure(random);
             let earliest = now + pause.min(CHANGE_DELAY);
             return self.wait(key, if changed { earliest } else { now + pause }, earliest);
         }
@@ -221,21 +247,39 @@ impl<V: Clone> Schedule<V> {
     fn insert(&mut self, key: Bytes, value: V, found: Found) {
         let exists = found != Found::Deleted;
         let handled = found != Found::Created;
-        let slot = Slot { value, exists, handled, phase: Phase::Idle, failures: 0, pauses: None };
+        let slot = Slot {
+            value,
+            exists,
+            handled,
+            phase: Phase::Idle,
+            failures: 0,
+            pauses: None,
+        };
         self.keys.insert(key.clone(), slot);
         self.make_ready(&key);
     }
 
     /// Runs a key soon, because it has changed.
     fn wake_up(&mut self, key: &Bytes, now: Instant) {
-        let Some(slot) = self.keys.get_mut(key) else { return };
+        let Some(slot) = self.keys.get_mut(key) else {
+            return;
+        };
         match slot.phase {
             Phase::Idle => self.make_ready(key),
             Phase::Ready { .. } => {}
-            Phase::Running { cleanup, .. } => slot.phase = Phase::Running { cleanup, changed: true },
+            Phase::Running { cleanup, .. } => {
+                slot.phase = Phase::Running {
+                    cleanup,
+                    changed: true,
+                }
+            }
             Phase::Waiting { until, earliest } => {
                 self.waiting.remove(&(until, key.clone()));
-                if earliest <= now { self.make_ready(key) } else { self.wait(key, until.min(earliest), earliest) }
+                if earliest <= now {
+                    self.make_ready(key)
+                } else {
+                    self.wait(key, until.min(earliest), earliest)
+                }
             }
         }
     }
@@ -274,7 +318,11 @@ mod tests {
     impl Test {
         fn new(concurrency: usize, seed: u64) -> Test {
             let backoff = Backoff::default().first(SECOND).longest(SECOND * 60);
-            Test { schedule: Schedule::new(concurrency, backoff), now: Instant::now(), random: Random::seeded(seed) }
+            Test {
+                schedule: Schedule::new(concurrency, backoff),
+                now: Instant::now(),
+                random: Random::seeded(seed),
+            }
         }
 
         fn change(&mut self, key: &'static str, value: u64) {
@@ -288,11 +336,16 @@ mod tests {
         /// Returns key, value and whether the key exists.
         fn start(&mut self) -> Option<(String, u64, bool)> {
             let run = self.schedule.next_run(self.now)?;
-            Some((String::from_utf8(run.key.to_vec()).unwrap(), run.value, run.exists))
+            Some((
+                String::from_utf8(run.key.to_vec()).unwrap(),
+                run.value,
+                run.exists,
+            ))
         }
 
         fn finish(&mut self, key: &'static str, outcome: Outcome) {
-            self.schedule.finished(&key.into(), outcome, self.now, &mut self.random);
+            self.schedule
+                .finished(&key.into(), outcome, self.now, &mut self.random);
         }
     }
 
@@ -319,7 +372,10 @@ mod tests {
         let mut test = Test::new(2, 1);
         test.schedule.begin([("c".into(), 0), ("a".into(), 0)]);
         test.change("b", 0);
-        assert_eq!([test.start(), test.start()], [run("c", 0, true), run("a", 0, true)]);
+        assert_eq!(
+            [test.start(), test.start()],
+            [run("c", 0, true), run("a", 0, true)]
+        );
         assert_eq!(test.start(), None);
         test.finish("a", Outcome::Done);
         assert_eq!(test.start(), run("b", 0, true));
@@ -332,7 +388,11 @@ mod tests {
         test.change("b", 1);
         test.remove("a");
         test.remove("b");
-        assert_eq!(test.start(), run("a", 1, false), "an earlier process may have handled it");
+        assert_eq!(
+            test.start(),
+            run("a", 1, false),
+            "an earlier process may have handled it"
+        );
         test.change("a", 2);
         test.finish("a", Outcome::Done);
         assert_eq!(test.start(), run("a", 2, true));
@@ -353,11 +413,17 @@ mod tests {
             assert_eq!(next.failures, failures);
             test.finish("a", Outcome::Failed);
             let pause = test.schedule.wake().unwrap() - test.now;
-            assert!(failures > 0 || pause.is_zero(), "the first retry is immediate");
+            assert!(
+                failures > 0 || pause.is_zero(),
+                "the first retry is immediate"
+            );
             longest = longest.max(pause);
             test.now += pause;
         }
-        assert!(longest > SECOND * 30 && longest <= SECOND * 60, "{longest:?}");
+        assert!(
+            longest > SECOND * 30 && longest <= SECOND * 60,
+            "{longest:?}"
+        );
 
         // A change ends the pause, but doesn't lead to a tight loop.
         test.start().unwrap();
@@ -369,16 +435,27 @@ mod tests {
         test.finish("a", Outcome::Again(SECOND * 7));
         assert_eq!(test.schedule.wake(), Some(test.now + SECOND * 7));
         test.change("a", 3);
-        assert_eq!(test.schedule.next_run(test.now).map(|run| run.failures), Some(0));
+        assert_eq!(
+            test.schedule.next_run(test.now).map(|run| run.failures),
+            Some(0)
+        );
     }
 
     #[test]
     fn all_existing_keys_can_be_run_again() {
         let mut test = Test::new(3, 1);
-        test.schedule.begin(["idle", "late", "gone", "running"].map(|key| (key.into(), 1)));
+        test.schedule
+            .begin(["idle", "late", "gone", "running"].map(|key| (key.into(), 1)));
         for key in ["idle", "late", "gone"] {
             test.start().unwrap();
-            test.finish(key, if key == "late" { Outcome::Again(SECOND * 60) } else { Outcome::Done });
+            test.finish(
+                key,
+                if key == "late" {
+                    Outcome::Again(SECOND * 60)
+                } else {
+                    Outcome::Done
+                },
+            );
         }
         test.start().unwrap();
         test.remove("gone");
@@ -389,8 +466,15 @@ mod tests {
         let cleanup = test.schedule.wake();
 
         test.schedule.rerun_all(test.now);
-        assert_eq!([test.start(), test.start()], [run("idle", 1, true), run("late", 1, true)]);
-        assert_eq!((test.start(), test.schedule.wake()), (None, cleanup), "a cleanup doesn't depend on the settings");
+        assert_eq!(
+            [test.start(), test.start()],
+            [run("idle", 1, true), run("late", 1, true)]
+        );
+        assert_eq!(
+            (test.start(), test.schedule.wake()),
+            (None, cleanup),
+            "a cleanup doesn't depend on the settings"
+        );
         test.finish("running", Outcome::Done);
         assert_eq!(test.start(), run("running", 1, true));
     }
@@ -407,8 +491,16 @@ mod tests {
         // `a`, `b` and `c` were running. Only `a` still exists.
         test.schedule.begin([("a".into(), 2), ("e".into(), 1)]);
         let runs: Vec<_> = std::iter::from_fn(|| test.start()).collect();
-        let expected = [("b", 1, false), ("c", 1, false), ("a", 2, true), ("e", 1, true)];
-        assert_eq!(runs, expected.map(|(key, value, exists)| run(key, value, exists).unwrap()));
+        let expected = [
+            ("b", 1, false),
+            ("c", 1, false),
+            ("a", 2, true),
+            ("e", 1, true),
+        ];
+        assert_eq!(
+            runs,
+            expected.map(|(key, value, exists)| run(key, value, exists).unwrap())
+        );
     }
 
     /// Situations that the random test has reached.
@@ -501,7 +593,9 @@ mod tests {
                 10 => test.now += Duration::from_millis(draw.next() % 3000),
                 11 if draw.next().is_multiple_of(8) => {
                     reached.begun += 1;
-                    let content = keys.iter().filter_map(|(key, known)| Some(((*key).into(), known.stored?)));
+                    let content = keys
+                        .iter()
+                        .filter_map(|(key, known)| Some(((*key).into(), known.stored?)));
                     test.schedule.begin(content.collect::<Vec<_>>());
                     for key in keys.values_mut() {
                         key.running = None;
@@ -526,21 +620,34 @@ mod tests {
         for _ in 0..1000 {
             start(&mut test, &mut keys, concurrency);
             if finish(&mut test, &mut keys, Outcome::Done).is_none() {
-                let Some(wake) = test.schedule.wake() else { break };
+                let Some(wake) = test.schedule.wake() else {
+                    break;
+                };
                 test.now = wake;
             }
         }
         for (name, key) in &keys {
-            assert!(key.running.is_none() && key.done == key.stored, "seed {seed}: {name}");
-            assert!(key.stored.is_some() || !key.seen, "seed {seed}: {name} is not cleaned up");
+            assert!(
+                key.running.is_none() && key.done == key.stored,
+                "seed {seed}: {name}"
+            );
+            assert!(
+                key.stored.is_some() || !key.seen,
+                "seed {seed}: {name} is not cleaned up"
+            );
         }
         let exist = keys.values().filter(|key| key.stored.is_some()).count();
-        assert_eq!((test.schedule.keys.len(), test.schedule.running), (exist, 0));
+        assert_eq!(
+            (test.schedule.keys.len(), test.schedule.running),
+            (exist, 0)
+        );
     }
 
     /// Starts a run, which must have the newest state of its key.
     fn start(test: &mut Test, keys: &mut BTreeMap<&'static str, Known>, concurrency: usize) {
-        let Some((name, value, exists)) = test.start() else { return };
+        let Some((name, value, exists)) = test.start() else {
+            return;
+        };
         let key = keys.get_mut(name.as_str()).unwrap();
         let state = exists.then_some(value);
         assert!(key.running.is_none(), "{name} runs twice");
@@ -552,7 +659,11 @@ mod tests {
     }
 
     /// Finishes the first run, if there is one, and returns its key.
-    fn finish(test: &mut Test, keys: &mut BTreeMap<&'static str, Known>, outcome: Outcome) -> Option<&'static str> {
+    fn finish(
+        test: &mut Test,
+        keys: &mut BTreeMap<&'static str, Known>,
+        outcome: Outcome,
+    ) -> Option<&'static str> {
         let (name, key) = keys.iter_mut().find(|(_, key)| key.running.is_some())?;
         let state = key.running.take()?;
         if outcome != Outcome::Failed {

@@ -37,15 +37,27 @@ impl Cleanup {
                 let now = self.client.txn().then(get(&self.key)).await?;
                 match now.pair(0).filter(|own| own.lease() == Some(self.lease)) {
                     Some(own) => own.create_revision(),
-                    None => return Ok(Deletion { by_us: false, at: now.revision }),
+                    None => {
+                        return Ok(Deletion {
+                            by_us: false,
+                            at: now.revision,
+                        });
+                    }
                 }
             }
         };
         let unchanged = key(&self.key).create_revision().eq(created);
         let txn = self.client.txn().when(unchanged).then(delete(&self.key));
         // Retried if no response arrives. The key is gone afterwards, whichever attempt deleted it.
-        let CompletedTxn { outcome, maybe_applied_before, .. } = txn.send_guarded().await?;
-        Ok(Deletion { by_us: outcome.succeeded || maybe_applied_before, at: outcome.revision })
+        let CompletedTxn {
+            outcome,
+            maybe_applied_before,
+            ..
+        } = txn.send_guarded().await?;
+        Ok(Deletion {
+            by_us: outcome.succeeded || maybe_applied_before,
+            at: outcome.revision,
+        })
     }
 
     /// Deletes the key, and retries until it is gone, since it would block all other clients until its lease expires.
@@ -58,7 +70,10 @@ impl Cleanup {
                 Err(error) => error,
             };
             tracing::debug!(key = ?self.key, error = format_args!("{error:#}"), "not deleted yet");
-            if matches!(error.kind(), ErrorKind::Closed | ErrorKind::InvalidArgument | ErrorKind::Unsupported) {
+            if matches!(
+                error.kind(),
+                ErrorKind::Closed | ErrorKind::InvalidArgument | ErrorKind::Unsupported
+            ) {
                 return None;
             }
             self.client.core.back_off(&mut pauses).await;
@@ -67,8 +82,15 @@ impl Cleanup {
 
     /// Deletes the key whenever a delayed request creates it again, until none can take effect any more. Other tasks of
     /// this program may use the key meanwhile.
-    pub(super) async fn keep_deleted(&self, claims: &Claims, mut deleted_at: Revision, until: Instant) {
-        let Ok(name) = self.client.namespace.key(self.key.clone()) else { return };
+    pub(super) async fn keep_deleted(
+        &self,
+        claims: &Claims,
+        mut deleted_at: Revision,
+        until: Instant,
+    ) {
+        let Ok(name) = self.client.namespace.key(self.key.clone()) else {
+            return;
+        };
         loop {
             let is_over = timeout_at(until, self.reappears(deleted_at)).await.is_err();
             if is_over && matches!(self.client.get(&self.key).await, Ok(None)) {
@@ -87,8 +109,18 @@ impl Cleanup {
     /// Waits until the key exists again. It may miss a key that exists only briefly, so the caller must check again at
     /// the end.
     async fn reappears(&self, deleted_at: Revision) {
-        let puts = self.client.watch(KeyRange::key(&self.key)).after(deleted_at).skip_deletes().ready_timeout(None);
-        let put = async { puts.await?.next().await.unwrap_or_else(|| Err(Error::closed())) };
+        let puts = self
+            .client
+            .watch(KeyRange::key(&self.key))
+            .after(deleted_at)
+            .skip_deletes()
+            .ready_timeout(None);
+        let put = async {
+            puts.await?
+                .next()
+                .await
+                .unwrap_or_else(|| Err(Error::closed()))
+        };
         if let Err(error) = put.await {
             tracing::debug!(key = ?self.key, error = format_args!("{error:#}"), "stopped watching");
             std::future::pending().await

@@ -16,7 +16,10 @@ use crate::awaitable::awaitable;
 use crate::coordination::queue::{self, Session};
 use crate::transport::runtime;
 use crate::txn::{list, put};
-use crate::{Client, Error, ErrorKind, Follow, IntoBytes, KeyRange, KeyValue, Lease, Ownership, Result, Update};
+use crate::{
+    Client, Error, ErrorKind, Follow, IntoBytes, KeyRange, KeyValue, Lease, Ownership, Result,
+    Update,
+};
 
 /// Leader election; see [`Client::election`]. Cheap to clone.
 #[derive(Clone)]
@@ -90,7 +93,10 @@ impl Client {
     /// # }
     /// ```
     pub fn election(&self, name: impl IntoBytes) -> Election {
-        Election { client: self.clone(), name: name.into_bytes() }
+        Election {
+            client: self.clone(),
+            name: name.into_bytes(),
+        }
     }
 }
 
@@ -101,7 +107,11 @@ impl Election {
     ///
     /// Elections are compatible with etcd's own clients (`clientv3/concurrency`, `etcdctl elect`).
     pub fn campaign(&self, value: impl IntoBytes) -> Campaign {
-        Campaign { election: self.clone(), value: value.into_bytes(), session: Session::default() }
+        Campaign {
+            election: self.clone(),
+            value: value.into_bytes(),
+            session: Session::default(),
+        }
     }
 
     /// Returns the key and value of the current leader, or `None` if there is no leader.
@@ -112,7 +122,11 @@ impl Election {
     /// # Cancel safety
     /// Dropping the future cancels the request, which has no side effects.
     pub async fn leader(&self) -> Result<Option<KeyValue>> {
-        let outcome = self.client.txn().then(list(self.candidates()).oldest_first().limit(1)).await?;
+        let outcome = self
+            .client
+            .txn()
+            .then(list(self.candidates()).oldest_first().limit(1))
+            .await?;
         Ok(outcome.pair(0).cloned())
     }
 
@@ -155,8 +169,14 @@ impl Campaign {
     }
 
     async fn run(self) -> Result<Leadership> {
-        let Campaign { election: Election { client, name }, value, session } = self;
-        Ok(Leadership(Ownership::acquire(&client, &name, session, value).await?))
+        let Campaign {
+            election: Election { client, name },
+            value,
+            session,
+        } = self;
+        Ok(Leadership(
+            Ownership::acquire(&client, &name, session, value).await?,
+        ))
     }
 }
 
@@ -172,7 +192,10 @@ impl Leadership {
         let value = put(self.key(), value).lease(self.lease());
         match self.txn().then(value).await?.succeeded {
             true => Ok(()),
-            false => Err(Error::with(ErrorKind::LeaseLost, "this candidate is no longer the leader")),
+            false => Err(Error::with(
+                ErrorKind::LeaseLost,
+                "this candidate is no longer the leader",
+            )),
         }
     }
 
@@ -203,17 +226,29 @@ impl Observe {
         runtime::current()?;
         let mut updates = self.0.client.follow(self.0.candidates());
         let mut candidates = Candidates::new();
-        updates.existing(|update| apply(&mut candidates, update)).await?;
-        Ok(Observation { leaders: Box::pin(leaders(candidates, updates)) })
+        updates
+            .existing(|update| apply(&mut candidates, update))
+            .await?;
+        Ok(Observation {
+            leaders: Box::pin(leaders(candidates, updates)),
+        })
     }
 }
 
 type Candidates = BTreeMap<Bytes, KeyValue>;
 
 /// Yields the first of the candidates, and again whenever that pair has changed.
-fn leaders(mut candidates: Candidates, mut updates: Follow) -> impl Stream<Item = Result<Option<KeyValue>>> {
+fn leaders(
+    mut candidates: Candidates,
+    mut updates: Follow,
+) -> impl Stream<Item = Result<Option<KeyValue>>> {
     // Among candidates that one transaction has created, the lowest key wins.
-    let first = |candidates: &Candidates| candidates.values().min_by_key(|pair| pair.create_revision()).cloned();
+    let first = |candidates: &Candidates| {
+        candidates
+            .values()
+            .min_by_key(|pair| pair.create_revision())
+            .cloned()
+    };
     try_stream! {
         let mut leader = first(&candidates);
         yield leader.clone();
@@ -232,7 +267,9 @@ fn leaders(mut candidates: Candidates, mut updates: Follow) -> impl Stream<Item 
 
 fn apply(candidates: &mut Candidates, update: Update) {
     match update {
-        Update::Put(pair) => drop(candidates.insert(Bytes::copy_from_slice(pair.key()), pair.detached())),
+        Update::Put(pair) => {
+            drop(candidates.insert(Bytes::copy_from_slice(pair.key()), pair.detached()))
+        }
         Update::Delete(pair) => drop(candidates.remove(pair.key())),
         Update::Gap(_) | Update::Synced(_) => {}
     }

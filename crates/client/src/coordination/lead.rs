@@ -64,7 +64,10 @@ impl Campaign {
     ///
     /// # Cancel safety
     /// If the future is dropped, the function is cancelled, and the leadership or candidacy ends in the background.
-    #[allow(clippy::manual_async_fn, reason = "the future is `Send` whatever the function borrows")]
+    #[allow(
+        clippy::manual_async_fn,
+        reason = "the future is `Send` whatever the function borrows"
+    )]
     pub fn lead<W, F, R>(self, work: W) -> impl Future<Output = Result<R>> + Send
     where
         W: Fn(Arc<Leadership>) -> F + Send + Sync,
@@ -92,7 +95,11 @@ impl Campaign {
                     Err(error) => error,
                 };
                 let election = self.election.client.namespace.text(&self.election.name);
-                tracing::warn!(election, error = format_args!("{error:#}"), "campaigning again");
+                tracing::warn!(
+                    election,
+                    error = format_args!("{error:#}"),
+                    "campaigning again"
+                );
                 self.election.client.core.back_off(&mut pauses).await;
             }
         }
@@ -109,7 +116,11 @@ impl Term {
         let client = campaign.election.client.clone();
         let election = client.namespace.text(&campaign.election.name);
         tracing::info!(election, "elected");
-        Term { client, election, leadership: Arc::new(leadership) }
+        Term {
+            client,
+            election,
+            leadership: Arc::new(leadership),
+        }
     }
 
     /// Waits until the leadership is lost or in doubt.
@@ -122,14 +133,23 @@ impl Term {
     pub(crate) async fn resign(self) {
         let resigned = match self.client.core.is_unavailable() {
             true => None,
-            false => tokio::time::timeout(RESIGN_TIMEOUT, self.leadership.release()).await.ok(),
+            false => tokio::time::timeout(RESIGN_TIMEOUT, self.leadership.release())
+                .await
+                .ok(),
         };
         match resigned {
             Some(Ok(())) => tracing::info!(election = self.election, "resigned"),
             Some(Err(error)) => {
-                tracing::info!(election = self.election, error = format_args!("{error:#}"), "not resigned yet")
+                tracing::info!(
+                    election = self.election,
+                    error = format_args!("{error:#}"),
+                    "not resigned yet"
+                )
             }
-            None => tracing::info!(election = self.election, "not resigned yet: no response from a server"),
+            None => tracing::info!(
+                election = self.election,
+                "not resigned yet: no response from a server"
+            ),
         }
     }
 }

@@ -60,7 +60,11 @@ impl Client {
     /// # }
     /// ```
     pub fn lock(&self, name: impl IntoBytes) -> Lock {
-        Lock { client: self.clone(), name: name.into_bytes(), session: Session::default() }
+        Lock {
+            client: self.clone(),
+            name: name.into_bytes(),
+            session: Session::default(),
+        }
     }
 }
 
@@ -89,12 +93,21 @@ impl Lock {
     /// # Cancel safety
     /// See [`Lock`].
     pub async fn try_lock(self) -> Result<Option<LockGuard>> {
-        let entry = Ownership::enter(&self.client, &self.name, self.session, Bytes::new(), Wait::Never).await?;
+        let entry = Ownership::enter(
+            &self.client,
+            &self.name,
+            self.session,
+            Bytes::new(),
+            Wait::Never,
+        )
+        .await?;
         Ok(entry.map(LockGuard))
     }
 
     async fn lock(self) -> Result<LockGuard> {
-        Ok(LockGuard(Ownership::acquire(&self.client, &self.name, self.session, Bytes::new()).await?))
+        Ok(LockGuard(
+            Ownership::acquire(&self.client, &self.name, self.session, Bytes::new()).await?,
+        ))
     }
 }
 

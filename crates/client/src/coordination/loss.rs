@@ -37,14 +37,21 @@ pub(super) async fn key_lost(client: Client, key: Bytes, created: Revision) -> O
 async fn key_replaced_or_deleted(client: &Client, key: &Bytes, created: Revision) -> Result<()> {
     let outcome = client.txn().then(get(key)).await?;
     match outcome.pair(0) {
-        Some(pair) if pair.create_revision() == created => key_deleted(client, key.clone(), outcome.revision).await,
+        Some(pair) if pair.create_revision() == created => {
+            key_deleted(client, key.clone(), outcome.revision).await
+        }
         _ => Ok(()),
     }
 }
 
 /// Waits until a key that existed at revision `seen` is deleted.
 pub(super) async fn key_deleted(client: &Client, key: Bytes, seen: Revision) -> Result<()> {
-    let mut changes = client.watch(KeyRange::key(key)).after(seen).skip_puts().await?.into_events();
+    let mut changes = client
+        .watch(KeyRange::key(key))
+        .after(seen)
+        .skip_puts()
+        .await?
+        .into_events();
     while let Some(change) = changes.next().await {
         if change?.is_delete() {
             return Ok(());
@@ -56,7 +63,10 @@ pub(super) async fn key_deleted(client: &Client, key: Bytes, seen: Revision) -> 
 /// Returns whether to check again: the error is temporary, or another check needs no history. etcd before 3.4.20 and
 /// 3.5.7 refuses even read-only transactions while it is out of space.
 pub(super) fn can_retry(error: &Error) -> bool {
-    let needs_new_check = matches!(error.kind(), ErrorKind::Compacted | ErrorKind::HistoryReset | ErrorKind::NoSpace);
+    let needs_new_check = matches!(
+        error.kind(),
+        ErrorKind::Compacted | ErrorKind::HistoryReset | ErrorKind::NoSpace
+    );
     error.is_recoverable() || needs_new_check
 }
 
@@ -66,7 +76,9 @@ impl fmt::Display for OwnershipLoss {
             OwnershipLoss::LeaseDoubtful => f.write_str("the lease was not renewed in time"),
             OwnershipLoss::Lease(LeaseLoss::Gone) => f.write_str("the lease has ended"),
             OwnershipLoss::Lease(LeaseLoss::Revoked) => f.write_str("the lease was revoked"),
-            OwnershipLoss::Lease(LeaseLoss::Closed) => f.write_str("nobody renews the lease any more"),
+            OwnershipLoss::Lease(LeaseLoss::Closed) => {
+                f.write_str("nobody renews the lease any more")
+            }
             OwnershipLoss::Deleted => f.write_str("somebody has deleted the key"),
             OwnershipLoss::Unknown(error) => write!(f, "not known any more: {error:#}"),
         }

@@ -85,7 +85,10 @@ impl Ownership {
     /// Returns a transaction with the condition that it is still held. The transaction uses the
     /// [namespace](crate::Client::namespaced) of the lock or election.
     pub fn txn(&self) -> Txn {
-        self.key.client.txn().when(key(self.key()).create_revision().eq(self.created))
+        self.key
+            .client
+            .txn()
+            .when(key(self.key()).create_revision().eq(self.created))
     }
 }
 
@@ -116,4 +119,8 @@ impl<T: Send + Sync + 'static> crate::typed::Collection<T> {
     }
 }
 
-debug_fields!(Ownership { key: key.key, fence: created, lease: key.lease });
+debug_fields!(Ownership {
+    key: key.key,
+    fence: created,
+    lease: key.lease
+});

@@ -11,7 +11,9 @@ use crate::coordination::loss::{can_retry, key_deleted};
 use crate::coordination::queue_key::{QueueKey, Wait};
 use crate::transport::runtime;
 use crate::txn::{get, list};
-use crate::{Client, Error, ErrorKind, KeyRange, Lease, LeaseLoss, LeaseState, Ownership, Result, Revision};
+use crate::{
+    Client, Error, ErrorKind, KeyRange, Lease, LeaseLoss, LeaseState, Ownership, Result, Revision,
+};
 
 /// Default TTL of leases created for a lock or an election.
 const TTL: Duration = Duration::from_secs(10);
@@ -26,22 +28,33 @@ pub(super) struct Session {
 
 impl Default for Session {
     fn default() -> Session {
-        Session { given: None, ttl: TTL }
+        Session {
+            given: None,
+            ttl: TTL,
+        }
     }
 }
 
 impl Session {
     /// Returns whether no further session can be opened, since the lease that the program supplied is lost.
     pub(super) fn is_over(&self) -> bool {
-        self.given.as_ref().is_some_and(|lease| matches!(lease.state(), LeaseState::Lost(_)))
+        self.given
+            .as_ref()
+            .is_some_and(|lease| matches!(lease.state(), LeaseState::Lost(_)))
     }
 }
 
 impl Ownership {
     /// Joins the queue and waits until its key is the first. If the future is dropped, a background task deletes the
     /// key.
-    pub(super) async fn acquire(client: &Client, name: &Bytes, session: Session, value: Bytes) -> Result<Ownership> {
-        let Some(entry) = Ownership::enter(client, name, session, value, Wait::ForTurn).await? else {
+    pub(super) async fn acquire(
+        client: &Client,
+        name: &Bytes,
+        session: Session,
+        value: Bytes,
+    ) -> Result<Ownership> {
+        let Some(entry) = Ownership::enter(client, name, session, value, Wait::ForTurn).await?
+        else {
             bug!("stopped waiting in the queue {name:?}");
             return Err(Error::internal());
         };
@@ -59,7 +72,11 @@ impl Ownership {
         runtime::current()?;
         let entered = Ownership::enter_open(client, name, session, value, wait).await;
         // Closing the client revokes the lease, which has different effects on different steps.
-        if client.core.lifetime.is_closing() { entered.map_err(|_| Error::closed()) } else { entered }
+        if client.core.lifetime.is_closing() {
+            entered.map_err(|_| Error::closed())
+        } else {
+            entered
+        }
     }
 
     async fn enter_open(
@@ -79,7 +96,9 @@ impl Ownership {
         };
         let lost = lease.lost();
         let acquire = async {
-            let Some((entry, is_first)) = join(client, name, (lease, owns_lease), value, wait).await? else {
+            let Some((entry, is_first)) =
+                join(client, name, (lease, owns_lease), value, wait).await?
+            else {
                 return Ok(None);
             };
             if !is_first {
@@ -102,7 +121,11 @@ impl Ownership {
 
     /// Deletes the key. If that fails, or the future is dropped, dropping this deletes it in the background.
     pub(super) async fn release(&self) -> Result<()> {
-        if self.key.delete().await? { Ok(()) } else { Err(Error::with(ErrorKind::LeaseLost, "it was lost before")) }
+        if self.key.delete().await? {
+            Ok(())
+        } else {
+            Err(Error::with(ErrorKind::LeaseLost, "it was lost before"))
+        }
     }
 
     async fn wait_until_first(&self) -> Result<()> {
@@ -112,7 +135,9 @@ impl Ownership {
             let step = async {
                 match self.predecessor().await? {
                     None => Ok(true),
-                    Some((holder, seen)) => key_deleted(&self.key.client, holder, seen).await.map(|()| false),
+                    Some((holder, seen)) => key_deleted(&self.key.client, holder, seen)
+                        .await
+                        .map(|()| false),
                 }
             };
             match step.await {
@@ -130,14 +155,26 @@ impl Ownership {
 
     /// Returns the key just before this one, and a revision at which it existed.
     async fn predecessor(&self) -> Result<Option<(Bytes, Revision)>> {
-        let before = list(self.queue.clone()).created_before(self.created).newest_first().limit(1).keys_only();
+        let before = list(self.queue.clone())
+            .created_before(self.created)
+            .newest_first()
+            .limit(1)
+            .keys_only();
         // Use one transaction, so that this key is known to exist at the revision at which it has no predecessor.
-        let outcome = self.key.client.txn().then(get(self.key())).then(before).await?;
+        let outcome = self
+            .key
+            .client
+            .txn()
+            .then(get(self.key()))
+            .then(before)
+            .await?;
         match outcome.pair(0) {
             Some(own) if own.create_revision() == self.created => {}
             _ => return Err(Error::with(ErrorKind::LeaseLost, "its key was deleted")),
         }
-        Ok(outcome.pair(1).map(|holder| (holder.key().clone(), outcome.revision)))
+        Ok(outcome
+            .pair(1)
+            .map(|holder| (holder.key().clone(), outcome.revision)))
     }
 
     /// Waits for a renewal if the lease is doubtful: it may have expired since the key was seen.
@@ -178,7 +215,10 @@ async fn join(
     let (sender, receiver) = oneshot::channel();
     let key = QueueKey::new(client.clone(), key, (lease, owns_lease), claim);
     let queue = KeyRange::prefix(prefix);
-    client.core.runtime().spawn(async move { sender.send(key.create(queue, value, wait).await).ok() });
+    client
+        .core
+        .runtime()
+        .spawn(async move { sender.send(key.create(queue, value, wait).await).ok() });
     receiver.await.map_err(|_| Error::closed())?
 }
 

@@ -43,9 +43,24 @@ struct PendingCleanup {
 }
 
 impl QueueKey {
-    pub(super) fn new(client: Client, key: Bytes, (lease, owns_lease): (Lease, bool), claim: Claim) -> QueueKey {
-        let cleanup = Mutex::new(PendingCleanup { claim: Some(claim), ..PendingCleanup::default() });
-        QueueKey { client, key, lease, owns_lease, created: None, cleanup }
+    pub(super) fn new(
+        client: Client,
+        key: Bytes,
+        (lease, owns_lease): (Lease, bool),
+        claim: Claim,
+    ) -> QueueKey {
+        let cleanup = Mutex::new(PendingCleanup {
+            claim: Some(claim),
+            ..PendingCleanup::default()
+        });
+        QueueKey {
+            client,
+            key,
+            lease,
+            owns_lease,
+            created: None,
+            cleanup,
+        }
     }
 
     /// Creates the key, unless the queue is occupied and the caller doesn't want to wait. Also returns whether it is the
@@ -70,11 +85,18 @@ impl QueueKey {
             .or_else(get(&self.key))
             .or_else(oldest);
         let sent = txn.send_guarded().await;
-        if sent.as_ref().map_or_else(Error::may_have_applied, |response| response.maybe_applied_before) {
+        if sent
+            .as_ref()
+            .map_or_else(Error::may_have_applied, |response| {
+                response.maybe_applied_before
+            })
+        {
             // The key is missing again after it is deleted, so a delayed request could create it.
             self.cleanup.lock().delayed_until = Some(Instant::now() + MAX_REQUEST_DELAY);
         }
-        let CompletedTxn { outcome, endpoint, .. } = sent.map_err(lease_lost_if_not_found)?;
+        let CompletedTxn {
+            outcome, endpoint, ..
+        } = sent.map_err(lease_lost_if_not_found)?;
         let created = match outcome.pair(0) {
             _ if outcome.succeeded => outcome.revision,
             // An earlier attempt without a response has created the key, or an earlier holder could not delete it. No
@@ -89,26 +111,45 @@ impl QueueKey {
                 return Ok(None);
             }
             None => {
-                return Err(Error::unexpected("the response contradicts itself about a key").ambiguous().at(&endpoint));
+                return Err(
+                    Error::unexpected("the response contradicts itself about a key")
+                        .ambiguous()
+                        .at(&endpoint),
+                );
             }
         };
         self.created = Some(created);
-        let is_first = outcome.pair(1).is_some_and(|oldest| oldest.create_revision() == created);
-        Ok(Some((Ownership { key: self, queue, created }, is_first)))
+        let is_first = outcome
+            .pair(1)
+            .is_some_and(|oldest| oldest.create_revision() == created);
+        Ok(Some((
+            Ownership {
+                key: self,
+                queue,
+                created,
+            },
+            is_first,
+        )))
     }
 
     /// Takes over an existing key that was put under the same lease.
     async fn take_over(&mut self, own: &KeyValue, value: Bytes, seen: Revision) -> Result<()> {
         if own.lease() != Some(self.lease.id()) {
             self.mark_deleted(seen);
-            let text = "somebody has put the key of this lease without the lease: it would never end";
+            let text =
+                "somebody has put the key of this lease without the lease: it would never end";
             return Err(Error::with(ErrorKind::Other, text));
         }
         if *own.value() == value {
             return Ok(());
         }
         let unchanged = key(&self.key).create_revision().eq(own.create_revision());
-        self.client.txn().when(unchanged).then(put(&self.key, value).lease(&self.lease)).await.map(drop)
+        self.client
+            .txn()
+            .when(unchanged)
+            .then(put(&self.key, value).lease(&self.lease))
+            .await
+            .map(drop)
     }
 
     /// Deletes the key. Returns whether it still existed.
@@ -126,12 +167,20 @@ impl QueueKey {
     }
 
     fn deletion(&self) -> Cleanup {
-        Cleanup { client: self.client.clone(), key: self.key.clone(), lease: self.lease.id() }
+        Cleanup {
+            client: self.client.clone(),
+            key: self.key.clone(),
+            lease: self.lease.id(),
+        }
     }
 
     /// Deletes the key in the background, or revokes the lease that was created for it. Further calls have no effect.
     pub(super) fn clean_up(&self) {
-        let PendingCleanup { claim, mut deleted_at, delayed_until } = std::mem::take(&mut *self.cleanup.lock());
+        let PendingCleanup {
+            claim,
+            mut deleted_at,
+            delayed_until,
+        } = std::mem::take(&mut *self.cleanup.lock());
         if self.owns_lease {
             let lease = self.lease.clone();
             self.client.core.runtime().spawn(async move {
@@ -153,7 +202,9 @@ impl QueueKey {
         let lease_lost = self.lease.lost();
         let delete = async move {
             if let Some(claim) = claim {
-                let Some(deletion) = cleanup.delete(created).await else { return };
+                let Some(deletion) = cleanup.delete(created).await else {
+                    return;
+                };
                 deleted_at = deletion.at;
                 drop(claim);
             }

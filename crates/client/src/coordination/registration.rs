@@ -10,7 +10,9 @@ use tokio_util::task::AbortOnDropHandle;
 use crate::awaitable::awaitable;
 use crate::coordination::loss::key_deleted;
 use crate::txn::{get, key, put};
-use crate::{Backoff, Client, Error, ErrorKind, IntoBytes, Lease, LeaseLoss, LeaseState, Result, Revision};
+use crate::{
+    Backoff, Client, Error, ErrorKind, IntoBytes, Lease, LeaseLoss, LeaseState, Result, Revision,
+};
 
 /// Default TTL of the lease.
 const TTL: Duration = Duration::from_secs(10);
@@ -62,7 +64,12 @@ impl Client {
     ///
     /// The feature `discovery` connects gRPC clients to all registered instances of a service.
     pub fn register(&self, key: impl IntoBytes, value: impl IntoBytes) -> Register {
-        Register { client: self.clone(), key: key.into_bytes(), value: value.into_bytes(), ttl: TTL }
+        Register {
+            client: self.clone(),
+            key: key.into_bytes(),
+            value: value.into_bytes(),
+            ttl: TTL,
+        }
     }
 }
 
@@ -75,10 +82,22 @@ impl Register {
 
     async fn start(self) -> Result<Registration> {
         let lease = self.client.lease(self.ttl).await?;
-        let written = self.client.put(&self.key, &self.value).lease(&lease).await?;
+        let written = self
+            .client
+            .put(&self.key, &self.value)
+            .lease(&lease)
+            .await?;
         let (close, closed) = oneshot::channel();
-        let task = self.client.core.runtime().spawn(self.clone().keep(lease, written, closed));
-        Ok(Registration { key: self.key, task: AbortOnDropHandle::new(task), close })
+        let task = self
+            .client
+            .core
+            .runtime()
+            .spawn(self.clone().keep(lease, written, closed));
+        Ok(Registration {
+            key: self.key,
+            task: AbortOnDropHandle::new(task),
+            close,
+        })
     }
 }
 
@@ -104,7 +123,12 @@ impl Registration {
 
 impl Register {
     /// Keeps the key in the store until `closed`, or until the client is closed.
-    async fn keep(self, mut lease: Lease, mut seen: Revision, mut closed: oneshot::Receiver<()>) -> Result<()> {
+    async fn keep(
+        self,
+        mut lease: Lease,
+        mut seen: Revision,
+        mut closed: oneshot::Receiver<()>,
+    ) -> Result<()> {
         let mut pauses = Backoff::default().start();
         loop {
             let error = tokio::select! {
@@ -151,7 +175,12 @@ impl Register {
             LeaseState::Alive { .. } | LeaseState::Doubtful => {}
         }
         let write = put(&self.key, &self.value).lease(&*lease);
-        let write = self.client.txn().when(key(&self.key).is_missing()).then(write).or_else(get(&self.key));
+        let write = self
+            .client
+            .txn()
+            .when(key(&self.key).is_missing())
+            .then(write)
+            .or_else(get(&self.key));
         let written = match write.await {
             Err(error) if error.kind() == ErrorKind::LeaseNotFound => {
                 // Another client has revoked the lease. Its next renewal would notice that too late.
@@ -160,7 +189,10 @@ impl Register {
             }
             written => written?,
         };
-        if written.pair(0).is_some_and(|pair| pair.lease() != Some(lease.id())) {
+        if written
+            .pair(0)
+            .is_some_and(|pair| pair.lease() != Some(lease.id()))
+        {
             tracing::warn!(key = ?self.key, "the key has been registered by another program");
         }
         Ok(written.revision)

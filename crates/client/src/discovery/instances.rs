@@ -31,14 +31,26 @@ struct Known {
 impl Instances {
     /// Returns the changes that lead to the registered instances. Missing ones are removed later: call this again at
     /// [`removal_due`](Self::removal_due). If none is registered, all known ones are kept.
-    pub(crate) fn update(&mut self, registered: &Registered<'_>, now: Instant) -> Vec<Change<Bytes, Endpoint>> {
+    pub(crate) fn update(
+        &mut self,
+        registered: &Registered<'_>,
+        now: Instant,
+    ) -> Vec<Change<Bytes, Endpoint>> {
         if registered.is_empty() {
-            self.0.values_mut().for_each(|known| known.missing_since = None);
+            self.0
+                .values_mut()
+                .for_each(|known| known.missing_since = None);
             return Vec::new();
         }
         let mut changes = Vec::new();
         for (&key, &(value, endpoint)) in registered {
-            let before = self.0.insert(key.clone(), Known { value: value.clone(), missing_since: None });
+            let before = self.0.insert(
+                key.clone(),
+                Known {
+                    value: value.clone(),
+                    missing_since: None,
+                },
+            );
             if before.is_none_or(|before| before.value != value) {
                 changes.push(Change::Insert(key.clone(), endpoint.clone()));
             }
@@ -80,14 +92,22 @@ mod tests {
 
     impl Service {
         fn start() -> Service {
-            Service { store: BTreeMap::new(), instances: Instances::default(), now: Instant::now() }
+            Service {
+                store: BTreeMap::new(),
+                instances: Instances::default(),
+                now: Instant::now(),
+            }
         }
 
         /// Returns the changes of the channel after some seconds.
         fn after(&mut self, seconds: u64) -> String {
             self.now += Duration::from_secs(seconds);
             let endpoint = Endpoint::from_static("http://a");
-            let registered = self.store.iter().map(|(key, value)| (key, (value, &endpoint))).collect();
+            let registered = self
+                .store
+                .iter()
+                .map(|(key, value)| (key, (value, &endpoint)))
+                .collect();
             let changes = self.instances.update(&registered, self.now);
             let changes = changes.into_iter().map(|change| match change {
                 Change::Insert(key, _) => format!("+{}", key.escape_ascii()),
@@ -97,7 +117,8 @@ mod tests {
         }
 
         fn put(&mut self, key: &str, value: &str) -> String {
-            self.store.insert(key.to_owned().into(), value.to_owned().into());
+            self.store
+                .insert(key.to_owned().into(), value.to_owned().into());
             self.after(0)
         }
 
@@ -132,7 +153,10 @@ mod tests {
         for n in 0..20 {
             removed.push(service.delete(&format!("/s/x{n}")));
         }
-        assert!(removed[..10].iter().all(String::is_empty) && removed[10].starts_with("-/s/x0 "), "{removed:?}");
+        assert!(
+            removed[..10].iter().all(String::is_empty) && removed[10].starts_with("-/s/x0 "),
+            "{removed:?}"
+        );
     }
 
     #[test]

@@ -101,12 +101,19 @@ pub async fn channel(client: &Client, prefix: impl IntoBytes) -> Result<Channel>
 ///
 /// # Cancel safety
 /// The same as for [`channel`].
-pub async fn channel_with<E, F>(client: &Client, prefix: impl IntoBytes, endpoint: F) -> Result<Channel>
+pub async fn channel_with<E, F>(
+    client: &Client,
+    prefix: impl IntoBytes,
+    endpoint: F,
+) -> Result<Channel>
 where
     E: Into<BoxError>,
     F: Fn(&KeyValue) -> std::result::Result<Endpoint, E> + Send + Sync + 'static,
 {
-    let registered = client.reflect(KeyRange::prefix(prefix)).decode(endpoint).start();
+    let registered = client
+        .reflect(KeyRange::prefix(prefix))
+        .decode(endpoint)
+        .start();
     registered.ready().await?;
     let (channel, changes) = Channel::balance_channel(QUEUED_CHANGES);
     tokio::spawn(forward(registered, changes));
@@ -116,9 +123,15 @@ where
 /// Creates the endpoint of an instance with its address as the value.
 fn endpoint(instance: &KeyValue) -> std::result::Result<Endpoint, BoxError> {
     let address = std::str::from_utf8(instance.value())?.trim();
-    let url = if address.contains("://") { address.to_owned() } else { format!("http://{address}") };
+    let url = if address.contains("://") {
+        address.to_owned()
+    } else {
+        format!("http://{address}")
+    };
     let endpoint = Endpoint::from_shared(url)?.connect_timeout(CONNECT_TIMEOUT);
-    Ok(endpoint.http2_keep_alive_interval(PING_INTERVAL).keep_alive_timeout(PING_TIMEOUT))
+    Ok(endpoint
+        .http2_keep_alive_interval(PING_INTERVAL)
+        .keep_alive_timeout(PING_TIMEOUT))
 }
 
 /// Forwards changes of the instances to a channel, until that is dropped.
@@ -126,7 +139,10 @@ async fn forward(registered: Reflector<Entry<Endpoint>>, channel: Sender<Change<
     let (mut current, mut changes) = registered.subscribe();
     let mut instances = Instances::default();
     loop {
-        let by_key = current.iter().map(|entry| (entry.key(), (entry.pair().value(), entry.value()))).collect();
+        let by_key = current
+            .iter()
+            .map(|entry| (entry.key(), (entry.pair().value(), entry.value())))
+            .collect();
         for change in instances.update(&by_key, Instant::now()) {
             if channel.send(change).await.is_err() {
                 return;
@@ -169,10 +185,16 @@ mod tests {
             let refused = || std::io::Error::from(std::io::ErrorKind::ConnectionRefused);
             std::future::ready(connection.take().ok_or_else(refused))
         });
-        let channel = endpoint(&instance).unwrap().connect_with_connector(connector).await.unwrap();
+        let channel = endpoint(&instance)
+            .unwrap()
+            .connect_with_connector(connector)
+            .await
+            .unwrap();
         let mut client = HealthClient::new(channel);
         let call = client.check(HealthCheckRequest::default());
-        let response = tokio::time::timeout(Duration::from_secs(3600), call).await.expect("a response");
+        let response = tokio::time::timeout(Duration::from_secs(3600), call)
+            .await
+            .expect("a response");
         assert_eq!(response.unwrap_err().code(), tonic::Code::Unavailable);
     }
 }

@@ -121,9 +121,18 @@ impl<V> Follow<V> {
     /// # Ok(())
     /// # }
     /// ```
-    pub fn resume(self, position: Position, keys: impl IntoIterator<Item = (Bytes, Revision)>) -> Self {
+    pub fn resume(
+        self,
+        position: Position,
+        keys: impl IntoIterator<Item = (Bytes, Revision)>,
+    ) -> Self {
         let keys = keys.into_iter().filter(|(key, _)| self.range.contains(key));
-        Follow { saved: Some(Known::new(position, keys)), reports: None, updates: Default::default(), ..self }
+        Follow {
+            saved: Some(Known::new(position, keys)),
+            reports: None,
+            updates: Default::default(),
+            ..self
+        }
     }
 
     /// Returns the next update. Without a server, it waits indefinitely.
@@ -144,7 +153,10 @@ impl<V> Follow<V> {
     /// Requests the pair that each change has replaced, for [`prev`](Self::prev). Call it before the first update.
     #[cfg(feature = "raw")]
     pub fn prev_kv(self) -> Self {
-        Follow { prev_kv: true, ..self }
+        Follow {
+            prev_kv: true,
+            ..self
+        }
     }
 
     /// Returns the pair that the last update has replaced. Existing keys and the differences of gaps have none.
@@ -168,17 +180,44 @@ impl<V> Follow<V> {
     /// Returns the reports of the task, and starts it the first time.
     pub(crate) fn reports(&mut self) -> &mut Feed<Report> {
         self.reports.get_or_insert_with(|| {
-            let list = self.saved.is_none().then(|| List::new(Values::Changed, None));
-            let known = self.saved.take().unwrap_or_else(|| Known::new(Revision::ZERO.into(), []));
-            spawn(self.client.clone(), self.range.clone(), self.prev_kv, known, list)
+            let list = self
+                .saved
+                .is_none()
+                .then(|| List::new(Values::Changed, None));
+            let known = self
+                .saved
+                .take()
+                .unwrap_or_else(|| Known::new(Revision::ZERO.into(), []));
+            spawn(
+                self.client.clone(),
+                self.range.clone(),
+                self.prev_kv,
+                known,
+                list,
+            )
         })
     }
 }
 
 /// Has no type parameter, so that the task is compiled in this crate and not again in each program.
-fn spawn(client: Client, range: KeyRange, prev_kv: bool, known: Known, list: Option<List>) -> Feed<Report> {
+fn spawn(
+    client: Client,
+    range: KeyRange,
+    prev_kv: bool,
+    known: Known,
+    list: Option<List>,
+) -> Feed<Report> {
     let runtime = client.core.runtime().clone();
-    Feed::spawn(&runtime, READ_AHEAD, |output| Task { client, range, prev_kv, known, output }.run(list))
+    Feed::spawn(&runtime, READ_AHEAD, |output| {
+        Task {
+            client,
+            range,
+            prev_kv,
+            known,
+            output,
+        }
+        .run(list)
+    })
 }
 
 impl<V> Stream for Follow<V> {
@@ -204,9 +243,14 @@ impl<V> Stream for Follow<V> {
                     _ if error.is_retryable() => {}
                     RetryPolicy::Running if error.is_recoverable() => {}
                     RetryPolicy::Unlimited => {
-                        tracing::warn!(error = format_args!("{error:#}"), "can't follow a range, and tries again")
+                        tracing::warn!(
+                            error = format_args!("{error:#}"),
+                            "can't follow a range, and tries again"
+                        )
                     }
-                    RetryPolicy::Starting | RetryPolicy::Running => return Poll::Ready(Some(Err(error))),
+                    RetryPolicy::Starting | RetryPolicy::Running => {
+                        return Poll::Ready(Some(Err(error)));
+                    }
                 },
             }
         }

@@ -30,9 +30,25 @@ struct Version {
 }
 
 impl Known {
-    pub(super) fn new(position: Position, keys: impl IntoIterator<Item = (Bytes, Revision)>) -> Known {
-        let keys = keys.into_iter().map(|(key, revision)| (key[..].into(), Version { revision, digest: None }));
-        Known { keys: keys.collect(), is_complete: false, position, updates: Vec::new() }
+    pub(super) fn new(
+        position: Position,
+        keys: impl IntoIterator<Item = (Bytes, Revision)>,
+    ) -> Known {
+        let keys = keys.into_iter().map(|(key, revision)| {
+            (
+                key[..].into(),
+                Version {
+                    revision,
+                    digest: None,
+                },
+            )
+        });
+        Known {
+            keys: keys.collect(),
+            is_complete: false,
+            position,
+            updates: Vec::new(),
+        }
     }
 
     pub(super) fn len(&self) -> usize {
@@ -63,15 +79,24 @@ impl Known {
         match event.kind() {
             EventKind::Put => {
                 let digest = Some(digest_of(event.kv()));
-                self.keys.insert(key[..].into(), Version { revision, digest });
-                self.position.last = Some(LastEvent { key, revision, digest });
+                self.keys
+                    .insert(key[..].into(), Version { revision, digest });
+                self.position.last = Some(LastEvent {
+                    key,
+                    revision,
+                    digest,
+                });
                 self.updates.push((Update::Put(event.into_kv()), prev));
             }
             EventKind::Delete => {
                 let before = self.keys.remove(&key[..]);
                 // No read shows a key that came and went in one revision.
                 let can_be_checked = before.is_none_or(|before| before.revision < revision);
-                self.position.last = can_be_checked.then_some(LastEvent { key, revision, digest: None });
+                self.position.last = can_be_checked.then_some(LastEvent {
+                    key,
+                    revision,
+                    digest: None,
+                });
                 self.updates.push((Update::Delete(event.into_kv()), prev));
             }
             _ => {}
@@ -89,7 +114,10 @@ impl Known {
     /// Returns whether the value of a listed key must be fetched. Fails if its revision shows that the store has another
     /// history, in which equal revisions prove nothing.
     pub(super) fn is_outdated(&self, listed: &KeyValue) -> Result<bool> {
-        let known = self.keys.get(&listed.key()[..]).map(|version| version.revision);
+        let known = self
+            .keys
+            .get(&listed.key()[..])
+            .map(|version| version.revision);
         let stored = listed.mod_revision();
         if known == Some(stored) {
             return Ok(false);
@@ -103,13 +131,19 @@ impl Known {
     /// Returns the error for a key whose state doesn't fit the history that was delivered.
     pub(super) fn contradicted(&self, key: &[u8]) -> Error {
         let ReadPoint { revision, cluster } = self.position.point;
-        let text = format!("the changes of {} up to revision {revision} are not those seen before", key.escape_ascii());
+        let text = format!(
+            "the changes of {} up to revision {revision} are not those seen before",
+            key.escape_ascii()
+        );
         Error::history_reset(cluster.id(), text)
     }
 
     /// Takes a pair of a list, and passes it on unless the program has it.
     pub(super) fn found(&mut self, pair: KeyValue) {
-        let version = Version { revision: pair.mod_revision(), digest: Some(digest_of(&pair)) };
+        let version = Version {
+            revision: pair.mod_revision(),
+            digest: Some(digest_of(&pair)),
+        };
         if self.keys.insert(pair.key()[..].into(), version) != Some(version) {
             self.queue(Update::Put(pair));
         }
@@ -117,22 +151,40 @@ impl Known {
 
     /// Deletes the keys that a page has skipped. It begins `after` a key, and is empty at the end of the list.
     pub(super) fn delete_missing(&mut self, after: &[u8], page: &[KeyValue], revision: Revision) {
-        let end = page.last().map_or(Bound::Unbounded, |last| Bound::Included(&last.key()[..]));
-        let covered = self.keys.range::<[u8], _>((Bound::Excluded(after), end)).map(|(key, _)| key);
-        let missing = covered.filter(|key| page.binary_search_by(|pair| pair.key()[..].cmp(key)).is_err());
+        let end = page
+            .last()
+            .map_or(Bound::Unbounded, |last| Bound::Included(&last.key()[..]));
+        let covered = self
+            .keys
+            .range::<[u8], _>((Bound::Excluded(after), end))
+            .map(|(key, _)| key);
+        let missing = covered.filter(|key| {
+            page.binary_search_by(|pair| pair.key()[..].cmp(key))
+                .is_err()
+        });
         for key in missing.cloned().collect::<Vec<_>>() {
             self.keys.remove(&key);
-            let deleted = mvccpb::KeyValue { key: key.into(), mod_revision: revision.get(), ..Default::default() };
+            let deleted = mvccpb::KeyValue {
+                key: key.into(),
+                mod_revision: revision.get(),
+                ..Default::default()
+            };
             self.queue(Update::Delete(Namespace::default().pair(deleted)));
         }
     }
 
     /// Ends a list.
     pub(super) fn listed(&mut self, point: ReadPoint) {
-        let seen = self.keys.iter().filter(|(_, version)| version.digest.is_some());
+        let seen = self
+            .keys
+            .iter()
+            .filter(|(_, version)| version.digest.is_some());
         let newest = seen.max_by_key(|(_, version)| version.revision);
-        self.position.last =
-            newest.map(|(key, &Version { revision, digest })| LastEvent { key: key.clone().into(), revision, digest });
+        self.position.last = newest.map(|(key, &Version { revision, digest })| LastEvent {
+            key: key.clone().into(),
+            revision,
+            digest,
+        });
         self.position.point = point;
         self.is_complete = true;
         self.queue(Update::Synced(self.position.clone()));

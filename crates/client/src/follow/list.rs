@@ -34,7 +34,12 @@ pub(super) enum Values {
 
 impl List {
     pub(super) fn new(values: Values, cause: Option<Error>) -> List {
-        List { values, cause, point: Revision::ZERO.into(), after: Bytes::new() }
+        List {
+            values,
+            cause,
+            point: Revision::ZERO.into(),
+            after: Bytes::new(),
+        }
     }
 }
 
@@ -56,8 +61,13 @@ impl Task {
         let mut pages = request.pages_at(list.point);
         while let Some(page) = pages.next().await {
             let page = page?;
-            if !std::iter::once(&list.after).chain(page.iter().map(KeyValue::key)).is_sorted_by(|a, b| a < b) {
-                return Err(Error::unexpected("the pairs of a list are not in the order of their keys"));
+            if !std::iter::once(&list.after)
+                .chain(page.iter().map(KeyValue::key))
+                .is_sorted_by(|a, b| a < b)
+            {
+                return Err(Error::unexpected(
+                    "the pairs of a list are not in the order of their keys",
+                ));
             }
             let mut outdated = Vec::new();
             for (index, pair) in page.iter().enumerate() {
@@ -68,8 +78,11 @@ impl Task {
             if list.point.revision == Revision::ZERO {
                 self.begin(list, (&pages).into());
             }
-            let Some(last) = page.last().map(|pair| pair.key().clone()) else { continue };
-            self.known.delete_missing(&list.after, &page, list.point.revision);
+            let Some(last) = page.last().map(|pair| pair.key().clone()) else {
+                continue;
+            };
+            self.known
+                .delete_missing(&list.after, &page, list.point.revision);
             if !keys_only {
                 page.into_iter().for_each(|pair| self.known.found(pair));
             }
@@ -79,7 +92,8 @@ impl Task {
             }
             list.after = last;
         }
-        self.known.delete_missing(&list.after, &[], list.point.revision);
+        self.known
+            .delete_missing(&list.after, &[], list.point.revision);
         self.known.listed(list.point);
         self.flush().await
     }
@@ -92,7 +106,11 @@ impl Task {
             self.known.position.point = point;
             return;
         };
-        let gap = Gap { after: self.known.position.revision(), until: point.revision, cause };
+        let gap = Gap {
+            after: self.known.position.revision(),
+            until: point.revision,
+            cause,
+        };
         let namespace = self.client.namespace.text(b"");
         tracing::warn!(namespace, range = ?self.range, "{gap}");
         self.known.queue(Update::Gap(gap));
@@ -105,14 +123,18 @@ impl Task {
             let range = match neighbours {
                 [] => continue,
                 [(_, key)] => KeyRange::key(key),
-                [(_, first), .., (_, last)] => KeyRange::interval(first, [&last[..], b"\0"].concat()),
+                [(_, first), .., (_, last)] => {
+                    KeyRange::interval(first, [&last[..], b"\0"].concat())
+                }
             };
             requests.push(self.client.list(range).pages_at(point).read());
         }
         let mut responses = stream::iter(requests).buffered(FETCHES);
         while let Some(pairs) = responses.next().await {
             // Other keys can lie between the two parts of a segment.
-            let pairs = pairs?.into_iter().filter(|pair| self.range.contains(pair.key()));
+            let pairs = pairs?
+                .into_iter()
+                .filter(|pair| self.range.contains(pair.key()));
             pairs.for_each(|pair| self.known.found(pair));
         }
         self.flush().await

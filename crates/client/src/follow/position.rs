@@ -44,31 +44,61 @@ impl Position {
         let hex = |text| u64::from_str_radix(text, 16).ok();
         let decimal = |text: &str| Revision::new(text.parse().ok()?);
         let fields: Vec<_> = text.split('.').collect();
-        let [revision, cluster, range, last @ ..] = &fields[..] else { return None };
+        let [revision, cluster, range, last @ ..] = &fields[..] else {
+            return None;
+        };
         let last = match *last {
             [] => None,
             [key, revision, digest] => Some(LastEvent {
                 key: BASE64.decode(key).ok()?.into(),
                 revision: decimal(revision)?,
-                digest: if digest == DELETED { None } else { Some(hex(digest)?) },
+                digest: if digest == DELETED {
+                    None
+                } else {
+                    Some(hex(digest)?)
+                },
             }),
             _ => return None,
         };
-        let point = ReadPoint { revision: decimal(revision)?, cluster: KnownCluster::new(hex(cluster)?) };
-        Some(Position { point, range: hex(range)?, last })
+        let point = ReadPoint {
+            revision: decimal(revision)?,
+            cluster: KnownCluster::new(hex(cluster)?),
+        };
+        Some(Position {
+            point,
+            range: hex(range)?,
+            last,
+        })
     }
 }
 
 impl From<Revision> for Position {
     fn from(revision: Revision) -> Position {
-        Position { point: revision.into(), range: 0, last: None }
+        Position {
+            point: revision.into(),
+            range: 0,
+            last: None,
+        }
     }
 }
 
 impl fmt::Display for Position {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{}.{:x}.{:x}", self.point.revision, self.point.cluster.id(), self.range)?;
-        let Some(LastEvent { key, revision, digest }) = &self.last else { return Ok(()) };
+        write!(
+            f,
+            "{}.{:x}.{:x}",
+            self.point.revision,
+            self.point.cluster.id(),
+            self.range
+        )?;
+        let Some(LastEvent {
+            key,
+            revision,
+            digest,
+        }) = &self.last
+        else {
+            return Ok(());
+        };
         write!(f, ".{}.{revision}.", BASE64.encode(key))?;
         match digest {
             Some(digest) => write!(f, "{digest:x}"),
@@ -81,7 +111,12 @@ impl FromStr for Position {
     type Err = Error;
 
     fn from_str(text: &str) -> Result<Position, Error> {
-        let invalid = || Error::with(ErrorKind::InvalidArgument, format!("{text:?} is not a saved position"));
+        let invalid = || {
+            Error::with(
+                ErrorKind::InvalidArgument,
+                format!("{text:?} is not a saved position"),
+            )
+        };
         Position::parse(text.trim()).ok_or_else(invalid)
     }
 }
@@ -89,7 +124,12 @@ impl FromStr for Position {
 /// Returns a digest of everything in a pair but its key.
 pub(super) fn digest_of(pair: &KeyValue) -> u64 {
     let lease = pair.lease().map_or(0, LeaseId::get);
-    let numbers = [pair.create_revision().get(), pair.mod_revision().get(), pair.version().cast_signed(), lease];
+    let numbers = [
+        pair.create_revision().get(),
+        pair.mod_revision().get(),
+        pair.version().cast_signed(),
+        lease,
+    ];
     digest(numbers.map(i64::to_le_bytes).as_flattened(), pair.value())
 }
 
@@ -115,8 +155,20 @@ mod tests {
 
     #[test]
     fn damaged_positions_are_refused() {
-        for text in ["", "7", "-7.0.0", "7.ab.cd.L2E", "7.ab.cd.L2E.5.", "7.ab.cd.!.5.ef", "7.ab.cd.L2E.5.ef.0"] {
-            assert_eq!(text.parse::<Position>().unwrap_err().kind(), ErrorKind::InvalidArgument, "{text}");
+        for text in [
+            "",
+            "7",
+            "-7.0.0",
+            "7.ab.cd.L2E",
+            "7.ab.cd.L2E.5.",
+            "7.ab.cd.!.5.ef",
+            "7.ab.cd.L2E.5.ef.0",
+        ] {
+            assert_eq!(
+                text.parse::<Position>().unwrap_err().kind(),
+                ErrorKind::InvalidArgument,
+                "{text}"
+            );
         }
     }
 }

@@ -14,8 +14,17 @@ impl Task {
     /// Delivers the changes up to the newest revision.
     pub(super) async fn read_retained(&mut self) -> Result<()> {
         let (key, range_end) = self.client.namespace.to_wire(self.range.covering())?;
-        let start = Some(Position { revision: self.known.position.revision().next().get(), sub: 0 });
-        let mut request = ChangesRequest { key, range_end, start, prev_kv: self.prev_kv, ..ChangesRequest::default() };
+        let start = Some(Position {
+            revision: self.known.position.revision().next().get(),
+            sub: 0,
+        });
+        let mut request = ChangesRequest {
+            key,
+            range_end,
+            start,
+            prev_kv: self.prev_kv,
+            ..ChangesRequest::default()
+        };
         let mut events: Vec<WatchEvent> = Vec::new();
         let mut members: Vec<_> = self.client.core.pool.health().usable().collect();
         // A fleet shouldn't ask the same one first.
@@ -23,12 +32,26 @@ impl Task {
         members.sort_by_cached_key(|_| random.next());
         loop {
             let page = self.retained_page(&request, &mut members).await?;
-            self.known.position.point.cluster.check(page.header.unwrap_or_default().cluster_id)?;
-            let next = page.next.ok_or_else(|| Error::unexpected("a page without a position"))?;
+            self.known
+                .position
+                .point
+                .cluster
+                .check(page.header.unwrap_or_default().cluster_id)?;
+            let next = page
+                .next
+                .ok_or_else(|| Error::unexpected("a page without a position"))?;
             for change in page.changes {
                 let version = change.version.unwrap_or_default();
-                let kind = if version.deleted { EventType::Delete } else { EventType::Put };
-                let event = Event { r#type: kind.into(), kv: version.kv, prev_kv: change.prev_kv };
+                let kind = if version.deleted {
+                    EventType::Delete
+                } else {
+                    EventType::Put
+                };
+                let event = Event {
+                    r#type: kind.into(),
+                    kv: version.kv,
+                    prev_kv: change.prev_kv,
+                };
                 let event = self.client.namespace.event(event, self.prev_kv);
                 let event = event.ok_or_else(|| Error::unexpected("a change without a key"))?;
                 if self.range.contains(event.kv().key()) {
@@ -50,15 +73,22 @@ impl Task {
     }
 
     /// Asks the last of the `members`, and drops those that lack the history: each retains its own, and a new one has none.
-    async fn retained_page(&self, request: &ChangesRequest, members: &mut Vec<usize>) -> Result<ChangesResponse> {
+    async fn retained_page(
+        &self,
+        request: &ChangesRequest,
+        members: &mut Vec<usize>,
+    ) -> Result<ChangesResponse> {
         let core = &self.client.core;
         let _turn = core.turn(Purpose::Bulk, core.call_timeout).await?;
         let send = |channel, head| grpc::unary(channel, head, Arc::new(request.clone()));
-        let mut plan = Plan::new::<ChangesRequest>(Purpose::Bulk, Retry::Always, core.timeouts().for_page());
+        let mut plan =
+            Plan::new::<ChangesRequest>(Purpose::Bulk, Retry::Always, core.timeouts().for_page());
         loop {
             plan.prefer = members.last().copied();
             match core.call_with(plan, send, |page| page.header).await {
-                Err(error) if error.kind() == ErrorKind::OutsideHistory && members.len() > 1 => members.pop(),
+                Err(error) if error.kind() == ErrorKind::OutsideHistory && members.len() > 1 => {
+                    members.pop()
+                }
                 completed => return Ok(completed?.response),
             };
         }

@@ -20,8 +20,8 @@ use crate::follow::list::{List, Values};
 use crate::follow::position::{LastEvent, digest, digest_of};
 use crate::kv::ReadPoint;
 use crate::{
-    Backoff, Client, Error, ErrorKind, Interruption, KeyRange, KeyValue, Prev, Result, Revision, Update, WatchControl,
-    WatchItem,
+    Backoff, Client, Error, ErrorKind, Interruption, KeyRange, KeyValue, Prev, Result, Revision,
+    Update, WatchControl, WatchItem,
 };
 
 /// Maximum delay after a failure, and before a list.
@@ -96,7 +96,10 @@ impl Task {
         let range = digest(&start, &end);
         let saved = std::mem::replace(&mut self.known.position.range, range);
         if saved != 0 && saved != range {
-            return Err(Error::with(ErrorKind::InvalidArgument, "the position is of another range: start without it"));
+            return Err(Error::with(
+                ErrorKind::InvalidArgument,
+                "the position is of another range: start without it",
+            ));
         }
         Ok(())
     }
@@ -110,10 +113,17 @@ impl Task {
             (ErrorKind::Compacted | ErrorKind::TooLarge, None) => Values::Changed,
             _ => return self.output.send(Report::Failed(error)).await,
         };
-        self.interrupted(Some(error.clone()), Instant::now()).await?;
+        self.interrupted(Some(error.clone()), Instant::now())
+            .await?;
         *list = Some(List::new(values, Some(error)));
         let spread = SPREAD + SPREAD_PER_KEY * u32::try_from(self.known.len()).unwrap_or(u32::MAX);
-        sleep(self.client.core.fork_random().below(spread.min(LONGEST_PAUSE))).await;
+        sleep(
+            self.client
+                .core
+                .fork_random()
+                .below(spread.min(LONGEST_PAUSE)),
+        )
+        .await;
         Ok(())
     }
 
@@ -123,18 +133,40 @@ impl Task {
         if !matches!(ended.kind(), ErrorKind::Compacted | ErrorKind::TooLarge) {
             return Err(ended);
         }
-        self.interrupted(Some(ended.clone()), Instant::now()).await?;
+        self.interrupted(Some(ended.clone()), Instant::now())
+            .await?;
         self.check_history().await?;
-        let Err(error) = self.read_retained().await else { return Ok(()) };
-        tracing::debug!(error = format_args!("{error:#}"), "can't read retained history");
+        let Err(error) = self.read_retained().await else {
+            return Ok(());
+        };
+        tracing::debug!(
+            error = format_args!("{error:#}"),
+            "can't read retained history"
+        );
         *retained_tries += 1;
         let is_worth_retrying = error.is_recoverable() && *retained_tries < RETAINED_TRIES;
-        Err(if is_worth_retrying || error.kind() == ErrorKind::HistoryReset { error } else { ended })
+        Err(
+            if is_worth_retrying || error.kind() == ErrorKind::HistoryReset {
+                error
+            } else {
+                ended
+            },
+        )
     }
 
     async fn watch(&mut self) -> Result<Infallible> {
-        let request = self.client.watch(self.range.clone()).after(self.known.position.point).progress().notices();
-        let mut watch = if self.prev_kv { request.prev_kv() } else { request }.await?;
+        let request = self
+            .client
+            .watch(self.range.clone())
+            .after(self.known.position.point)
+            .progress()
+            .notices();
+        let mut watch = if self.prev_kv {
+            request.prev_kv()
+        } else {
+            request
+        }
+        .await?;
         loop {
             // Only now that the watcher exists: if the store is replaced after the check, its stream breaks again.
             self.check_history().await?;
@@ -162,7 +194,8 @@ impl Task {
         let Some(last) = self.known.position.last.clone() else {
             if !self.known.position.point.cluster.is_known() {
                 // The program began at a bare revision. Its next positions should name the cluster.
-                self.read(&self.range.covering().start().clone(), Revision::ZERO).await?;
+                self.read(&self.range.covering().start().clone(), Revision::ZERO)
+                    .await?;
             }
             return Ok(());
         };
@@ -170,20 +203,32 @@ impl Task {
             Err(error) if error.kind() == ErrorKind::Compacted => {
                 // Only the present is left, which contradicts the event unless it is the same or newer.
                 match self.read(&last.key, Revision::ZERO).await? {
-                    Some(now) => now.mod_revision() > last.revision || Some(digest_of(&now)) == last.digest,
+                    Some(now) => {
+                        now.mod_revision() > last.revision || Some(digest_of(&now)) == last.digest
+                    }
                     None => last.digest.is_none() || !self.has_vanished(&last.key).await?,
                 }
             }
             checked => checked?,
         };
-        if is_possible { Ok(()) } else { Err(self.known.contradicted(&last.key)) }
+        if is_possible {
+            Ok(())
+        } else {
+            Err(self.known.contradicted(&last.key))
+        }
     }
 
     async fn has_event(&mut self, event: &LastEvent) -> Result<bool> {
         // The position is compacted later than the event's revision.
-        match self.read(&event.key, self.known.position.revision()).await? {
+        match self
+            .read(&event.key, self.known.position.revision())
+            .await?
+        {
             // A deleted key is also missing from a history in which it never existed.
-            None if event.digest.is_none() => Ok(self.read(&event.key, event.revision.previous()).await?.is_some()),
+            None if event.digest.is_none() => Ok(self
+                .read(&event.key, event.revision.previous())
+                .await?
+                .is_some()),
             pair => Ok(pair.as_ref().map(digest_of) == event.digest),
         }
     }
@@ -191,7 +236,10 @@ impl Task {
     /// Returns whether a key that existed at the position is missing, although the store has no change of it since. Stentor
     /// knows that even of compacted revisions, and so wouldn't end the watch.
     async fn has_vanished(&mut self, key: &Bytes) -> Result<bool> {
-        let request = self.client.watch(KeyRange::key(key.clone())).after(self.known.position.point);
+        let request = self
+            .client
+            .watch(KeyRange::key(key.clone()))
+            .after(self.known.position.point);
         let first = async {
             let mut watch = request.own_stream().progress().await?;
             watch.control().request_progress();
@@ -199,7 +247,9 @@ impl Task {
         };
         // etcd may ignore the request.
         match timeout(LONGEST_PAUSE, first).await {
-            Ok(Ok(Some(WatchItem::Progress(unchanged)))) => Ok(self.read(key, unchanged).await?.is_none()),
+            Ok(Ok(Some(WatchItem::Progress(unchanged)))) => {
+                Ok(self.read(key, unchanged).await?.is_none())
+            }
             Ok(Err(error)) if error.kind() != ErrorKind::Compacted => Err(error),
             _ => Ok(false),
         }
@@ -207,10 +257,22 @@ impl Task {
 
     /// Reads a key from the position's cluster.
     async fn read(&mut self, key: &Bytes, revision: Revision) -> Result<Option<KeyValue>> {
-        let mut point = ReadPoint { revision, ..self.known.position.point };
-        let mut response = point.range(&self.client, &KeyInterval::key(key.clone()), Default::default()).await?;
+        let mut point = ReadPoint {
+            revision,
+            ..self.known.position.point
+        };
+        let mut response = point
+            .range(
+                &self.client,
+                &KeyInterval::key(key.clone()),
+                Default::default(),
+            )
+            .await?;
         self.known.position.point.cluster = point.cluster;
-        Ok(response.kvs.pop().map(|pair| self.client.namespace.pair(pair)))
+        Ok(response
+            .kvs
+            .pop()
+            .map(|pair| self.client.namespace.pair(pair)))
     }
 
     async fn interrupted(&self, error: Option<Error>, since: Instant) -> Result<()> {

@@ -38,6 +38,10 @@ pub struct Gap {
 
 impl fmt::Display for Gap {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "gap between revisions {} and {}: {:#}", self.after, self.until, self.cause)
+        write!(
+            f,
+            "gap between revisions {} and {}: {:#}",
+            self.after, self.until, self.cause
+        )
     }
 }

@@ -13,11 +13,20 @@ pub(super) struct Calls {
 
 impl Calls {
     pub(super) fn new(client: &Client) -> Calls {
-        Calls { client: client.clone(), cluster: KnownCluster::default() }
+        Calls {
+            client: client.clone(),
+            cluster: KnownCluster::default(),
+        }
     }
 
     pub(super) async fn resolve(&mut self, at: Option<Moment>) -> Result<ResolveResponse> {
-        self.call(Purpose::Call, ResolveRequest { at: at.map(Moment::to_wire) }).await
+        self.call(
+            Purpose::Call,
+            ResolveRequest {
+                at: at.map(Moment::to_wire),
+            },
+        )
+        .await
     }
 
     pub(super) async fn page<Q: Unary + Clone>(&mut self, request: &Q) -> Result<Q::Response> {
@@ -26,10 +35,18 @@ impl Calls {
 
     async fn call<Q: Unary>(&mut self, purpose: Purpose, request: Q) -> Result<Q::Response> {
         let core = &self.client.core;
-        let Completed { response, connection, .. } =
-            core.call(purpose, Retry::Always, request).await.map_err(explain)?;
+        let Completed {
+            response,
+            connection,
+            ..
+        } = core
+            .call(purpose, Retry::Always, request)
+            .await
+            .map_err(explain)?;
         let header = Q::header(&response).unwrap_or_default();
-        self.cluster.check(header.cluster_id).map_err(|error| error.at(&connection.endpoint))?;
+        self.cluster
+            .check(header.cluster_id)
+            .map_err(|error| error.at(&connection.endpoint))?;
         core.newest_revision.observe(revision(header.revision));
         Ok(response)
     }

@@ -79,6 +79,8 @@ impl Client {
     /// Returns the history of the store, to read keys by time and to restore them. See the module
     /// [`history`](crate::history) for an example.
     pub fn history(&self) -> History {
-        History { client: self.clone() }
+        History {
+            client: self.clone(),
+        }
     }
 }

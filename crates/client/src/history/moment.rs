@@ -40,7 +40,9 @@ impl Moment {
         let at = match self {
             Moment::Now => None,
             Moment::Revision(revision) => Some(At::Revision(revision.get())),
-            Moment::Time(time) => Some(At::UnixMs(time.duration_since(UNIX_EPOCH).map_or(0, millis))),
+            Moment::Time(time) => Some(At::UnixMs(
+                time.duration_since(UNIX_EPOCH).map_or(0, millis),
+            )),
             Moment::Ago(duration) => Some(At::AgoMs(millis(duration))),
         };
         historypb::Moment { at }
@@ -68,12 +70,20 @@ impl From<Stamp> for Moment {
 impl Stamp {
     /// Converts a field that a response must have.
     pub(super) fn read(stamp: Option<historypb::Stamp>) -> Result<Stamp> {
-        let stamp = stamp.ok_or_else(|| Error::with(ErrorKind::Protocol, "the revision of a moment is missing"))?;
-        Ok(Stamp { revision: revision(stamp.revision), time: time(stamp.unix_ms), is_reliable: !stamp.unreliable })
+        let stamp = stamp.ok_or_else(|| {
+            Error::with(ErrorKind::Protocol, "the revision of a moment is missing")
+        })?;
+        Ok(Stamp {
+            revision: revision(stamp.revision),
+            time: time(stamp.unix_ms),
+            is_reliable: !stamp.unreliable,
+        })
     }
 }
 
 /// Converts milliseconds since 1970, where 0 means unknown.
 pub(super) fn time(unix_ms: u64) -> Option<SystemTime> {
-    UNIX_EPOCH.checked_add(Duration::from_millis(unix_ms)).filter(|_| unix_ms != 0)
+    UNIX_EPOCH
+        .checked_add(Duration::from_millis(unix_ms))
+        .filter(|_| unix_ms != 0)
 }

@@ -1,4 +1,6 @@
-use stentor_proto::historypb::{self, ChangesRequest, DiffRequest, RangeAtRequest, VersionsRequest};
+use stentor_proto::historypb::{
+    self, ChangesRequest, DiffRequest, RangeAtRequest, VersionsRequest,
+};
 
 use crate::history::calls::Calls;
 use crate::history::version::without_key;
@@ -15,7 +17,12 @@ impl History {
     /// # Cancel safety
     /// Dropping the future cancels the request, which has no side effects.
     pub async fn resolve(&self, moment: impl Into<Moment>) -> Result<Stamp> {
-        Stamp::read(Calls::new(&self.client).resolve(Some(moment.into())).await?.at)
+        Stamp::read(
+            Calls::new(&self.client)
+                .resolve(Some(moment.into()))
+                .await?
+                .at,
+        )
     }
 
     /// Returns the oldest revision that can be read. It may differ between members.
@@ -44,16 +51,26 @@ impl History {
         let key = key.into_bytes();
         Scan::new(move |keys_only, output| async move {
             let namespace = calls.client.namespace.clone();
-            let mut request = VersionsRequest { key: namespace.key(key)?, keys_only, ..VersionsRequest::default() };
+            let mut request = VersionsRequest {
+                key: namespace.key(key)?,
+                keys_only,
+                ..VersionsRequest::default()
+            };
             loop {
                 let page = calls.page(&request).await?;
-                let versions = read_each(page.versions, |version| Version::read(version, &namespace))?;
+                let versions =
+                    read_each(page.versions, |version| Version::read(version, &namespace))?;
                 let last = versions.last().map(|version| version.kv.mod_revision());
                 output.send(versions).await?;
                 match last {
                     _ if !page.more => return Ok(()),
                     Some(last) => request.before_revision = last.get(),
-                    None => return Err(Error::with(ErrorKind::Protocol, "an empty page that is not the last one")),
+                    None => {
+                        return Err(Error::with(
+                            ErrorKind::Protocol,
+                            "an empty page that is not the last one",
+                        ));
+                    }
                 }
             }
         })
@@ -76,18 +93,28 @@ impl History {
             };
             let read = |change: historypb::Change| {
                 let version = Version::read(change.version.ok_or_else(without_key)?, &namespace)?;
-                Ok(Version { previous: change.prev_kv.map(|pair| namespace.pair(pair)), ..version })
+                Ok(Version {
+                    previous: change.prev_kv.map(|pair| namespace.pair(pair)),
+                    ..version
+                })
             };
             loop {
                 let page = calls.page(&request).await?;
                 let mut changes = read_each(page.changes, read)?;
-                changes.retain(|version| version.kv.mod_revision() > after && range.contains(version.kv.key()));
+                changes.retain(|version| {
+                    version.kv.mod_revision() > after && range.contains(version.kv.key())
+                });
                 output.send(changes).await?;
                 match page.next {
                     _ if !page.more => return Ok(()),
                     Some(next) if next.revision <= after.get() => return Ok(()),
                     Some(next) => request.start = Some(next),
-                    None => return Err(Error::with(ErrorKind::Protocol, "a page without a position")),
+                    None => {
+                        return Err(Error::with(
+                            ErrorKind::Protocol,
+                            "a page without a position",
+                        ));
+                    }
                 }
             }
         })
@@ -101,12 +128,21 @@ impl History {
             let namespace = calls.client.namespace.clone();
             for part in range.parts() {
                 let (key, range_end) = namespace.to_wire(&part)?;
-                let mut request = RangeAtRequest { key, range_end, keys_only, ..RangeAtRequest::default() };
+                let mut request = RangeAtRequest {
+                    key,
+                    range_end,
+                    keys_only,
+                    ..RangeAtRequest::default()
+                };
                 loop {
                     request.at = Some(at.to_wire());
                     let page = calls.page(&request).await?;
                     at = Stamp::read(page.at)?.into();
-                    output.send(read_each(page.versions, |version| Version::read(version, &namespace))?).await?;
+                    output
+                        .send(read_each(page.versions, |version| {
+                            Version::read(version, &namespace)
+                        })?)
+                        .await?;
                     if page.next_key.is_empty() {
                         break;
                     }
@@ -120,7 +156,12 @@ impl History {
     /// Reads the keys of a range whose value or lease differs between two moments, in key order. `to` may be earlier
     /// than `from`. A key that was changed and then changed back is left out; [`changes`](Self::changes) reports every
     /// change.
-    pub fn diff(&self, range: KeyRange, from: impl Into<Moment>, to: impl Into<Moment>) -> Scan<Difference> {
+    pub fn diff(
+        &self,
+        range: KeyRange,
+        from: impl Into<Moment>,
+        to: impl Into<Moment>,
+    ) -> Scan<Difference> {
         let mut calls = Calls::new(&self.client);
         let mut from = from.into();
         let mut to = to.into();
@@ -128,14 +169,23 @@ impl History {
             let namespace = calls.client.namespace.clone();
             for part in range.parts() {
                 let (key, range_end) = namespace.to_wire(&part)?;
-                let mut request = DiffRequest { key, range_end, keys_only, ..DiffRequest::default() };
+                let mut request = DiffRequest {
+                    key,
+                    range_end,
+                    keys_only,
+                    ..DiffRequest::default()
+                };
                 loop {
                     request.from = Some(from.to_wire());
                     request.to = Some(to.to_wire());
                     let page = calls.page(&request).await?;
                     from = Stamp::read(page.from)?.into();
                     to = Stamp::read(page.to)?.into();
-                    output.send(read_each(page.differences, |item| Difference::read(item, &namespace))?).await?;
+                    output
+                        .send(read_each(page.differences, |item| {
+                            Difference::read(item, &namespace)
+                        })?)
+                        .await?;
                     if page.next_key.is_empty() {
                         break;
                     }

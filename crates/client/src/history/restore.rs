@@ -36,15 +36,32 @@ impl History {
     ///
     /// # Cancel safety
     /// Dropping the future cancels the read, which has no side effects.
-    pub async fn plan_restore(&self, range: KeyRange, at: impl Into<Moment>) -> Result<RestorePlan> {
+    pub async fn plan_restore(
+        &self,
+        range: KeyRange,
+        at: impl Into<Moment>,
+    ) -> Result<RestorePlan> {
         let target = self.resolve(at).await?;
         if !target.is_reliable {
             return Err(Error::new(ErrorKind::UnreliableTime));
         }
         let base = self.resolve(Moment::Now).await?;
-        let (skipped, changes) = self.diff(range, base, target).read_all().await?.into_iter().partition(has_lease);
+        let (skipped, changes) = self
+            .diff(range, base, target)
+            .read_all()
+            .await?
+            .into_iter()
+            .partition(has_lease);
         let client = self.client.clone();
-        Ok(RestorePlan { client, base, target, changes, skipped, applied: 0, revision: base.revision })
+        Ok(RestorePlan {
+            client,
+            base,
+            target,
+            changes,
+            skipped,
+            applied: 0,
+            revision: base.revision,
+        })
     }
 }
 
@@ -112,7 +129,11 @@ impl RestorePlan {
                 }
                 Ok(outcome) => return Err(conflict(step, &outcome)),
                 Err(error) if step.len() > 1 && is_too_much(error.kind()) => {
-                    limit = if step.len() > BATCH { BATCH } else { step.len() / 2 };
+                    limit = if step.len() > BATCH {
+                        BATCH
+                    } else {
+                        step.len() / 2
+                    };
                 }
                 Err(error) => return Err(error),
             }
@@ -122,24 +143,37 @@ impl RestorePlan {
 
     /// Writes changes if none of their keys has changed. Otherwise, reads the revisions of the keys.
     async fn write(&self, step: &[Difference]) -> Result<TxnOutcome> {
-        let unchanged = |change: &Difference| txn::key(change.key()).mod_revision().eq(expected_revision(change));
+        let unchanged = |change: &Difference| {
+            txn::key(change.key())
+                .mod_revision()
+                .eq(expected_revision(change))
+        };
         let write = |change: &Difference| match change.after() {
             Some(version) => Op::from(txn::put(change.key(), version.kv.value())),
             None => Op::from(txn::delete(change.key())),
         };
         let read = |change: &Difference| txn::list(KeyRange::key(change.key())).keys_only();
         let request = self.client.txn().when_all(step.iter().map(unchanged));
-        request.then_all(step.iter().map(write)).or_else_all(step.iter().map(read)).await
+        request
+            .then_all(step.iter().map(write))
+            .or_else_all(step.iter().map(read))
+            .await
     }
 }
 
 fn has_lease(difference: &Difference) -> bool {
-    difference.before().into_iter().chain(difference.after()).any(|version| version.kv.lease().is_some())
+    difference
+        .before()
+        .into_iter()
+        .chain(difference.after())
+        .any(|version| version.kv.lease().is_some())
 }
 
 /// Returns the revision that the key had when the plan was made; zero if it was missing.
 fn expected_revision(change: &Difference) -> Revision {
-    change.before().map_or(Revision::ZERO, |version| version.kv.mod_revision())
+    change
+        .before()
+        .map_or(Revision::ZERO, |version| version.kv.mod_revision())
 }
 
 /// Returns how many of the first changes fit into one transaction, at least one.
@@ -147,7 +181,9 @@ fn fitting(changes: &[Difference], limit: usize) -> usize {
     let mut bytes = 0;
     let fits = |change: &&Difference| {
         // The key is part of the condition and of both branches.
-        bytes += OVERHEAD_BYTES + 3 * change.key().len() + change.after().map_or(0, |after| after.kv.value().len());
+        bytes += OVERHEAD_BYTES
+            + 3 * change.key().len()
+            + change.after().map_or(0, |after| after.kv.value().len());
         bytes <= BATCH_BYTES
     };
     changes.iter().take(limit).take_while(fits).count().max(1)
@@ -155,12 +191,16 @@ fn fitting(changes: &[Difference], limit: usize) -> usize {
 
 /// Creates the error for a transaction whose condition has failed.
 fn conflict(step: &[Difference], outcome: &TxnOutcome) -> Error {
-    let changed = step
-        .iter()
-        .zip(&outcome.results)
-        .find(|(change, now)| now.pair().map_or(Revision::ZERO, KeyValue::mod_revision) != expected_revision(change));
-    let key = changed.map_or("a key".to_owned(), |(change, _)| format!("\"{}\"", change.key().escape_ascii()));
-    Error::with_only(ErrorKind::Conflict, format!("{key} was changed after the restore was planned"))
+    let changed = step.iter().zip(&outcome.results).find(|(change, now)| {
+        now.pair().map_or(Revision::ZERO, KeyValue::mod_revision) != expected_revision(change)
+    });
+    let key = changed.map_or("a key".to_owned(), |(change, _)| {
+        format!("\"{}\"", change.key().escape_ascii())
+    });
+    Error::with_only(
+        ErrorKind::Conflict,
+        format!("{key} was changed after the restore was planned"),
+    )
 }
 
 impl fmt::Debug for RestorePlan {

@@ -28,12 +28,23 @@ type Start<T> = Box<dyn FnOnce(bool) -> Result<Feed<Vec<T>>> + Send + Sync>;
 
 impl<T> Scan<T> {
     /// Creates a scan of the pages that `read` sends. Its first argument says whether values are left out.
-    pub(super) fn new<F>(read: impl FnOnce(bool, Output<Vec<T>>) -> F + Send + Sync + 'static) -> Scan<T>
+    pub(super) fn new<F>(
+        read: impl FnOnce(bool, Output<Vec<T>>) -> F + Send + Sync + 'static,
+    ) -> Scan<T>
     where
         F: Future<Output = Result<()>> + Send + 'static,
     {
-        let start = Box::new(|keys_only| Ok(Feed::spawn(&runtime::current()?, 1, |output| read(keys_only, output))));
-        Scan { start: Some(start), keys_only: false, pages: None, page: Vec::new().into_iter() }
+        let start = Box::new(|keys_only| {
+            Ok(Feed::spawn(&runtime::current()?, 1, |output| {
+                read(keys_only, output)
+            }))
+        });
+        Scan {
+            start: Some(start),
+            keys_only: false,
+            pages: None,
+            page: Vec::new().into_iter(),
+        }
     }
 
     /// Leaves out the values. Has no effect after the read has started.
@@ -75,7 +86,9 @@ impl<T> Stream for Scan<T> {
             if let Some(item) = self.page.next() {
                 return Poll::Ready(Some(Ok(item)));
             }
-            let Some(pages) = &mut self.pages else { return Poll::Ready(None) };
+            let Some(pages) = &mut self.pages else {
+                return Poll::Ready(None);
+            };
             let Some(page) = ready!(pages.poll_next(cx)) else {
                 return Poll::Ready(None);
             };

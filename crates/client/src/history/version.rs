@@ -61,14 +61,21 @@ impl Version {
 }
 
 impl Difference {
-    pub(super) fn read(difference: historypb::Difference, namespace: &Namespace) -> Result<Difference> {
+    pub(super) fn read(
+        difference: historypb::Difference,
+        namespace: &Namespace,
+    ) -> Result<Difference> {
         let read = |version| Version::read(version, namespace);
         Ok(match (difference.before, difference.after) {
             (None, Some(after)) => Difference::Added(read(after)?),
-            (Some(before), Some(after)) => Difference::Changed { before: read(before)?, after: read(after)? },
-            (Some(before), None) => {
-                Difference::Removed { before: read(before)?, deletion: difference.deletion.map(read).transpose()? }
-            }
+            (Some(before), Some(after)) => Difference::Changed {
+                before: read(before)?,
+                after: read(after)?,
+            },
+            (Some(before), None) => Difference::Removed {
+                before: read(before)?,
+                deletion: difference.deletion.map(read).transpose()?,
+            },
             (None, None) => return Err(without_key()),
         })
     }
@@ -77,7 +84,9 @@ impl Difference {
     pub fn key(&self) -> &Bytes {
         let (Difference::Added(version)
         | Difference::Changed { after: version, .. }
-        | Difference::Removed { before: version, .. }) = self;
+        | Difference::Removed {
+            before: version, ..
+        }) = self;
         version.kv.key()
     }
 

@@ -90,8 +90,14 @@ impl Client {
     /// # }
     /// ```
     pub fn get(&self, key: impl IntoBytes) -> Get {
-        let request = RangeRequest { key: key.into_bytes(), ..RangeRequest::default() };
-        Get { client: self.clone(), request }
+        let request = RangeRequest {
+            key: key.into_bytes(),
+            ..RangeRequest::default()
+        };
+        Get {
+            client: self.clone(),
+            request,
+        }
     }
 
     /// Creates or changes a key.
@@ -104,7 +110,10 @@ impl Client {
     /// # }
     /// ```
     pub fn put(&self, key: impl IntoBytes, value: impl IntoBytes) -> Put {
-        Put { client: self.clone(), op: put(key, value) }
+        Put {
+            client: self.clone(),
+            op: put(key, value),
+        }
     }
 
     /// Deletes a key.
@@ -114,7 +123,11 @@ impl Client {
 
     /// Deletes all keys of a range atomically.
     pub fn delete_range(&self, range: KeyRange) -> Delete {
-        Delete { client: self.clone(), range, prev_kv: false }
+        Delete {
+            client: self.clone(),
+            range,
+            prev_kv: false,
+        }
     }
 }
 
@@ -137,13 +150,22 @@ impl Get {
         self.request.key = namespace.key(self.request.key)?;
         let minimum = core.newest_revision.get();
         loop {
-            let Completed { response, connection, .. } =
-                core.call(Purpose::Call, Retry::Always, self.request.clone()).await?;
+            let Completed {
+                response,
+                connection,
+                ..
+            } = core
+                .call(Purpose::Call, Retry::Always, self.request.clone())
+                .await?;
             let header = response.header.unwrap_or_default();
             let at = revision(header.revision);
             if at >= minimum {
                 core.newest_revision.observe(at);
-                return Ok(response.kvs.into_iter().next().map(|pair| namespace.pair(pair)));
+                return Ok(response
+                    .kvs
+                    .into_iter()
+                    .next()
+                    .map(|pair| namespace.pair(pair)));
             }
             if !self.request.serializable {
                 core.newest_revision.reset(at);
@@ -159,22 +181,34 @@ impl Get {
 impl Put {
     /// Deletes the key when this lease ends.
     pub fn lease(self, lease: impl Into<LeaseId>) -> Self {
-        Put { op: self.op.lease(lease), ..self }
+        Put {
+            op: self.op.lease(lease),
+            ..self
+        }
     }
 
     /// Keeps the current value, regardless of the given one, and changes only the lease. The key must exist.
     pub fn ignore_value(self) -> Self {
-        Put { op: self.op.ignore_value(), ..self }
+        Put {
+            op: self.op.ignore_value(),
+            ..self
+        }
     }
 
     /// Keeps the current lease. Otherwise, a put without a lease detaches the key from its lease. The key must exist.
     pub fn ignore_lease(self) -> Self {
-        Put { op: self.op.ignore_lease(), ..self }
+        Put {
+            op: self.op.ignore_lease(),
+            ..self
+        }
     }
 
     /// Also returns the previous pair.
     pub fn prev_kv(self) -> PutPrev {
-        PutPrev(Put { op: self.op.prev_kv(), ..self })
+        PutPrev(Put {
+            op: self.op.prev_kv(),
+            ..self
+        })
     }
 
     async fn send(self) -> Result<Revision> {
@@ -193,7 +227,10 @@ impl PutPrev {
         client.core.newest_revision.observe(revision);
         #[cfg(feature = "controller")]
         client.record_write(revision, [key]);
-        Ok(Written { revision, prev: response.prev_kv.map(|pair| client.namespace.pair(pair)) })
+        Ok(Written {
+            revision,
+            prev: response.prev_kv.map(|pair| client.namespace.pair(pair)),
+        })
     }
 }
 
@@ -205,10 +242,22 @@ impl Delete {
     }
 
     async fn send(self) -> Result<Deleted> {
-        let Delete { client, range, prev_kv } = self;
+        let Delete {
+            client,
+            range,
+            prev_kv,
+        } = self;
         if let [part] = &range.parts()[..] {
             let (key, range_end) = client.namespace.to_wire(part)?;
-            let response = client.core.write(DeleteRangeRequest { key, range_end, prev_kv }).await?.response;
+            let response = client
+                .core
+                .write(DeleteRangeRequest {
+                    key,
+                    range_end,
+                    prev_kv,
+                })
+                .await?
+                .response;
             let deleted = client.namespace.deleted(response);
             client.core.newest_revision.observe(deleted.revision);
             #[cfg(feature = "controller")]
@@ -219,10 +268,13 @@ impl Delete {
         }
         // A segment consists of two intervals. A transaction deletes them atomically.
         let step = delete_range(range);
-        let outcome = client.txn().then(if prev_kv { step.prev_kv() } else { step }).await?;
-        outcome
-            .into_deleted()
-            .ok_or_else(|| Error::unexpected("the response doesn't match a delete request").ambiguous())
+        let outcome = client
+            .txn()
+            .then(if prev_kv { step.prev_kv() } else { step })
+            .await?;
+        outcome.into_deleted().ok_or_else(|| {
+            Error::unexpected("the response doesn't match a delete request").ambiguous()
+        })
     }
 }
 

@@ -92,7 +92,12 @@ impl Client {
     /// # Ok(())
     /// # }
     /// ```
-    pub fn replace(&self, key: impl IntoBytes, value: impl IntoBytes, known: Revision) -> ConditionalPut {
+    pub fn replace(
+        &self,
+        key: impl IntoBytes,
+        value: impl IntoBytes,
+        known: Revision,
+    ) -> ConditionalPut {
         let key = key.into_bytes();
         let value = value.into_bytes();
         ConditionalPut {
@@ -108,7 +113,12 @@ impl Client {
 
     /// Deletes a key only if its [`mod_revision`](KeyValue::mod_revision) is still `known`.
     pub fn delete_unchanged(&self, key: impl IntoBytes, known: Revision) -> ConditionalDelete {
-        ConditionalDelete { client: self.clone(), key: key.into_bytes(), known, retry: false }
+        ConditionalDelete {
+            client: self.clone(),
+            key: key.into_bytes(),
+            known,
+            retry: false,
+        }
     }
 }
 
@@ -143,18 +153,31 @@ impl ConditionalPut {
     async fn send(self) -> Result<Swap> {
         let begun = Instant::now();
         let guard = key(&self.key).mod_revision().eq(self.known);
-        let txn = self.client.txn().when(guard).then(self.write).or_else(get(&self.key));
+        let txn = self
+            .client
+            .txn()
+            .when(guard)
+            .then(self.write)
+            .or_else(get(&self.key));
         let decide = |now: &Option<KeyValue>| match now {
-            Some(now) if self.unique && *now.value() == self.value => Some(Swap::Done(now.mod_revision())),
+            Some(now) if self.unique && *now.value() == self.value => {
+                Some(Swap::Done(now.mod_revision()))
+            }
             _ => None,
         };
         let creates = self.known == Revision::ZERO;
         match swap(txn, self.retry && !creates, decide).await {
             // A create is not retried. The key is read instead, if there is time left.
             Err(error) if error.may_have_applied() && creates && self.retry && self.unique => {
-                let left = self.client.core.call_timeout.map(|timeout| timeout.saturating_sub(begun.elapsed()));
+                let left = self
+                    .client
+                    .core
+                    .call_timeout
+                    .map(|timeout| timeout.saturating_sub(begun.elapsed()));
                 let now = within(left, self.client.get(&self.key).into_future()).await;
-                now.and_then(Result::ok).and_then(|now| decide(&now)).ok_or(error)
+                now.and_then(Result::ok)
+                    .and_then(|now| decide(&now))
+                    .ok_or(error)
             }
             swapped => swapped,
         }
@@ -172,10 +195,18 @@ impl ConditionalDelete {
     async fn send(self) -> Result<Swap> {
         let known = self.known;
         if known == Revision::ZERO {
-            return Err(Error::with(ErrorKind::InvalidArgument, "a key that does not exist cannot be removed"));
+            return Err(Error::with(
+                ErrorKind::InvalidArgument,
+                "a key that does not exist cannot be removed",
+            ));
         }
         let guard = key(&self.key).mod_revision().eq(known);
-        let txn = self.client.txn().when(guard).then(delete(&self.key)).or_else(get(self.key));
+        let txn = self
+            .client
+            .txn()
+            .when(guard)
+            .then(delete(&self.key))
+            .or_else(get(self.key));
         swap(txn, self.retry, |now| match now {
             // The key has existed since before, so no attempt has deleted it or can still do so.
             Some(now) if now.create_revision() <= known => Some(Swap::Lost(Some(now.clone()))),
@@ -186,9 +217,20 @@ impl ConditionalDelete {
 }
 
 /// Runs the transaction. `decide` derives the result of an earlier attempt from the current pair.
-async fn swap(txn: Txn, retry: bool, decide: impl FnOnce(&Option<KeyValue>) -> Option<Swap>) -> Result<Swap> {
-    let CompletedTxn { outcome, maybe_applied_before, endpoint } =
-        if retry { txn.send_guarded().await? } else { txn.send_once().await? };
+async fn swap(
+    txn: Txn,
+    retry: bool,
+    decide: impl FnOnce(&Option<KeyValue>) -> Option<Swap>,
+) -> Result<Swap> {
+    let CompletedTxn {
+        outcome,
+        maybe_applied_before,
+        endpoint,
+    } = if retry {
+        txn.send_guarded().await?
+    } else {
+        txn.send_once().await?
+    };
     if outcome.succeeded {
         return Ok(Swap::Done(outcome.revision));
     }

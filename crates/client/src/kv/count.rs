@@ -24,7 +24,11 @@ pub struct Count {
 impl Client {
     /// Counts the keys in a range without transferring them.
     pub fn count(&self, range: KeyRange) -> Count {
-        Count { client: self.clone(), range, at: Revision::ZERO }
+        Count {
+            client: self.clone(),
+            range,
+            at: Revision::ZERO,
+        }
     }
 }
 
@@ -36,7 +40,10 @@ impl Count {
     }
 
     async fn send(self) -> Result<u64> {
-        let options = RangeRequest { count_only: true, ..RangeRequest::default() };
+        let options = RangeRequest {
+            count_only: true,
+            ..RangeRequest::default()
+        };
         ReadPoint::with_retries(self.at, async |mut point| {
             let mut count = 0;
             for part in self.range.parts() {

@@ -59,7 +59,10 @@ impl Client {
             after: None,
             request: RangeRequest::default(),
         };
-        ListBuilder { options, at: Revision::ZERO }
+        ListBuilder {
+            options,
+            at: Revision::ZERO,
+        }
     }
 }
 
@@ -130,12 +133,23 @@ impl ListBuilder {
     /// # Cancel safety
     /// The same as for the list.
     pub async fn last(self) -> Result<Option<KeyValue>> {
-        let ListOptions { client, request, .. } = &self.options;
-        let options = RangeRequest { limit: 1, sort_order: SortOrder::Descend as i32, ..request.clone() };
+        let ListOptions {
+            client, request, ..
+        } = &self.options;
+        let options = RangeRequest {
+            limit: 1,
+            sort_order: SortOrder::Descend as i32,
+            ..request.clone()
+        };
         ReadPoint::with_retries(self.at, async |mut point| {
             let mut last = None;
             for part in self.options.parts() {
-                last = point.range(client, &part, options.clone()).await?.kvs.pop().or(last);
+                last = point
+                    .range(client, &part, options.clone())
+                    .await?
+                    .kvs
+                    .pop()
+                    .or(last);
             }
             Ok(last.map(|pair| client.namespace.pair(pair)))
         })
@@ -150,4 +164,7 @@ impl ListBuilder {
 
 awaitable!(ListBuilder::read -> Listing);
 
-debug_fields!(ListBuilder { range: options.range, at });
+debug_fields!(ListBuilder {
+    range: options.range,
+    at
+});

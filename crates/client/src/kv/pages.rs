@@ -56,11 +56,25 @@ impl ListOptions {
     /// revision.
     pub(super) fn parts(&self) -> Vec<KeyInterval> {
         let parts = self.range.parts();
-        let Some(last) = &self.after else { return parts };
+        let Some(last) = &self.after else {
+            return parts;
+        };
         let next = next_key(last);
         let rest = parts.into_iter().filter(|part| !part.ends_before(&next));
-        let rest: Vec<_> = rest.map(|part| if part.start() <= last { after(last, &part) } else { part }).collect();
-        if rest.is_empty() { vec![KeyInterval::interval(next.clone(), next)] } else { rest }
+        let rest: Vec<_> = rest
+            .map(|part| {
+                if part.start() <= last {
+                    after(last, &part)
+                } else {
+                    part
+                }
+            })
+            .collect();
+        if rest.is_empty() {
+            vec![KeyInterval::interval(next.clone(), next)]
+        } else {
+            rest
+        }
     }
 }
 
@@ -86,7 +100,14 @@ const FEWER: usize = 10;
 impl Pages {
     pub(super) fn new(options: ListOptions, point: ReadPoint) -> Pages {
         let rest = options.parts().into();
-        Pages { options, rest, point, pair_bytes: None, has_more: false, pending: None }
+        Pages {
+            options,
+            rest,
+            point,
+            pair_bytes: None,
+            has_more: false,
+            pending: None,
+        }
     }
 
     /// Returns the next page, or `None` after the last. There is at least one page, which may be empty. An error is the
@@ -118,21 +139,38 @@ impl Pages {
                 pairs.extend(page?);
             }
         }
-        Ok(Listing::new(pairs, self.point.revision, self.point.cluster.id(), self.has_more))
+        Ok(Listing::new(
+            pairs,
+            self.point.revision,
+            self.point.cluster.id(),
+            self.has_more,
+        ))
     }
 
     /// Returns the next request, or `None` at the end.
     fn next_request(&self) -> Option<PageRequest> {
-        let options = RangeRequest { revision: self.point.revision.get(), ..self.options.request.clone() };
+        let options = RangeRequest {
+            revision: self.point.revision.get(),
+            ..self.options.request.clone()
+        };
         let client = self.options.client.clone();
         let part = self.rest.front()?.clone();
-        Some(PageRequest { client, part, options, entries: self.next_entries() })
+        Some(PageRequest {
+            client,
+            part,
+            options,
+            entries: self.next_entries(),
+        })
     }
 
     /// Returns the number of pairs to request next.
     fn next_entries(&self) -> usize {
-        let fitting = self.pair_bytes.map_or(FIRST_PAGE_ENTRIES, |bytes| PAGE_BYTES / bytes.max(1));
-        fitting.min(self.options.limit).clamp(1, self.options.page_entries)
+        let fitting = self
+            .pair_bytes
+            .map_or(FIRST_PAGE_ENTRIES, |bytes| PAGE_BYTES / bytes.max(1));
+        fitting
+            .min(self.options.limit)
+            .clamp(1, self.options.page_entries)
     }
 
     /// Processes a response and returns its page, or `None` if the request must be repeated.
@@ -151,14 +189,21 @@ impl Pages {
             }
             Ok(response) => response,
         };
-        let bytes: usize = response.kvs.iter().map(|kv| kv.key.len() + kv.value.len()).sum();
+        let bytes: usize = response
+            .kvs
+            .iter()
+            .map(|kv| kv.key.len() + kv.value.len())
+            .sum();
         self.pair_bytes = bytes.checked_div(response.kvs.len()).or(self.pair_bytes);
         let mut pairs = client.namespace.pairs(response.kvs);
         let part = self.rest.pop_front();
         if response.more {
             let (Some(part), Some(last)) = (part, pairs.last()) else {
                 self.rest.clear();
-                return Some(Err(Error::with(ErrorKind::Protocol, "an empty page that is not the last one")));
+                return Some(Err(Error::with(
+                    ErrorKind::Protocol,
+                    "an empty page that is not the last one",
+                )));
             };
             self.rest.push_front(after(last.key(), &part));
         }
@@ -176,18 +221,33 @@ impl Pages {
 impl PageRequest {
     async fn send(self) -> PageResult {
         let (key, range_end) = self.client.namespace.to_wire(&self.part)?;
-        let request = RangeRequest { key, range_end, ..self.options };
+        let request = RangeRequest {
+            key,
+            range_end,
+            ..self.options
+        };
         let tries = AtomicU32::new(0);
         let send = |channel, head| {
             let fewer = FEWER.saturating_pow(tries.fetch_add(1, Ordering::Relaxed));
             let limit = i64::try_from((self.entries / fewer).max(1)).unwrap_or(i64::MAX);
-            grpc::unary(channel, head, Arc::new(RangeRequest { limit, ..request.clone() }))
+            grpc::unary(
+                channel,
+                head,
+                Arc::new(RangeRequest {
+                    limit,
+                    ..request.clone()
+                }),
+            )
         };
         let core = &self.client.core;
         let _turn = core.turn(Purpose::Bulk, core.call_timeout).await?;
         let timeouts = core.timeouts().for_page();
-        core.call_with(Plan::new::<RangeRequest>(Purpose::Bulk, Retry::Always, timeouts), send, |page| page.header)
-            .await
+        core.call_with(
+            Plan::new::<RangeRequest>(Purpose::Bulk, Retry::Always, timeouts),
+            send,
+            |page| page.header,
+        )
+        .await
     }
 }
 
@@ -236,4 +296,7 @@ impl FusedStream for Pages {
     }
 }
 
-debug_fields!(Pages { rest, revision: point.revision });
+debug_fields!(Pages {
+    rest,
+    revision: point.revision
+});

@@ -46,8 +46,16 @@ impl Client {
         K: IntoBytes,
         V: IntoBytes,
     {
-        let pairs = pairs.into_iter().map(|(key, value)| (key.into_bytes(), value.into_bytes())).collect();
-        PutAll { client: self.clone(), pairs, lease: None, batch: BATCH }
+        let pairs = pairs
+            .into_iter()
+            .map(|(key, value)| (key.into_bytes(), value.into_bytes()))
+            .collect();
+        PutAll {
+            client: self.clone(),
+            pairs,
+            lease: None,
+            batch: BATCH,
+        }
     }
 }
 
@@ -108,7 +116,9 @@ awaitable!(PutAll::send -> Revision);
 
 impl fmt::Debug for PutAll {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("PutAll").field("pairs", &self.pairs.len()).finish_non_exhaustive()
+        f.debug_struct("PutAll")
+            .field("pairs", &self.pairs.len())
+            .finish_non_exhaustive()
     }
 }
 
@@ -117,7 +127,10 @@ mod tests {
     use super::*;
 
     fn pair(key: &'static str, bytes: usize) -> (Bytes, Bytes) {
-        (Bytes::from_static(key.as_bytes()), Bytes::from(vec![b'x'; bytes]))
+        (
+            Bytes::from_static(key.as_bytes()),
+            Bytes::from(vec![b'x'; bytes]),
+        )
     }
 
     #[test]
@@ -125,9 +138,17 @@ mod tests {
         let small = [pair("a", 1), pair("b", 1), pair("c", 1)];
         assert_eq!(fitting(&small, 2), 2);
         assert_eq!(fitting(&small, 9), 3);
-        let large = [pair("a", BATCH_BYTES / 2), pair("b", BATCH_BYTES / 2), pair("c", 1)];
+        let large = [
+            pair("a", BATCH_BYTES / 2),
+            pair("b", BATCH_BYTES / 2),
+            pair("c", 1),
+        ];
         assert_eq!(fitting(&large, 9), 1, "their keys take space too");
         assert_eq!(fitting(&[pair("a", 2 * BATCH_BYTES), pair("b", 1)], 9), 1);
-        assert_eq!(fitting(&[pair("a", 1), pair("b", 1), pair("a", 2)], 9), 2, "a transaction can put a key only once");
+        assert_eq!(
+            fitting(&[pair("a", 1), pair("b", 1), pair("a", 2)], 9),
+            2,
+            "a transaction can put a key only once"
+        );
     }
 }

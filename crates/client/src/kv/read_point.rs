@@ -22,7 +22,10 @@ impl ReadPoint {
     /// Creates a point in the history of a known cluster. If another cluster responds, a read or watch from there fails
     /// with [`HistoryReset`](ErrorKind::HistoryReset).
     pub fn in_cluster(revision: Revision, cluster_id: u64) -> ReadPoint {
-        ReadPoint { revision, cluster: KnownCluster::new(cluster_id) }
+        ReadPoint {
+            revision,
+            cluster: KnownCluster::new(cluster_id),
+        }
     }
 
     /// Returns the revision.
@@ -38,13 +41,19 @@ impl ReadPoint {
 
 impl From<Revision> for ReadPoint {
     fn from(revision: Revision) -> ReadPoint {
-        ReadPoint { revision, cluster: KnownCluster::default() }
+        ReadPoint {
+            revision,
+            cluster: KnownCluster::default(),
+        }
     }
 }
 
 impl From<&Listing> for ReadPoint {
     fn from(list: &Listing) -> ReadPoint {
-        ReadPoint { revision: list.revision(), cluster: KnownCluster::new(list.cluster_id()) }
+        ReadPoint {
+            revision: list.revision(),
+            cluster: KnownCluster::new(list.cluster_id()),
+        }
     }
 }
 
@@ -60,13 +69,17 @@ const RESTARTS: usize = 5;
 impl ReadPoint {
     /// Runs a read that consists of several requests. If compaction has removed its revision, starts again at a newer
     /// one, unless the program has requested this revision.
-    pub(crate) async fn with_retries<T, F>(revision: Revision, read: impl Fn(ReadPoint) -> F) -> Result<T>
+    pub(crate) async fn with_retries<T, F>(
+        revision: Revision,
+        read: impl Fn(ReadPoint) -> F,
+    ) -> Result<T>
     where
         F: Future<Output = Result<T>>,
     {
         for _ in 0..RESTARTS {
             match read(revision.into()).await {
-                Err(error) if revision == Revision::ZERO && error.kind() == ErrorKind::Compacted => {}
+                Err(error)
+                    if revision == Revision::ZERO && error.kind() == ErrorKind::Compacted => {}
                 other => return other,
             }
         }
@@ -81,8 +94,16 @@ impl ReadPoint {
         options: RangeRequest,
     ) -> Result<RangeResponse> {
         let (key, range_end) = client.namespace.to_wire(part)?;
-        let request = RangeRequest { key, range_end, revision: self.revision.get(), ..options };
-        let completed = client.core.call(Purpose::Call, Retry::Always, request).await;
+        let request = RangeRequest {
+            key,
+            range_end,
+            revision: self.revision.get(),
+            ..options
+        };
+        let completed = client
+            .core
+            .call(Purpose::Call, Retry::Always, request)
+            .await;
         self.check(client, completed)
     }
 
@@ -92,9 +113,15 @@ impl ReadPoint {
         client: &Client,
         completed: Result<Completed<RangeResponse>>,
     ) -> Result<RangeResponse> {
-        let Completed { response, connection, .. } = completed.map_err(|error| self.explain(error))?;
+        let Completed {
+            response,
+            connection,
+            ..
+        } = completed.map_err(|error| self.explain(error))?;
         let header = response.header.unwrap_or_default();
-        self.cluster.check(header.cluster_id).map_err(|error| error.at(&connection.endpoint))?;
+        self.cluster
+            .check(header.cluster_id)
+            .map_err(|error| error.at(&connection.endpoint))?;
         let at = revision(header.revision);
         client.core.newest_revision.observe(at);
         if self.revision == Revision::ZERO {
@@ -108,7 +135,10 @@ impl ReadPoint {
         if error.kind() != ErrorKind::FutureRevision || !self.cluster.is_known() {
             return error;
         }
-        let text = format!("the store has not reached revision {}, of which it was read", self.revision);
+        let text = format!(
+            "the store has not reached revision {}, of which it was read",
+            self.revision
+        );
         Error::history_reset(0, text).instead_of(error)
     }
 }

@@ -6,13 +6,16 @@ use bytes::Bytes;
 use stentor_proto::debug_fields;
 use stentor_proto::etcdserverpb::lease_client::LeaseClient;
 use stentor_proto::etcdserverpb::{
-    LeaseGrantRequest, LeaseKeepAliveRequest, LeaseLeasesRequest, LeaseRevokeRequest, LeaseTimeToLiveRequest,
+    LeaseGrantRequest, LeaseKeepAliveRequest, LeaseLeasesRequest, LeaseRevokeRequest,
+    LeaseTimeToLiveRequest,
 };
 use tokio::time::Instant;
 use tonic::{Request, Status};
 
 use crate::awaitable::awaitable;
-use crate::transport::{Completed, Core, Plan, Purpose, Retry, Timeouts, bounded, require_leader, stub};
+use crate::transport::{
+    Completed, Core, Plan, Purpose, Retry, Timeouts, bounded, require_leader, stub,
+};
 use crate::{Client, Error, LeaseId, Result};
 
 /// Request for a new lease; see [`Client::lease_grant`]. Await it to send it.
@@ -89,7 +92,13 @@ impl Client {
     /// # }
     /// ```
     pub fn lease_grant(&self, ttl: Duration) -> LeaseGrant {
-        LeaseGrant { client: self.clone(), request: LeaseGrantRequest { ttl: whole_seconds(ttl), id: 0 } }
+        LeaseGrant {
+            client: self.clone(),
+            request: LeaseGrantRequest {
+                ttl: whole_seconds(ttl),
+                id: 0,
+            },
+        }
     }
 
     /// Revokes a lease, and deletes its keys atomically.
@@ -119,8 +128,14 @@ impl Client {
 
     /// Returns the remaining time of a lease, or `None` if it doesn't exist.
     pub fn lease_time_to_live(&self, lease: impl Into<LeaseId>) -> TimeToLive {
-        let request = LeaseTimeToLiveRequest { id: lease.into().get(), keys: false };
-        TimeToLive { client: self.clone(), request }
+        let request = LeaseTimeToLiveRequest {
+            id: lease.into().get(),
+            keys: false,
+        };
+        TimeToLive {
+            client: self.clone(),
+            request,
+        }
     }
 
     /// Returns the ids of all leases.
@@ -132,7 +147,11 @@ impl Client {
     /// Dropping the future cancels the request, which has no side effects.
     pub async fn lease_list(&self) -> Result<Vec<LeaseId>> {
         let response = self.read(LeaseLeasesRequest {}).await?;
-        Ok(response.leases.into_iter().filter_map(|lease| LeaseId::new(lease.id)).collect())
+        Ok(response
+            .leases
+            .into_iter()
+            .filter_map(|lease| LeaseId::new(lease.id))
+            .collect())
     }
 }
 
@@ -149,14 +168,36 @@ impl LeaseGrant {
 
     /// Grants the lease. Also returns when the successful request was sent.
     pub(super) async fn grant(self) -> Result<(Granted, Instant)> {
-        let retry = if self.request.id == 0 { Retry::Always } else { Retry::IfNotApplied };
-        let Completed { response, connection, sent, .. } =
-            self.client.core.call(Purpose::Lease, retry, self.request).await?;
+        let retry = if self.request.id == 0 {
+            Retry::Always
+        } else {
+            Retry::IfNotApplied
+        };
+        let Completed {
+            response,
+            connection,
+            sent,
+            ..
+        } = self
+            .client
+            .core
+            .call(Purpose::Lease, retry, self.request)
+            .await?;
         let id = LeaseId::new(response.id).ok_or_else(|| {
             let error = Error::unexpected("the granted lease has no ID").at(&connection.endpoint);
-            if retry == Retry::Always { error } else { error.ambiguous() }
+            if retry == Retry::Always {
+                error
+            } else {
+                error.ambiguous()
+            }
         })?;
-        Ok((Granted { id, ttl: from_seconds(response.ttl) }, sent))
+        Ok((
+            Granted {
+                id,
+                ttl: from_seconds(response.ttl),
+            },
+            sent,
+        ))
     }
 }
 
@@ -170,13 +211,19 @@ impl TimeToLive {
     async fn send(self) -> Result<Option<LeaseInfo>> {
         let response = self.client.read(self.request).await?;
         // A missing lease has a TTL of -1. The remaining time of an expiring one can be negative.
-        let (Some(id), true) = (LeaseId::new(response.id), response.granted_ttl > 0) else { return Ok(None) };
+        let (Some(id), true) = (LeaseId::new(response.id), response.granted_ttl > 0) else {
+            return Ok(None);
+        };
         let namespace = &self.client.namespace;
         Ok(Some(LeaseInfo {
             id,
             remaining: from_seconds(response.ttl),
             granted: from_seconds(response.granted_ttl),
-            keys: response.keys.iter().filter_map(|key| namespace.seen(key)).collect(),
+            keys: response
+                .keys
+                .iter()
+                .filter_map(|key| namespace.seen(key))
+                .collect(),
         }))
     }
 }
@@ -197,17 +244,30 @@ impl Core {
         let send = |channel, head: Request<()>| async move {
             let mut requests = head.map(|()| tokio_stream::once(request));
             require_leader(&mut requests);
-            let mut responses = stub!(LeaseClient<_>, channel).lease_keep_alive(requests).await?.into_inner();
-            responses.message().await?.ok_or_else(|| Status::internal("the server ended the stream of renewals"))
+            let mut responses = stub!(LeaseClient<_>, channel)
+                .lease_keep_alive(requests)
+                .await?
+                .into_inner();
+            responses
+                .message()
+                .await?
+                .ok_or_else(|| Status::internal("the server ended the stream of renewals"))
         };
         let plan = Plan::new::<LeaseKeepAliveRequest>(Purpose::Lease, Retry::Always, timeouts);
-        let Completed { response, sent, .. } = self.call_with(plan, send, |response| response.header).await?;
-        Ok(Renewed { ttl: from_seconds(response.ttl), sent })
+        let Completed { response, sent, .. } = self
+            .call_with(plan, send, |response| response.header)
+            .await?;
+        Ok(Renewed {
+            ttl: from_seconds(response.ttl),
+            sent,
+        })
     }
 
     pub(super) async fn revoke(&self, lease: LeaseId) -> Result<()> {
         let request = LeaseRevokeRequest { id: lease.get() };
-        self.call(Purpose::Lease, Retry::IfNotApplied, request).await.map(drop)
+        self.call(Purpose::Lease, Retry::IfNotApplied, request)
+            .await
+            .map(drop)
     }
 }
 

@@ -67,7 +67,10 @@ impl Client {
     /// # }
     /// ```
     pub fn lease(&self, ttl: Duration) -> LeaseBuilder {
-        LeaseBuilder { client: self.clone(), grant: self.lease_grant(ttl) }
+        LeaseBuilder {
+            client: self.clone(),
+            grant: self.lease_grant(ttl),
+        }
     }
 }
 
@@ -84,7 +87,12 @@ impl LeaseBuilder {
         let (granted, sent) = self.grant.grant().await?;
         let (task, keeper) = Keeper::new(self.client.shared_core.clone(), granted, sent, guard);
         self.client.core.runtime().spawn(task.run());
-        Ok(Lease(Arc::new(Inner { granted, client: self.client, keeper, claims: Claims::default() })))
+        Ok(Lease(Arc::new(Inner {
+            granted,
+            client: self.client,
+            keeper,
+            claims: Claims::default(),
+        })))
     }
 }
 
@@ -111,7 +119,9 @@ impl Lease {
 
     /// Returns how long the lease is certain to live; zero if that is unknown.
     pub fn remaining(&self) -> Duration {
-        let LeaseState::Alive { valid_until } = self.state() else { return Duration::ZERO };
+        let LeaseState::Alive { valid_until } = self.state() else {
+            return Duration::ZERO;
+        };
         Instant::from_std(valid_until) - Instant::now()
     }
 
@@ -179,7 +189,9 @@ impl Lease {
     /// # Cancel safety
     /// This method is cancel safe.
     pub fn doubted(&self) -> impl Future<Output = LeaseState> + Send + use<> {
-        let mut doubts = self.changes().filter(|state| future::ready(!matches!(state, LeaseState::Alive { .. })));
+        let mut doubts = self
+            .changes()
+            .filter(|state| future::ready(!matches!(state, LeaseState::Alive { .. })));
         async move { doubts.next().await.unwrap_or(CLOSED) }
     }
 
@@ -195,9 +207,14 @@ impl Lease {
     pub async fn revoke(&self) -> Result<()> {
         runtime::current()?;
         self.0.keeper.revoke_requested.send_replace(true);
-        let loss = within(self.0.client.core.call_timeout, self.lost()).await.ok_or_else(|| {
-            Error::with(ErrorKind::Ambiguous, "the lease was not revoked in time, but is no longer renewed")
-        })?;
+        let loss = within(self.0.client.core.call_timeout, self.lost())
+            .await
+            .ok_or_else(|| {
+                Error::with(
+                    ErrorKind::Ambiguous,
+                    "the lease was not revoked in time, but is no longer renewed",
+                )
+            })?;
         match loss {
             LeaseLoss::Closed => Err(Error::closed()),
             LeaseLoss::Gone | LeaseLoss::Revoked => Ok(()),
@@ -228,6 +245,9 @@ awaitable!(LeaseBuilder::start -> Lease);
 
 impl fmt::Debug for Lease {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Lease").field("id", &self.id()).field("state", &self.state()).finish_non_exhaustive()
+        f.debug_struct("Lease")
+            .field("id", &self.id())
+            .field("state", &self.state())
+            .finish_non_exhaustive()
     }
 }

@@ -37,16 +37,43 @@ type Call = BoxFuture<'static, Result<Renewed>>;
 const SHORTEST_TRY: Duration = Duration::from_millis(250);
 
 impl Keeper {
-    pub(super) fn new(core: Arc<Core>, granted: Granted, sent: Instant, guard: LeaseGuard) -> (Keeper, KeeperHandle) {
+    pub(super) fn new(
+        core: Arc<Core>,
+        granted: Granted,
+        sent: Instant,
+        guard: LeaseGuard,
+    ) -> (Keeper, KeeperHandle) {
         let renewal = Renewal::new(granted.ttl, sent, core.fork_random());
         let validity = watch::Sender::new(renewal.validity());
         let (sender, revoke_requested) = watch::channel(false);
-        let keeper = KeeperHandle { validity: validity.subscribe(), revoke_requested: sender };
+        let keeper = KeeperHandle {
+            validity: validity.subscribe(),
+            revoke_requested: sender,
+        };
         // If a member doesn't respond, there must be time to try several others.
-        let silence = core.pool.try_timeout().min((granted.ttl / 10).max(SHORTEST_TRY));
-        let timeouts = Timeouts { call: Some(granted.ttl.max(silence)), limit: Limit::Whole, silence };
+        let silence = core
+            .pool
+            .try_timeout()
+            .min((granted.ttl / 10).max(SHORTEST_TRY));
+        let timeouts = Timeouts {
+            call: Some(granted.ttl.max(silence)),
+            limit: Limit::Whole,
+            silence,
+        };
         let pauses = core.backoff.start();
-        (Keeper { core, id: granted.id, timeouts, pauses, renewal, validity, revoke_requested, _guard: guard }, keeper)
+        (
+            Keeper {
+                core,
+                id: granted.id,
+                timeouts,
+                pauses,
+                renewal,
+                validity,
+                revoke_requested,
+                _guard: guard,
+            },
+            keeper,
+        )
     }
 
     pub(super) async fn run(mut self) {
@@ -96,7 +123,9 @@ impl Keeper {
                 self.pauses.reset();
                 self.renewal.confirmed(sent, ttl);
             }
-            Err(error) if error.kind() == ErrorKind::LeaseNotFound => self.renewal.lost(LeaseLoss::Gone),
+            Err(error) if error.kind() == ErrorKind::LeaseNotFound => {
+                self.renewal.lost(LeaseLoss::Gone)
+            }
             Err(error) => {
                 tracing::debug!(lease = %self.id, error = format_args!("{error:#}"), "lease not renewed");
                 let pause = self.core.pause(&mut self.pauses);
@@ -114,9 +143,13 @@ impl Keeper {
         loop {
             match self.core.revoke(self.id).await {
                 Ok(()) => return self.lost(LeaseLoss::Revoked),
-                Err(error) if error.kind() == ErrorKind::LeaseNotFound => return self.lost(LeaseLoss::Revoked),
+                Err(error) if error.kind() == ErrorKind::LeaseNotFound => {
+                    return self.lost(LeaseLoss::Revoked);
+                }
                 Err(error) if error.kind() == ErrorKind::Closed => return,
-                Err(error) => tracing::debug!(lease = %self.id, error = format_args!("{error:#}"), "lease not revoked"),
+                Err(error) => {
+                    tracing::debug!(lease = %self.id, error = format_args!("{error:#}"), "lease not revoked")
+                }
             }
             let pause = self.core.pause(&mut self.pauses);
             tokio::select! {

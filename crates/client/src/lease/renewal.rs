@@ -80,7 +80,9 @@ impl Validity {
     pub(super) fn state(&self, now: Instant) -> LeaseState {
         match self.phase {
             Phase::Lost(loss) => LeaseState::Lost(loss),
-            Phase::Kept if now < self.valid_until => LeaseState::Alive { valid_until: self.valid_until.into_std() },
+            Phase::Kept if now < self.valid_until => LeaseState::Alive {
+                valid_until: self.valid_until.into_std(),
+            },
             Phase::Kept | Phase::Ending => LeaseState::Doubtful,
         }
     }
@@ -93,8 +95,18 @@ impl Validity {
 impl Renewal {
     /// Creates the state of a new lease. `sent` is the time at which the grant was requested.
     pub(super) fn new(ttl: Duration, sent: Instant, random: Random) -> Renewal {
-        let validity = Validity { valid_until: sent + ttl, phase: Phase::Kept };
-        let mut renewal = Renewal { ttl, validity, due: sent, under_way: false, doubt_reported: false, random };
+        let validity = Validity {
+            valid_until: sent + ttl,
+            phase: Phase::Kept,
+        };
+        let mut renewal = Renewal {
+            ttl,
+            validity,
+            due: sent,
+            under_way: false,
+            doubt_reported: false,
+            random,
+        };
         renewal.due = sent + renewal.interval();
         renewal
     }
@@ -191,11 +203,29 @@ mod tests {
         let start = Instant::now();
         let mut renewal = granted(start);
         let due = renewal.wake().unwrap();
-        assert!(due > start + seconds(9) && due <= start + seconds(10), "{:?}", due - start);
+        assert!(
+            due > start + seconds(9) && due <= start + seconds(10),
+            "{:?}",
+            due - start
+        );
         assert_eq!(renewal.tick(due - seconds(1)), Tick::default());
-        assert_eq!(renewal.tick(due), Tick { send: true, report_doubt: false });
-        assert_eq!(renewal.tick(due), Tick::default(), "a renewal is already in flight");
-        assert_eq!(renewal.wake(), Some(start + TTL), "the lease becomes doubtful at that time");
+        assert_eq!(
+            renewal.tick(due),
+            Tick {
+                send: true,
+                report_doubt: false
+            }
+        );
+        assert_eq!(
+            renewal.tick(due),
+            Tick::default(),
+            "a renewal is already in flight"
+        );
+        assert_eq!(
+            renewal.wake(),
+            Some(start + TTL),
+            "the lease becomes doubtful at that time"
+        );
         renewal.confirmed(due, TTL);
         let next = renewal.wake().unwrap();
         assert!(next > due + seconds(9) && next <= due + seconds(10));
@@ -210,9 +240,14 @@ mod tests {
         let mut renewal = granted(start);
         assert_eq!(
             renewal.validity().state(start + seconds(29)),
-            LeaseState::Alive { valid_until: (start + TTL).into_std() }
+            LeaseState::Alive {
+                valid_until: (start + TTL).into_std()
+            }
         );
-        assert!(!alive(&renewal, start + TTL), "the lease may expire exactly at its deadline");
+        assert!(
+            !alive(&renewal, start + TTL),
+            "the lease may expire exactly at its deadline"
+        );
         renewal.tick(start + seconds(10));
         // The response took 15 s. The TTL counts from when the renewal was sent.
         renewal.confirmed(start + seconds(10), TTL);
@@ -229,18 +264,38 @@ mod tests {
         let mut now = renewal.wake().unwrap();
         assert!(renewal.tick(now).send);
         renewal.failed(now, seconds(100));
-        assert_eq!(renewal.wake(), Some(now + seconds(10)), "no pause is longer than the interval");
+        assert_eq!(
+            renewal.wake(),
+            Some(now + seconds(10)),
+            "no pause is longer than the interval"
+        );
         renewal.failed(now, Duration::ZERO);
         assert!(renewal.tick(now).send && alive(&renewal, now));
         now = start + TTL;
-        assert_eq!(renewal.tick(now), Tick { send: false, report_doubt: true });
+        assert_eq!(
+            renewal.tick(now),
+            Tick {
+                send: false,
+                report_doubt: true
+            }
+        );
         assert_eq!(renewal.validity().state(now), LeaseState::Doubtful);
         assert_eq!(renewal.tick(now + seconds(1)), Tick::default());
-        assert_eq!(renewal.wake(), None, "nothing to do until the renewal is confirmed");
+        assert_eq!(
+            renewal.wake(),
+            None,
+            "nothing to do until the renewal is confirmed"
+        );
         // The lease was alive throughout.
         renewal.confirmed(now, TTL);
         assert!(alive(&renewal, now + seconds(29)));
-        assert_eq!(renewal.tick(now + TTL), Tick { send: true, report_doubt: true });
+        assert_eq!(
+            renewal.tick(now + TTL),
+            Tick {
+                send: true,
+                report_doubt: true
+            }
+        );
     }
 
     #[test]
@@ -250,7 +305,10 @@ mod tests {
         renewal.tick(start + seconds(10));
         renewal.confirmed(start + seconds(10), TTL);
         // A program that was suspended for long sees the doubt immediately, even if the task has not run yet.
-        assert_eq!(renewal.validity().state(start + seconds(3600)), LeaseState::Doubtful);
+        assert_eq!(
+            renewal.validity().state(start + seconds(3600)),
+            LeaseState::Doubtful
+        );
     }
 
     #[test]
@@ -259,11 +317,20 @@ mod tests {
         let mut renewal = granted(start);
         renewal.tick(start + seconds(10));
         renewal.confirmed(start + seconds(10), Duration::ZERO);
-        assert_eq!(renewal.validity().state(start + seconds(10)), LeaseState::Lost(LeaseLoss::Gone));
+        assert_eq!(
+            renewal.validity().state(start + seconds(10)),
+            LeaseState::Lost(LeaseLoss::Gone)
+        );
         renewal.confirmed(start + seconds(11), TTL);
         renewal.lost(LeaseLoss::Revoked);
-        assert_eq!(renewal.validity().state(start + seconds(11)), LeaseState::Lost(LeaseLoss::Gone));
-        assert_eq!((renewal.wake(), renewal.tick(start + TTL)), (None, Tick::default()));
+        assert_eq!(
+            renewal.validity().state(start + seconds(11)),
+            LeaseState::Lost(LeaseLoss::Gone)
+        );
+        assert_eq!(
+            (renewal.wake(), renewal.tick(start + TTL)),
+            (None, Tick::default())
+        );
     }
 
     #[test]
@@ -272,11 +339,20 @@ mod tests {
         let mut renewal = granted(start);
         renewal.tick(start + seconds(10));
         renewal.ending();
-        assert_eq!(renewal.validity().state(start + seconds(10)), LeaseState::Doubtful);
+        assert_eq!(
+            renewal.validity().state(start + seconds(10)),
+            LeaseState::Doubtful
+        );
         renewal.confirmed(start + seconds(10), TTL);
-        assert_eq!(renewal.validity().state(start + seconds(10)), LeaseState::Doubtful);
+        assert_eq!(
+            renewal.validity().state(start + seconds(10)),
+            LeaseState::Doubtful
+        );
         assert_eq!(renewal.wake(), None);
         renewal.lost(LeaseLoss::Revoked);
-        assert_eq!(renewal.validity().state(start), LeaseState::Lost(LeaseLoss::Revoked));
+        assert_eq!(
+            renewal.validity().state(start),
+            LeaseState::Lost(LeaseLoss::Revoked)
+        );
     }
 }

@@ -36,7 +36,8 @@ use tracing::Instrument as _;
 
 use crate::transport::grpc::{self, AnyRequest};
 use crate::transport::{
-    DialHistory, Dialed, HEAD_START, NO_LIMIT, Secret, SecretKind, Source, first_of, header, spans, unusable, within,
+    DialHistory, Dialed, HEAD_START, NO_LIMIT, Secret, SecretKind, Source, first_of, header, spans,
+    unusable, within,
 };
 use crate::{ClientBuilder, Endpoint};
 
@@ -89,20 +90,34 @@ impl Client {
     /// # Errors
     /// Returns the errors of [`connect_with`](Self::connect_with), except for those of a login.
     pub async fn with_login_of(other: &Client, builder: ClientBuilder) -> Result<Client> {
-        Ok(Client { token: other.token.clone(), ..Client::open(&builder).await? })
+        Ok(Client {
+            token: other.token.clone(),
+            ..Client::open(&builder).await?
+        })
     }
 
     /// Limits the size of the request and the response of each unary call, in bytes. A call with a larger message fails
     /// with [`Error::TooLarge`]. By default there are no limits.
     #[must_use]
-    pub fn with_message_limits(self, max_request_bytes: usize, max_response_bytes: usize) -> Client {
-        Client { max_request_bytes, max_response_bytes, ..self }
+    pub fn with_message_limits(
+        self,
+        max_request_bytes: usize,
+        max_response_bytes: usize,
+    ) -> Client {
+        Client {
+            max_request_bytes,
+            max_response_bytes,
+            ..self
+        }
     }
 
     /// Returns a client of the same connection whose calls have no deadline.
     #[must_use]
     pub fn without_timeout(&self) -> Client {
-        Client { call_timeout: None, ..self.clone() }
+        Client {
+            call_timeout: None,
+            ..self.clone()
+        }
     }
 
     /// Returns the connected endpoint.
@@ -116,7 +131,9 @@ impl Client {
     /// See [`Error`], and [`Error::may_have_applied`] for writes. etcd refuses Stentor's own methods with
     /// [`Error::Server`] and code 12.
     pub async fn call<Q: Unary>(&self, request: Q) -> Result<Q::Response> {
-        let response = self.exchange(Q::PATH, request.encoded_len(), Arc::new(request)).await?;
+        let response = self
+            .exchange(Q::PATH, request.encoded_len(), Arc::new(request))
+            .await?;
         grpc::decode(response).map_err(|status| self.error(&status))
     }
 
@@ -131,26 +148,45 @@ impl Client {
             let response = self.opened.channel.clone().oneshot(request).await;
             let response = response.map_err(|error| Status::from_error(error.into()))?;
             if response.status() != http::StatusCode::OK {
-                return Err(Status::unknown(format!("/metrics has the status {}", response.status())));
+                return Err(Status::unknown(format!(
+                    "/metrics has the status {}",
+                    response.status()
+                )));
             }
-            let body = Limited::new(response.into_body(), self.max_response_bytes).collect().await;
+            let body = Limited::new(response.into_body(), self.max_response_bytes)
+                .collect()
+                .await;
             Ok(body.map_err(Status::from_error)?.to_bytes())
         };
         self.in_time(fetch).await
     }
 
-    fn exchange(&self, path: &'static str, bytes: usize, request: Arc<dyn AnyRequest>) -> BoxFuture<'_, Result<Bytes>> {
+    fn exchange(
+        &self,
+        path: &'static str,
+        bytes: usize,
+        request: Arc<dyn AnyRequest>,
+    ) -> BoxFuture<'_, Result<Bytes>> {
         Box::pin(async move {
             let limit = self.max_request_bytes;
             if bytes > limit {
-                return Err(Error::TooLarge(format!("trying to send message larger than max ({bytes} vs. {limit})")));
+                return Err(Error::TooLarge(format!(
+                    "trying to send message larger than max ({bytes} vs. {limit})"
+                )));
             }
             let mut head = self.request(());
             if let Some(timeout) = self.call_timeout {
                 head.set_timeout(timeout);
             }
             let channel = (&self.opened.channel).into();
-            self.in_time(grpc::exchange(channel, path, head, request, self.max_response_bytes)).await
+            self.in_time(grpc::exchange(
+                channel,
+                path,
+                head,
+                request,
+                self.max_response_bytes,
+            ))
+            .await
         })
     }
 
@@ -161,17 +197,24 @@ impl Client {
             let dial = &dial;
             let open = |endpoint: Endpoint| async move {
                 let history = Arc::<DialHistory>::default();
-                let opened = dial.open(&endpoint, &history).instrument(spans::dial(&endpoint)).await?;
+                let opened = dial
+                    .open(&endpoint, &history)
+                    .instrument(spans::dial(&endpoint))
+                    .await?;
                 Ok(Client {
                     endpoint,
                     opened: Arc::new(opened),
-                    call_timeout: builder.call_timeout.filter(|_| !builder.waits_for_responses),
+                    call_timeout: builder
+                        .call_timeout
+                        .filter(|_| !builder.waits_for_responses),
                     token: None,
                     max_request_bytes: NO_LIMIT,
                     max_response_bytes: NO_LIMIT,
                 })
             };
-            first_of(endpoints, HEAD_START, open).await.map_err(|failure| failure.unwrap_or(Error::NoEndpoint))
+            first_of(endpoints, HEAD_START, open)
+                .await
+                .map_err(|failure| failure.unwrap_or(Error::NoEndpoint))
         })
     }
 
@@ -180,12 +223,13 @@ impl Client {
         let token = match source.secret().await? {
             None => return Ok(None),
             Some(Secret(SecretKind::Token(token))) => token,
-            Some(Secret(SecretKind::Password { user: name, password })) => {
-                match self.call(AuthenticateRequest { name, password }).await {
-                    Err(Error::Etcd(EtcdError::AuthNotEnabled)) => return Ok(None),
-                    response => response?.token,
-                }
-            }
+            Some(Secret(SecretKind::Password {
+                user: name,
+                password,
+            })) => match self.call(AuthenticateRequest { name, password }).await {
+                Err(Error::Etcd(EtcdError::AuthNotEnabled)) => return Ok(None),
+                response => response?.token,
+            },
         };
         header(&token).map(Some).ok_or_else(unusable)
     }
@@ -199,8 +243,14 @@ impl Client {
         request
     }
 
-    async fn in_time<T>(&self, response: impl Future<Output = std::result::Result<T, Status>>) -> Result<T> {
-        within(self.call_timeout, response).await.ok_or(Error::DeadlineExceeded)?.map_err(|status| self.error(&status))
+    async fn in_time<T>(
+        &self,
+        response: impl Future<Output = std::result::Result<T, Status>>,
+    ) -> Result<T> {
+        within(self.call_timeout, response)
+            .await
+            .ok_or(Error::DeadlineExceeded)?
+            .map_err(|status| self.error(&status))
     }
 
     fn error(&self, status: &Status) -> Error {

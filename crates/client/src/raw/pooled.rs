@@ -26,7 +26,12 @@ impl crate::Client {
             let pool = self.core.pool.clone();
             let connection = pool.connection(purpose, None).await;
             let writes = connection.state.writes();
-            PooledChannel { channel: connection.channel.clone(), connection, pool, writes }
+            PooledChannel {
+                channel: connection.channel.clone(),
+                connection,
+                pool,
+                writes,
+            }
         })
     }
 }

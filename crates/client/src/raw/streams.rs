@@ -4,7 +4,8 @@ use stentor_proto::etcdserverpb::kv_client::KvClient;
 use stentor_proto::etcdserverpb::lease_client::LeaseClient;
 use stentor_proto::etcdserverpb::maintenance_client::MaintenanceClient;
 use stentor_proto::etcdserverpb::{
-    LeaseKeepAliveRequest, LeaseKeepAliveResponse, RangeRequest, RangeStreamResponse, SnapshotRequest, SnapshotResponse,
+    LeaseKeepAliveRequest, LeaseKeepAliveResponse, RangeRequest, RangeStreamResponse,
+    SnapshotRequest, SnapshotResponse,
 };
 use tonic::{Response, Status, Streaming};
 
@@ -23,8 +24,15 @@ impl Client {
     ///
     /// # Errors
     /// Returns [`Error::Server`] with code 12, here or for the first chunk, if the server doesn't support this call.
-    pub async fn range_stream(&self, request: RangeRequest) -> Result<Responses<RangeStreamResponse>> {
-        self.responses(stub!(KvClient<_>, self.opened.channel.clone()).range_stream(self.request(request)).await)
+    pub async fn range_stream(
+        &self,
+        request: RangeRequest,
+    ) -> Result<Responses<RangeStreamResponse>> {
+        self.responses(
+            stub!(KvClient<_>, self.opened.channel.clone())
+                .range_stream(self.request(request))
+                .await,
+        )
     }
 
     /// Fetches a snapshot of the whole store. There is no deadline. The last chunk is the SHA-256 of the others.
@@ -33,7 +41,11 @@ impl Client {
     /// See [`Error`].
     pub async fn snapshot(&self) -> Result<Responses<SnapshotResponse>> {
         let request = self.request(SnapshotRequest {});
-        self.responses(stub!(MaintenanceClient<_>, self.opened.channel.clone()).snapshot(request).await)
+        self.responses(
+            stub!(MaintenanceClient<_>, self.opened.channel.clone())
+                .snapshot(request)
+                .await,
+        )
     }
 
     /// Renews a lease, within the call timeout. A TTL of 0 means that the lease doesn't exist any more.
@@ -43,15 +55,27 @@ impl Client {
     pub async fn renew(&self, id: i64) -> Result<LeaseKeepAliveResponse> {
         let request = self.request(tokio_stream::once(LeaseKeepAliveRequest { id }));
         let mut stub = stub!(LeaseClient<_>, self.opened.channel.clone());
-        let response = self.in_time(async { stub.lease_keep_alive(request).await?.into_inner().message().await });
+        let response = self.in_time(async {
+            stub.lease_keep_alive(request)
+                .await?
+                .into_inner()
+                .message()
+                .await
+        });
         response.await?.ok_or_else(|| Error::Connection {
             endpoint: self.endpoint.to_string(),
             reason: "the server ended the stream".into(),
         })
     }
 
-    fn responses<T>(&self, opened: std::result::Result<Response<Streaming<T>>, Status>) -> Result<Responses<T>> {
-        Ok(Responses { client: self.clone(), stream: opened.map_err(|status| self.error(&status))?.into_inner() })
+    fn responses<T>(
+        &self,
+        opened: std::result::Result<Response<Streaming<T>>, Status>,
+    ) -> Result<Responses<T>> {
+        Ok(Responses {
+            client: self.clone(),
+            stream: opened.map_err(|status| self.error(&status))?.into_inner(),
+        })
     }
 }
 
@@ -61,6 +85,9 @@ impl<T> Responses<T> {
     /// # Errors
     /// See [`Error`].
     pub async fn next(&mut self) -> Result<Option<T>> {
-        self.stream.message().await.map_err(|status| self.client.error(&status))
+        self.stream
+            .message()
+            .await
+            .map_err(|status| self.client.error(&status))
     }
 }

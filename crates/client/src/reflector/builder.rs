@@ -41,7 +41,12 @@ impl Client {
     /// # }
     /// ```
     pub fn reflect(&self, range: KeyRange) -> ReflectBuilder {
-        ReflectBuilder { client: self.clone(), range, decode: Arc::new(Ok), pair: |pair| pair }
+        ReflectBuilder {
+            client: self.clone(),
+            range,
+            decode: Arc::new(Ok),
+            pair: |pair| pair,
+        }
     }
 }
 
@@ -76,7 +81,12 @@ impl<V: Send + Sync + 'static> ReflectBuilder<V> {
         F: Fn(&KeyValue) -> Result<T, E> + Send + Sync + 'static,
     {
         let decode = move |pair| Entry::decode(pair, |pair| decode(pair).map_err(Into::into));
-        ReflectBuilder { client: self.client, range: self.range, decode: Arc::new(decode), pair: Entry::pair }
+        ReflectBuilder {
+            client: self.client,
+            range: self.range,
+            decode: Arc::new(decode),
+            pair: Entry::pair,
+        }
     }
 
     /// Starts the reflector on the client's runtime.
@@ -87,7 +97,12 @@ impl<V: Send + Sync + 'static> ReflectBuilder<V> {
 
 impl<V> Clone for ReflectBuilder<V> {
     fn clone(&self) -> Self {
-        ReflectBuilder { client: self.client.clone(), range: self.range.clone(), decode: self.decode.clone(), ..*self }
+        ReflectBuilder {
+            client: self.client.clone(),
+            range: self.range.clone(),
+            decode: self.decode.clone(),
+            ..*self
+        }
     }
 }
 

@@ -38,8 +38,16 @@ impl<V> Reflector<V> {
         V: Send + Sync + 'static,
     {
         let shared = Arc::new(SharedCopy::new(options.pair));
-        let task = options.client.core.runtime().spawn(Task::new(options.clone(), shared.clone()).run());
-        Reflector(Arc::new(Owner { options, shared, _task: AbortOnDropHandle::new(task) }))
+        let task = options
+            .client
+            .core
+            .runtime()
+            .spawn(Task::new(options.clone(), shared.clone()).run());
+        Reflector(Arc::new(Owner {
+            options,
+            shared,
+            _task: AbortOnDropHandle::new(task),
+        }))
     }
 
     pub(super) fn options(&self) -> &ReflectBuilder<V> {
@@ -79,7 +87,9 @@ impl<V> Reflector<V> {
     /// The future is cancel safe.
     pub async fn wait_for(&self, revision: Revision) -> Result<()> {
         let _waiting = self.shared().add_waiter();
-        self.shared().until(|state, _| state.is_complete() && state.revision >= revision).await
+        self.shared()
+            .until(|state, _| state.is_complete() && state.revision >= revision)
+            .await
     }
 
     /// Returns one key from the copy.
@@ -90,10 +100,16 @@ impl<V> Reflector<V> {
     /// Waits until the copy is at least as new as the store is now. Unlike [`wait_for`](Self::wait_for), it reads all keys
     /// from the server, without their values, and needs no progress notification.
     pub(crate) async fn matches_store(&self) -> Result<()> {
-        let now = self.options().client.list(self.options().range.clone()).keys_only().await?;
+        let now = self
+            .options()
+            .client
+            .list(self.options().range.clone())
+            .keys_only()
+            .await?;
         self.shared()
             .until(|state, store| {
-                state.is_complete() && (store.revision() >= now.revision() || store.has_same(now.pairs()))
+                state.is_complete()
+                    && (store.revision() >= now.revision() || store.has_same(now.pairs()))
             })
             .await
     }
@@ -108,7 +124,9 @@ impl<V> Reflector<V> {
         let prefix = prefix.as_ref();
         let store = self.shared().read();
         let from = prefix..;
-        let below = store.range(&from).take_while(|value| (store.pair)(value).key().starts_with(prefix));
+        let below = store
+            .range(&from)
+            .take_while(|value| (store.pair)(value).key().starts_with(prefix));
         below.cloned().collect()
     }
 

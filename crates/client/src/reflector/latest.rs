@@ -49,7 +49,10 @@ impl Client {
     /// If the client is closed or reading is refused permanently, the receiver keeps the last value, and
     /// [`changed`](watch::Receiver::changed) returns an error.
     pub fn latest(&self, key: impl IntoBytes) -> Latest {
-        Latest { copy: self.reflect(KeyRange::key(key)), allow_invalid: false }
+        Latest {
+            copy: self.reflect(KeyRange::key(key)),
+            allow_invalid: false,
+        }
     }
 }
 
@@ -62,7 +65,10 @@ impl<V: Send + Sync + 'static> Latest<V> {
         E: Into<BoxError>,
         F: Fn(&KeyValue) -> std::result::Result<T, E> + Send + Sync + 'static,
     {
-        Latest { copy: self.copy.decode(decode), allow_invalid: self.allow_invalid }
+        Latest {
+            copy: self.copy.decode(decode),
+            allow_invalid: self.allow_invalid,
+        }
     }
 
     /// Starts even if the current value can't be decoded. The error is logged, and the receiver contains `None` until the
@@ -107,7 +113,10 @@ impl<V: Send + Sync + 'static> IntoFuture for Latest<V> {
 
 impl<V> Clone for Latest<V> {
     fn clone(&self) -> Self {
-        Latest { copy: self.copy.clone(), allow_invalid: self.allow_invalid }
+        Latest {
+            copy: self.copy.clone(),
+            allow_invalid: self.allow_invalid,
+        }
     }
 }
 

@@ -20,7 +20,12 @@ impl<V> Snapshot<V> {
         revision: Revision,
         pair: fn(&V) -> &KeyValue,
     ) -> Snapshot<V> {
-        Snapshot { entries, invalid, revision, pair }
+        Snapshot {
+            entries,
+            invalid,
+            revision,
+            pair,
+        }
     }
 
     /// Returns the revision; [`Revision::ZERO`] if the copy was not complete yet, in which case the snapshot is empty.
@@ -30,14 +35,21 @@ impl<V> Snapshot<V> {
 
     /// Returns one key.
     pub fn get(&self, key: impl AsRef<[u8]>) -> Option<&Arc<V>> {
-        let at = self.entries.binary_search_by(|entry| (self.pair)(entry).key().as_ref().cmp(key.as_ref())).ok()?;
+        let at = self
+            .entries
+            .binary_search_by(|entry| (self.pair)(entry).key().as_ref().cmp(key.as_ref()))
+            .ok()?;
         self.entries.get(at)
     }
 
     /// Returns whether a key exists, even if its value can't be decoded.
     pub fn contains_key(&self, key: impl AsRef<[u8]>) -> bool {
         let key = key.as_ref();
-        let is_invalid = || self.invalid.binary_search_by(|error| error.pair().key().as_ref().cmp(key)).is_ok();
+        let is_invalid = || {
+            self.invalid
+                .binary_search_by(|error| error.pair().key().as_ref().cmp(key))
+                .is_ok()
+        };
         self.get(key).is_some() || is_invalid()
     }
 
@@ -74,6 +86,10 @@ impl<'a, V> IntoIterator for &'a Snapshot<V> {
 
 impl<V> Clone for Snapshot<V> {
     fn clone(&self) -> Self {
-        Snapshot { entries: self.entries.clone(), invalid: self.invalid.clone(), ..*self }
+        Snapshot {
+            entries: self.entries.clone(),
+            invalid: self.invalid.clone(),
+            ..*self
+        }
     }
 }

@@ -46,7 +46,13 @@ pub(super) struct Outage {
 
 impl SyncState {
     pub(super) fn new(now: Instant) -> SyncState {
-        SyncState { outage: Some(Outage { since: now, refusal: None }), ..SyncState::default() }
+        SyncState {
+            outage: Some(Outage {
+                since: now,
+                refusal: None,
+            }),
+            ..SyncState::default()
+        }
     }
 
     /// Returns whether a complete list was read.
@@ -65,21 +71,29 @@ impl SyncState {
     /// Records that updates stopped arriving at `since`, and will resume by themselves.
     pub(super) fn interrupted(&mut self, error: Option<Error>, since: Instant) {
         let since = self.outage.take().map_or(since, |outage| outage.since);
-        self.outage = Some(Outage { since, refusal: None });
+        self.outage = Some(Outage {
+            since,
+            refusal: None,
+        });
         self.last_error = error.or(self.last_error.take());
     }
 
     /// Records that a call has failed.
     pub(super) fn failed(&mut self, error: Error, now: Instant) {
         let since = self.outage.take().map_or(now, |outage| outage.since);
-        self.outage = Some(Outage { since, refusal: (!error.is_retryable()).then(|| error.clone()) });
+        self.outage = Some(Outage {
+            since,
+            refusal: (!error.is_retryable()).then(|| error.clone()),
+        });
         self.last_error = Some(error);
     }
 
     /// Returns the error that callers waiting for the copy should receive: the reflector has ended, or lacks a
     /// permission. Temporary failures don't count.
     pub(super) fn refusal(&self) -> Option<&Error> {
-        self.ended.as_ref().or_else(|| self.outage.as_ref()?.refusal.as_ref())
+        self.ended
+            .as_ref()
+            .or_else(|| self.outage.as_ref()?.refusal.as_ref())
     }
 
     pub(super) fn status(&self, now: Instant) -> ReflectorStatus {
@@ -87,7 +101,10 @@ impl SyncState {
             revision: self.revision,
             len: self.len,
             invalid: self.invalid,
-            out_of_sync: self.outage.as_ref().map(|outage| now.saturating_duration_since(outage.since)),
+            out_of_sync: self
+                .outage
+                .as_ref()
+                .map(|outage| now.saturating_duration_since(outage.since)),
             last_error: self.last_error.clone(),
             lists: self.lists,
             ended: self.ended.is_some(),

@@ -77,7 +77,9 @@ impl<V> Store<V> {
         self.revision = revision;
         for op in ops {
             match op {
-                Op::Put(value) => self.set((self.pair)(&value).key().clone(), Some(Arc::new(value))),
+                Op::Put(value) => {
+                    self.set((self.pair)(&value).key().clone(), Some(Arc::new(value)))
+                }
                 Op::Invalid(error) => drop(self.invalid.insert(error.pair().key().clone(), error)),
                 Op::Delete(key) => self.set(key, None),
             }
@@ -113,7 +115,10 @@ impl<V> Store<V> {
     }
 
     fn wake(&mut self) {
-        self.subscribers.values_mut().filter_map(|subscriber| subscriber.waker.take()).for_each(Waker::wake);
+        self.subscribers
+            .values_mut()
+            .filter_map(|subscriber| subscriber.waker.take())
+            .for_each(Waker::wake);
     }
 
     /// Returns the current content, and collects all later changes.
@@ -128,15 +133,33 @@ impl<V> Store<V> {
         self.subscribers.remove(&id);
     }
 
-    pub(super) fn poll_take(&mut self, id: SubscriberId, cx: &Context<'_>) -> Poll<Result<Changed<V>>> {
+    pub(super) fn poll_take(
+        &mut self,
+        id: SubscriberId,
+        cx: &Context<'_>,
+    ) -> Poll<Result<Changed<V>>> {
         let subscriber = self.subscribers.entry(id).or_default();
-        let Subscriber { changed, writes, has_missed_writes, .. } = std::mem::take(subscriber);
+        let Subscriber {
+            changed,
+            writes,
+            has_missed_writes,
+            ..
+        } = std::mem::take(subscriber);
         if changed.is_empty() && !has_missed_writes {
             subscriber.waker = Some(cx.waker().clone());
-            return self.ended.clone().map_or(Poll::Pending, |error| Poll::Ready(Err(error)));
+            return self
+                .ended
+                .clone()
+                .map_or(Poll::Pending, |error| Poll::Ready(Err(error)));
         }
-        let values = changed.keys().map(|key| (key.clone(), self.get(key).cloned())).collect();
-        Poll::Ready(Ok(Changed { values, writes: (!has_missed_writes).then_some(writes) }))
+        let values = changed
+            .keys()
+            .map(|key| (key.clone(), self.get(key).cloned()))
+            .collect();
+        Poll::Ready(Ok(Changed {
+            values,
+            writes: (!has_missed_writes).then_some(writes),
+        }))
     }
 
     pub(super) fn revision(&self) -> Revision {
@@ -168,19 +191,32 @@ impl<V> Store<V> {
         let end = range.end_bound().map(AsRef::as_ref);
         // The map would panic if it got both bounds of an inverted range.
         let from = self.values.range::<[u8], _>((start, Bound::Unbounded));
-        from.take_while(move |(key, _)| RangeBounds::<[u8]>::contains(&(Bound::Unbounded, end), &key[..]))
-            .map(|(_, value)| value)
+        from.take_while(move |(key, _)| {
+            RangeBounds::<[u8]>::contains(&(Bound::Unbounded, end), &key[..])
+        })
+        .map(|(_, value)| value)
     }
 
     /// Returns whether the copy has exactly these pairs. Compares their revisions instead of their values.
     pub(super) fn has_same(&self, pairs: &[KeyValue]) -> bool {
-        let without_value = self.invalid.keys().filter(|key| self.get(key).is_none()).count();
+        let without_value = self
+            .invalid
+            .keys()
+            .filter(|key| self.get(key).is_none())
+            .count();
         self.len() + without_value == pairs.len()
-            && pairs.iter().all(|pair| self.modified(pair.key()) == Some(pair.mod_revision()))
+            && pairs
+                .iter()
+                .all(|pair| self.modified(pair.key()) == Some(pair.mod_revision()))
     }
 
     pub(super) fn snapshot(&self) -> Snapshot<V> {
         let entries = self.values.values().cloned().collect();
-        Snapshot::new(entries, self.invalid.values().cloned().collect(), self.revision, self.pair)
+        Snapshot::new(
+            entries,
+            self.invalid.values().cloned().collect(),
+            self.revision,
+            self.pair,
+        )
     }
 }

@@ -23,7 +23,13 @@ impl<V> Reflector<V> {
     /// snapshot is empty and the first change contains everything.
     pub fn subscribe(&self) -> (Snapshot<V>, Subscription<V>) {
         let (id, snapshot) = self.shared().write().subscribe();
-        (snapshot, Subscription { id, reflector: self.clone() })
+        (
+            snapshot,
+            Subscription {
+                id,
+                reflector: self.clone(),
+            },
+        )
     }
 }
 

@@ -32,7 +32,13 @@ pub(super) struct Task<V> {
 
 impl<V> Task<V> {
     pub(super) fn new(options: ReflectBuilder<V>, shared: Arc<SharedCopy<V>>) -> Task<V> {
-        Task { options, shared, staged: Vec::new(), source: Source::List, watch: None }
+        Task {
+            options,
+            shared,
+            staged: Vec::new(),
+            source: Source::List,
+            watch: None,
+        }
     }
 
     pub(super) async fn run(mut self) {
@@ -58,7 +64,9 @@ impl<V> Task<V> {
     fn take(&mut self, report: Report) {
         match report {
             Report::Updates(updates) => {
-                updates.into_iter().for_each(|(update, _)| self.update(update));
+                updates
+                    .into_iter()
+                    .for_each(|(update, _)| self.update(update));
                 self.shared.publish(|_| {});
             }
             Report::Watching(watch) => {
@@ -69,18 +77,26 @@ impl<V> Task<V> {
                 self.watch = None;
                 self.shared.publish(|state| state.interrupted(error, since));
             }
-            Report::Failed(error) => self.shared.publish(|state| state.failed(error, Instant::now())),
+            Report::Failed(error) => self
+                .shared
+                .publish(|state| state.failed(error, Instant::now())),
         }
     }
 
     fn update(&mut self, update: Update) {
         match update {
             Update::Put(pair) => self.staged.push(self.decode(&pair)),
-            Update::Delete(pair) => self.staged.push(Op::Delete(Bytes::copy_from_slice(pair.key()))),
+            Update::Delete(pair) => self
+                .staged
+                .push(Op::Delete(Bytes::copy_from_slice(pair.key()))),
             Update::Gap(_) => self.source = Source::List,
             Update::Synced(position) => {
                 let source = std::mem::replace(&mut self.source, Source::Revision);
-                self.shared.write().apply(std::mem::take(&mut self.staged), position.revision(), source);
+                self.shared.write().apply(
+                    std::mem::take(&mut self.staged),
+                    position.revision(),
+                    source,
+                );
                 if source == Source::List {
                     self.shared.publish(SyncState::listed);
                 }

@@ -13,7 +13,11 @@ use crate::transport::Random;
 use crate::{DecodeError, Error, ErrorKind, KeyValue};
 
 fn pair(key: impl Into<Bytes>, mod_revision: i64) -> KeyValue {
-    Namespace::default().pair(mvccpb::KeyValue { key: key.into(), mod_revision, ..Default::default() })
+    Namespace::default().pair(mvccpb::KeyValue {
+        key: key.into(),
+        mod_revision,
+        ..Default::default()
+    })
 }
 
 /// Compares the copy, and what subscribers of different speeds make of it, with a model.
@@ -23,7 +27,8 @@ fn the_copy_and_its_subscribers_follow_the_store() {
     let mut store = Store::<KeyValue>::new(|pair| pair);
     let mut stored = BTreeMap::new();
     let mut good = BTreeMap::new();
-    let mut subscribers = [1, 30, 2500].map(|interval| (interval, store.subscribe().0, BTreeMap::new()));
+    let mut subscribers =
+        [1, 30, 2500].map(|interval| (interval, store.subscribe().0, BTreeMap::new()));
     let mut overflows = 0;
     for at in 1..=10_000 {
         let pair = pair((random.next() % 20).to_string(), at);
@@ -44,17 +49,32 @@ fn the_copy_and_its_subscribers_follow_the_store() {
         store.apply(vec![op], revision(at), Source::Revision);
         let snapshot = store.snapshot();
         assert!(snapshot.iter().map(|pair| &**pair).eq(good.values()));
-        let invalid = stored.values().filter(|pair| good.get(pair.key()) != Some(pair));
+        let invalid = stored
+            .values()
+            .filter(|pair| good.get(pair.key()) != Some(pair));
         assert!(snapshot.invalid().iter().map(DecodeError::pair).eq(invalid));
         assert!(store.has_same(&Vec::from_iter(stored.values().cloned())));
 
-        for (_, id, has) in subscribers.iter_mut().filter(|(interval, ..)| at % *interval == 0) {
-            if let Poll::Ready(changed) = store.poll_take(*id, &Context::from_waker(Waker::noop())) {
+        for (_, id, has) in subscribers
+            .iter_mut()
+            .filter(|(interval, ..)| at % *interval == 0)
+        {
+            if let Poll::Ready(changed) = store.poll_take(*id, &Context::from_waker(Waker::noop()))
+            {
                 let changed = changed.unwrap();
                 overflows += usize::from(changed.writes.is_none());
                 for (key, value) in changed.values {
-                    assert_ne!(has.remove(&key).as_ref(), value.as_deref(), "{key:?} has not changed");
-                    assert!(changed.writes.as_ref().is_none_or(|writes| writes.iter().any(|write| write.0 == key)));
+                    assert_ne!(
+                        has.remove(&key).as_ref(),
+                        value.as_deref(),
+                        "{key:?} has not changed"
+                    );
+                    assert!(
+                        changed
+                            .writes
+                            .as_ref()
+                            .is_none_or(|writes| writes.iter().any(|write| write.0 == key))
+                    );
                     has.extend(value.map(|value| (key, (*value).clone())));
                 }
             }
@@ -67,9 +87,19 @@ fn the_copy_and_its_subscribers_follow_the_store() {
 #[test]
 fn ranges_select_the_keys_between_their_bounds() {
     let mut store = Store::<KeyValue>::new(|pair| pair);
-    store.apply(["a", "b", "b/1", "c"].map(|key| Op::Put(pair(key, 1))).into(), revision(1), Source::List);
+    store.apply(
+        ["a", "b", "b/1", "c"]
+            .map(|key| Op::Put(pair(key, 1)))
+            .into(),
+        revision(1),
+        Source::List,
+    );
     let keys = |range: (Bound<&str>, Bound<&str>)| {
-        store.range::<&str>(&range).map(|pair| pair.key_str().unwrap()).collect::<Vec<_>>().join(" ")
+        store
+            .range::<&str>(&range)
+            .map(|pair| pair.key_str().unwrap())
+            .collect::<Vec<_>>()
+            .join(" ")
     };
     assert_eq!(keys((Included("b"), Excluded("c"))), "b b/1");
     assert_eq!(keys((Excluded("b"), Included("c"))), "b/1 c");
@@ -87,15 +117,25 @@ fn ranges_select_the_keys_between_their_bounds() {
 fn permission_errors_are_reported_until_they_are_resolved() {
     let now = tokio::time::Instant::now();
     let mut state = SyncState::new(now);
-    assert!(state.refusal().is_none(), "the reflector has only just started");
+    assert!(
+        state.refusal().is_none(),
+        "the reflector has only just started"
+    );
     for passes in [ErrorKind::Unavailable, ErrorKind::Busy] {
         state.failed(Error::new(passes), now);
         assert!(state.refusal().is_none());
     }
     let later = now + Duration::from_secs(5);
     state.failed(Error::new(ErrorKind::PermissionDenied), later);
-    assert_eq!(state.refusal().map(Error::kind), Some(ErrorKind::PermissionDenied));
-    assert_eq!(state.status(later).out_of_sync, Some(Duration::from_secs(5)), "since the first problem");
+    assert_eq!(
+        state.refusal().map(Error::kind),
+        Some(ErrorKind::PermissionDenied)
+    );
+    assert_eq!(
+        state.status(later).out_of_sync,
+        Some(Duration::from_secs(5)),
+        "since the first problem"
+    );
     state.listed();
     assert!(state.refusal().is_none());
     assert!(state.status(later).last_error.is_some() && state.status(later).lists == 1);

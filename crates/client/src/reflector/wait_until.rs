@@ -26,7 +26,10 @@ impl<V> Reflector<V> {
     ///
     /// # Cancel safety
     /// The future is cancel safe.
-    pub async fn wait_until(&self, mut condition: impl FnMut(&Snapshot<V>) -> bool) -> Result<Snapshot<V>> {
+    pub async fn wait_until(
+        &self,
+        mut condition: impl FnMut(&Snapshot<V>) -> bool,
+    ) -> Result<Snapshot<V>> {
         let shared = self.shared();
         self.ready().await?;
         loop {
@@ -37,7 +40,9 @@ impl<V> Reflector<V> {
             if condition(&content) {
                 return Ok(content);
             }
-            shared.until(|state, _| (state.revision, state.lists) != checked).await?;
+            shared
+                .until(|state, _| (state.revision, state.lists) != checked)
+                .await?;
         }
     }
 }

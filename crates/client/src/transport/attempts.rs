@@ -20,8 +20,8 @@ use crate::transport::connection::Tracked;
 use crate::transport::pool::{HEDGE_COOLDOWN, Silence};
 use crate::transport::token::Token;
 use crate::transport::{
-    Activity, Completed, Connection, Core, Counter, Limit, Pauses, Plan, Retry, WriteCount, require_leader, runtime,
-    spans,
+    Activity, Completed, Connection, Core, Counter, Limit, Pauses, Plan, Retry, WriteCount,
+    require_leader, runtime, spans,
 };
 
 /// Minimum delay before a busy server is called again. A silent call waits as long before it asks again to hedge.
@@ -39,7 +39,8 @@ pub(super) type AnyResponse = Box<dyn Any + Send>;
 type Outcome = Result<(Option<ResponseHeader>, AnyResponse), Status>;
 
 /// Sends one attempt over a channel, with the given metadata.
-pub(super) type SendAttempt<'a> = dyn Fn(Tracked, Request<()>) -> BoxFuture<'static, Outcome> + Sync + 'a;
+pub(super) type SendAttempt<'a> =
+    dyn Fn(Tracked, Request<()>) -> BoxFuture<'static, Outcome> + Sync + 'a;
 
 /// An attempt that was sent.
 #[derive(Clone)]
@@ -146,7 +147,9 @@ impl<'a> Call<'a> {
                 }
             };
             let pause = self.failed(sent.as_ref(), fault)?;
-            let is_superseded = sent.zip(self.open.last()).is_some_and(|(failed, (open, _))| open.at > failed.at);
+            let is_superseded = sent
+                .zip(self.open.last())
+                .is_some_and(|(failed, (open, _))| open.at > failed.at);
             if !is_superseded {
                 next.set(self.prepare(pause).fuse());
             }
@@ -154,8 +157,17 @@ impl<'a> Call<'a> {
     }
 
     /// Obtains the token and the connection for an attempt, after a pause.
-    fn prepare(&self, pause: Duration) -> impl Future<Output = Result<(Token, Connection), Fault>> + use<'a> {
-        let Call { core, refused, avoid, plan: Plan { purpose, .. }, .. } = *self;
+    fn prepare(
+        &self,
+        pause: Duration,
+    ) -> impl Future<Output = Result<(Token, Connection), Fault>> + use<'a> {
+        let Call {
+            core,
+            refused,
+            avoid,
+            plan: Plan { purpose, .. },
+            ..
+        } = *self;
         let prefer = self.plan.prefer.filter(|_| self.count == 0);
         async move {
             if !pause.is_zero() {
@@ -167,7 +179,11 @@ impl<'a> Call<'a> {
                 let token = core.auth.token(refused).await?;
                 let connection = match core.pinned {
                     true => core.pool.first(purpose).await?,
-                    false => core.pool.connection_preferring(purpose, prefer, avoid).await,
+                    false => {
+                        core.pool
+                            .connection_preferring(purpose, prefer, avoid)
+                            .await
+                    }
                 };
                 Ok((token, connection))
             };
@@ -186,7 +202,12 @@ impl<'a> Call<'a> {
 
     fn send(&mut self, send: &SendAttempt<'_>, token: &Token, connection: Connection) {
         let writes = connection.state.writes();
-        let sent = Sent { connection, at: Instant::now(), token: token.number, writes };
+        let sent = Sent {
+            connection,
+            at: Instant::now(),
+            token: token.number,
+            writes,
+        };
         let mut head = Request::new(());
         token.sign(&mut head);
         if !self.open.is_empty() {
@@ -196,7 +217,9 @@ impl<'a> Call<'a> {
             head.set_timeout(deadline - sent.at);
         }
         self.count += 1;
-        self.core.observer.count(Counter::Retries, u64::from(self.count > 1));
+        self.core
+            .observer
+            .count(Counter::Retries, u64::from(self.count > 1));
         if self.open.len() == MAX_OPEN {
             // A busy server responds to the oldest one first.
             self.maybe_applied = self.may_have_applied();
@@ -210,7 +233,8 @@ impl<'a> Call<'a> {
     /// Returns the response of an attempt, unless it has failed or comes from another cluster.
     fn accept(&self, sent: &Sent, outcome: Outcome) -> Result<Completed<AnyResponse>, Fault> {
         let connection = sent.connection.clone();
-        let (header, response) = outcome.map_err(|status| connection.state.fault_since(sent.writes, &status))?;
+        let (header, response) =
+            outcome.map_err(|status| connection.state.fault_since(sent.writes, &status))?;
         // Identified first, or an endpoint of another cluster would count as recovered.
         if !self.core.pinned {
             self.core.pool.identify(&connection, header)?;
@@ -225,7 +249,12 @@ impl<'a> Call<'a> {
             Some(_) if !is_prompt => self.core.pool.health().was_slow(connection.purpose, now),
             _ => {}
         }
-        Ok(Completed { response, connection, sent: sent.at, maybe_applied_before: self.may_have_applied() })
+        Ok(Completed {
+            response,
+            connection,
+            sent: sent.at,
+            maybe_applied_before: self.may_have_applied(),
+        })
     }
 
     fn deadline(&self) -> Option<Instant> {
@@ -239,13 +268,22 @@ impl<'a> Call<'a> {
     }
 
     fn is_overdue(&self) -> bool {
-        self.deadline().is_some_and(|deadline| deadline <= Instant::now())
+        self.deadline()
+            .is_some_and(|deadline| deadline <= Instant::now())
     }
 
     /// Returns since when a response has been expected in vain, and the connection of the newest attempt.
     fn silence(&self) -> Option<(Instant, &Connection)> {
-        let (sent, _) = self.open.last().filter(|_| self.plan.timeouts.limit != Limit::Sending)?;
-        Some((self.activity.last().map_or(sent.at, |last| last.max(sent.at)), &sent.connection))
+        let (sent, _) = self
+            .open
+            .last()
+            .filter(|_| self.plan.timeouts.limit != Limit::Sending)?;
+        Some((
+            self.activity
+                .last()
+                .map_or(sent.at, |last| last.max(sent.at)),
+            &sent.connection,
+        ))
     }
 
     /// Returns when the response counts as late. That is early enough to find out why before the deadline.
@@ -263,18 +301,24 @@ impl<'a> Call<'a> {
             Some(_) => now + BUSY_PAUSE,
             None => now + HEDGE_COOLDOWN,
         };
-        self.deadline().map_or(check, |deadline| deadline.min(check))
+        self.deadline()
+            .map_or(check, |deadline| deadline.min(check))
     }
 
     fn suspect_if_late(&self) {
-        if let Some((_, connection)) = self.silence().filter(|_| self.late_at() <= Some(Instant::now())) {
+        if let Some((_, connection)) = self
+            .silence()
+            .filter(|_| self.late_at() <= Some(Instant::now()))
+        {
             self.core.pool.suspect(Some(connection));
         }
     }
 
     /// Decides whether to add an attempt to the silent ones.
     fn starts_hedge(&mut self) -> bool {
-        let Some((since, connection)) = self.silence() else { return false };
+        let Some((since, connection)) = self.silence() else {
+            return false;
+        };
         let silence = Silence {
             purpose: self.plan.purpose,
             since,
@@ -282,7 +326,13 @@ impl<'a> Call<'a> {
             hedges: self.hedged,
             has_failed: connection.has_failed(),
         };
-        if self.plan.retry == Retry::IfNotApplied || !self.core.pool.health().admits_hedge(&silence, Instant::now()) {
+        if self.plan.retry == Retry::IfNotApplied
+            || !self
+                .core
+                .pool
+                .health()
+                .admits_hedge(&silence, Instant::now())
+        {
             return false;
         }
         // A new connection to the same address may lead to another member.
@@ -302,7 +352,10 @@ impl<'a> Call<'a> {
             // A member that is cut off fails the attempt after the deadline, but another one may respond.
             if self.plan.timeouts.limit != Limit::Whole && (self.count as usize) < core.pool.len() {
                 self.begun += match self.plan.timeouts.limit {
-                    Limit::Silence => self.activity.last().map_or(Duration::ZERO, |last| last - sent.at),
+                    Limit::Silence => self
+                        .activity
+                        .last()
+                        .map_or(Duration::ZERO, |last| last - sent.at),
                     _ => sent.at.elapsed(),
                 };
             }
@@ -333,7 +386,9 @@ impl<'a> Call<'a> {
             Reaction::RetryLater => core.pause(&mut self.pauses).max(BUSY_PAUSE) * 2,
             _ => return Err(self.error(sent, &fault)),
         };
-        let is_last = self.deadline().is_some_and(|deadline| deadline <= Instant::now() + pause);
+        let is_last = self
+            .deadline()
+            .is_some_and(|deadline| deadline <= Instant::now() + pause);
         self.last_fault = is_last.then_some(fault);
         Ok(pause)
     }
@@ -346,7 +401,10 @@ impl<'a> Call<'a> {
     fn timed_out(&self) -> Error {
         match &self.last_fault {
             Some(fault) => self.error(self.last.as_ref(), fault),
-            None => self.error(self.open.last().map(|(sent, _)| sent), &Fault::DeadlineExceeded),
+            None => self.error(
+                self.open.last().map(|(sent, _)| sent),
+                &Fault::DeadlineExceeded,
+            ),
         }
     }
 
@@ -354,11 +412,19 @@ impl<'a> Call<'a> {
         let mut error = Error::from_fault(fault);
         match (sent, fault) {
             // The call waited in vain for an endpoint or a token. The reason for that is more specific.
-            (None, Fault::DeadlineExceeded | Fault::Untrusted) => error = self.core.why_unavailable().unwrap_or(error),
+            (None, Fault::DeadlineExceeded | Fault::Untrusted) => {
+                error = self.core.why_unavailable().unwrap_or(error)
+            }
             (Some(_), Fault::DeadlineExceeded)
-                if self.activity.last().is_some_and(|last| last.elapsed() < CHECK_TIME) && !self.open.is_empty() =>
+                if self
+                    .activity
+                    .last()
+                    .is_some_and(|last| last.elapsed() < CHECK_TIME)
+                    && !self.open.is_empty() =>
             {
-                error = error.with_findings(Some("the response was still arriving: raise the call timeout".into()));
+                error = error.with_findings(Some(
+                    "the response was still arriving: raise the call timeout".into(),
+                ));
             }
             // The cause is probably not at the endpoint of the last attempt.
             (Some(sent), Fault::DeadlineExceeded | Fault::Etcd(_) | Fault::Dropped)

@@ -53,7 +53,12 @@ pub(crate) enum Source {
 
 impl Auth {
     /// Fails if the token is not a valid header value.
-    pub(crate) fn new(source: Source, pool: Pool, backoff: Backoff, random: Random) -> Result<Auth, Error> {
+    pub(crate) fn new(
+        source: Source,
+        pool: Pool,
+        backoff: Backoff,
+        random: Random,
+    ) -> Result<Auth, Error> {
         if let Source::Fixed(Secret(SecretKind::Token(text))) = &source
             && header(text).is_none()
         {
@@ -62,24 +67,51 @@ impl Auth {
                 "the token contains characters that are not allowed in a header",
             ));
         }
-        let failures = Failures { newest: None, pauses: backoff.start(), random, retry_at: None, outdated: None };
-        let login = Login { source, pool, failures: Mutex::new(failures) };
-        Ok(Auth { login: Arc::new(login), fetch: SingleFlight::default(), usage: Mutex::default() })
+        let failures = Failures {
+            newest: None,
+            pauses: backoff.start(),
+            random,
+            retry_at: None,
+            outdated: None,
+        };
+        let login = Login {
+            source,
+            pool,
+            failures: Mutex::new(failures),
+        };
+        Ok(Auth {
+            login: Arc::new(login),
+            fetch: SingleFlight::default(),
+            usage: Mutex::default(),
+        })
     }
 
     /// Returns whether a refused request may succeed with a new token.
     pub(crate) fn has_credentials(&self) -> bool {
-        matches!(self.login.source, Source::Fixed(Secret(SecretKind::Password { .. })) | Source::Callback(_))
+        matches!(
+            self.login.source,
+            Source::Fixed(Secret(SecretKind::Password { .. })) | Source::Callback(_)
+        )
     }
 
     /// Returns whether a request refused because of outdated credentials may succeed later. A fixed token never does.
     pub(crate) fn can_catch_up(&self) -> bool {
-        !matches!(self.login.source, Source::Fixed(Secret(SecretKind::Token(_))))
+        !matches!(
+            self.login.source,
+            Source::Fixed(Secret(SecretKind::Token(_)))
+        )
     }
 
     /// Returns the reason why no token is available, if there is one.
     pub(crate) fn why_unavailable(&self) -> Option<Error> {
-        let failure = || self.login.failures.lock().newest.as_ref().map(Error::from_fault);
+        let failure = || {
+            self.login
+                .failures
+                .lock()
+                .newest
+                .as_ref()
+                .map(Error::from_fault)
+        };
         self.login.pool.why_unavailable().or_else(failure)
     }
 
@@ -87,13 +119,22 @@ impl Auth {
     /// Callers must report each refusal: a fetch may fail, or return the same token while the source has no newer one.
     pub(crate) async fn token(&self, refused: Option<u64>) -> Result<Token, Fault> {
         if matches!(self.login.source, Source::None) {
-            return Ok(Token { value: None, number: 0, expiry: Expiry::Unknown, login: None });
+            return Ok(Token {
+                value: None,
+                number: 0,
+                expiry: Expiry::Unknown,
+                login: None,
+            });
         }
         let is_good = |known: &Token| refused.is_none_or(|refused| refused < known.number);
         if let Some(known) = self.login.pool.token().filter(is_good) {
             return Ok(self.renewed(known).await);
         }
-        let fetch = self.fetch.get(is_good, &self.login.pool.owner().handle, || self.login.clone().fetch());
+        let fetch = self
+            .fetch
+            .get(is_good, &self.login.pool.owner().handle, || {
+                self.login.clone().fetch()
+            });
         let fetched = fetch.wait().await.ok_or(Fault::Closed)?;
         self.usage.lock().fetched(fetched.is_ok());
         fetched
@@ -101,12 +142,20 @@ impl Auth {
 
     /// Returns the token, or a new one if it has probably expired. If that can't be fetched, the server decides.
     async fn renewed(&self, known: Token) -> Token {
-        let renewal = if self.has_credentials() { self.usage.lock().renewal(known.expiry) } else { Renewal::NotYet };
+        let renewal = if self.has_credentials() {
+            self.usage.lock().renewal(known.expiry)
+        } else {
+            Renewal::NotYet
+        };
         if renewal == Renewal::NotYet {
             return known;
         }
         let is_newer = |fetched: &Token| known.number < fetched.number;
-        let fetch = self.fetch.get(is_newer, &self.login.pool.owner().handle, || self.login.clone().fetch());
+        let fetch = self
+            .fetch
+            .get(is_newer, &self.login.pool.owner().handle, || {
+                self.login.clone().fetch()
+            });
         if renewal == Renewal::Soon {
             // The fetch continues in the background.
             return known;
@@ -128,7 +177,9 @@ impl Login {
         let fetched = self.fetch_now().await;
         let failures = &mut *self.failures.lock();
         failures.newest = match &fetched {
-            Ok(token) if Some(token.number) == before => Some(Fault::Credentials { reason: STALE.into() }),
+            Ok(token) if Some(token.number) == before => Some(Fault::Credentials {
+                reason: STALE.into(),
+            }),
             Ok(_) => None,
             Err(fault) => Some(fault.clone()),
         };
@@ -143,7 +194,9 @@ impl Login {
 
     async fn fetch_now(&self) -> Result<Token, Fault> {
         // Error to report while the source has not responded.
-        let silent = || Fault::Credentials { reason: "the credentials source has not responded yet".into() };
+        let silent = || Fault::Credentials {
+            reason: "the credentials source has not responded yet".into(),
+        };
         self.failures.lock().newest.get_or_insert_with(silent);
         let secret = self.source.secret().await?;
         self.failures.lock().newest = None;
@@ -158,18 +211,29 @@ impl Login {
                 }
                 (value, Expiry::of_jwt(&text, SystemTime::now()))
             }
-            Some(Secret(SecretKind::Password { user, password })) => match self.log_in(&user, &password).await? {
-                None => (None, Expiry::Unknown),
-                Some(token) => {
-                    let value = header(&token)
-                        .ok_or(Fault::Protocol("the token contains characters that are not allowed in a header"))?;
-                    login = Some(Arc::new(AuthenticateRequest { name: user, password }));
-                    (Some(value), Expiry::of_issued(&token))
+            Some(Secret(SecretKind::Password { user, password })) => {
+                match self.log_in(&user, &password).await? {
+                    None => (None, Expiry::Unknown),
+                    Some(token) => {
+                        let value = header(&token).ok_or(Fault::Protocol(
+                            "the token contains characters that are not allowed in a header",
+                        ))?;
+                        login = Some(Arc::new(AuthenticateRequest {
+                            name: user,
+                            password,
+                        }));
+                        (Some(value), Expiry::of_issued(&token))
+                    }
                 }
-            },
+            }
         };
         let number = self.pool.token().map_or(1, |known| known.number + 1);
-        let token = Token { value, number, expiry, login };
+        let token = Token {
+            value,
+            number,
+            expiry,
+            login,
+        };
         self.pool.set_token(token.clone());
         Ok(token)
     }
@@ -177,8 +241,16 @@ impl Login {
     /// Exchanges a password for a token. A refused password is a permanent error, unless the server accepted another
     /// one of the same source before: then the password has probably changed, and the source does not know yet.
     async fn log_in(&self, user: &str, password: &str) -> Result<Option<String>, Fault> {
-        let is_outdated = |(outdated, retry_at): &(String, Instant)| outdated == password && Instant::now() < *retry_at;
-        if self.failures.lock().outdated.as_ref().is_some_and(is_outdated) {
+        let is_outdated = |(outdated, retry_at): &(String, Instant)| {
+            outdated == password && Instant::now() < *retry_at
+        };
+        if self
+            .failures
+            .lock()
+            .outdated
+            .as_ref()
+            .is_some_and(is_outdated)
+        {
             return Err(Fault::OutdatedPassword);
         }
         let refused = match log_in(&self.pool, user, password).await {
@@ -189,7 +261,10 @@ impl Login {
         if !was_accepted || !matches!(self.source, Source::Callback(_)) {
             return Err(refused);
         }
-        self.failures.lock().outdated = Some((password.to_owned(), Instant::now() + OUTDATED_PASSWORD_PAUSE));
+        self.failures.lock().outdated = Some((
+            password.to_owned(),
+            Instant::now() + OUTDATED_PASSWORD_PAUSE,
+        ));
         Err(Fault::OutdatedPassword)
     }
 }
@@ -208,12 +283,16 @@ impl Source {
             Source::None => Ok(None),
             Source::Fixed(secret) => Ok(Some(secret.clone())),
             Source::Callback(credentials) => {
-                let asked = tokio::time::timeout(SOURCE_TIMEOUT, caught(async { credentials().await }));
+                let asked =
+                    tokio::time::timeout(SOURCE_TIMEOUT, caught(async { credentials().await }));
                 let reason = match asked.await {
                     Ok(Ok(Ok(secret))) => return Ok(Some(secret)),
                     Ok(Ok(Err(error))) => Reason::of(error),
                     Ok(Err(panicked)) => format!("their source {panicked}").into(),
-                    Err(_) => format!("the credentials source has not responded within {SOURCE_TIMEOUT:?}").into(),
+                    Err(_) => format!(
+                        "the credentials source has not responded within {SOURCE_TIMEOUT:?}"
+                    )
+                    .into(),
                 };
                 Err(Fault::Credentials { reason })
             }
@@ -227,20 +306,30 @@ async fn log_in(pool: &Pool, user: &str, password: &str) -> Result<Option<String
     let mut limit = pool.try_timeout();
     loop {
         let connection = pool.connection(Purpose::Call, avoid).await;
-        let request = AuthenticateRequest { name: user.to_owned(), password: password.to_owned() };
-        let response = tokio::time::timeout(limit, connection.send(None, request)).await.unwrap_or_else(|_| {
-            // A busy server takes long to hash a password.
-            limit = pool.longer_timeout(limit);
-            Err(Fault::DeadlineExceeded)
+        let request = AuthenticateRequest {
+            name: user.to_owned(),
+            password: password.to_owned(),
+        };
+        let response = tokio::time::timeout(limit, connection.send(None, request))
+            .await
+            .unwrap_or_else(|_| {
+                // A busy server takes long to hash a password.
+                limit = pool.longer_timeout(limit);
+                Err(Fault::DeadlineExceeded)
+            });
+        let response = response.and_then(|response| {
+            pool.identify(&connection, response.header)
+                .map(|()| response)
         });
-        let response = response.and_then(|response| pool.identify(&connection, response.header).map(|()| response));
         let token = match response {
             Ok(response) => Some(response.token),
             Err(Fault::Etcd(EtcdError::AuthNotEnabled)) => None,
             Err(fault) => {
                 // Only an unreachable endpoint is a reason to try another one. A wrong password is wrong everywhere,
                 // and other failures are retried by the call.
-                let Reaction::RetryElsewhere(Some(problem)) = fault.reaction() else { return Err(fault) };
+                let Reaction::RetryElsewhere(Some(problem)) = fault.reaction() else {
+                    return Err(fault);
+                };
                 pool.failed(&connection, problem);
                 avoid = Some(connection.index);
                 continue;
@@ -251,7 +340,9 @@ async fn log_in(pool: &Pool, user: &str, password: &str) -> Result<Option<String
     }
 }
 
-debug_fields!(Auth { source: login.source });
+debug_fields!(Auth {
+    source: login.source
+});
 
 impl fmt::Debug for Source {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {

@@ -28,7 +28,10 @@ pub struct Backoff {
 impl Default for Backoff {
     /// Returns a backoff that doubles from 20 ms to 1 s.
     fn default() -> Backoff {
-        Backoff { first: Duration::from_millis(20), longest: Duration::from_secs(1) }
+        Backoff {
+            first: Duration::from_millis(20),
+            longest: Duration::from_secs(1),
+        }
     }
 }
 
@@ -54,7 +57,11 @@ impl Backoff {
             .with_randomization_factor(0.0)
             .with_max_elapsed_time(None)
             .build();
-        Pauses { bounds, longest: self.longest.max(self.first), failures: 0 }
+        Pauses {
+            bounds,
+            longest: self.longest.max(self.first),
+            failures: 0,
+        }
     }
 }
 
@@ -100,9 +107,15 @@ mod tests {
             }
         }
         let bounds_ms = [0, 20, 40, 80, 160, 320, 640, 1000, 1000, 1000];
-        for (largest, bound) in largest.into_iter().zip(bounds_ms.map(Duration::from_millis)) {
+        for (largest, bound) in largest
+            .into_iter()
+            .zip(bounds_ms.map(Duration::from_millis))
+        {
             // The largest of 500 samples is close to the bound, and none exceeds it.
-            assert!(largest <= bound && largest >= bound.mul_f64(0.9), "{largest:?} of {bound:?}");
+            assert!(
+                largest <= bound && largest >= bound.mul_f64(0.9),
+                "{largest:?} of {bound:?}"
+            );
         }
     }
 
@@ -113,7 +126,11 @@ mod tests {
             let mut pauses = Backoff::default().start();
             let before: Vec<_> = (0..8).map(|_| pauses.after_failure(&mut random)).collect();
             pauses.reset();
-            (before, pauses.after_failure(&mut random), pauses.after_failure(&mut random))
+            (
+                before,
+                pauses.after_failure(&mut random),
+                pauses.after_failure(&mut random),
+            )
         };
         assert_eq!(run(), run());
         assert_eq!(run().1, Duration::ZERO);

@@ -17,7 +17,8 @@ use crate::transport::attempts::{self, AnyResponse, SendAttempt};
 use crate::transport::connection::Tracked;
 use crate::transport::in_flight::InFlight;
 use crate::transport::{
-    Auth, Connection, EndpointSync, Lifetime, Observer, Pauses, Pool, Purpose, Random, Unary, grpc, runtime, within,
+    Auth, Connection, EndpointSync, Lifetime, Observer, Pauses, Pool, Purpose, Random, Unary, grpc,
+    runtime, within,
 };
 use crate::{Backoff, Error, ErrorKind, Result};
 
@@ -76,13 +77,23 @@ pub(crate) enum Limit {
 impl Timeouts {
     /// Limits only silence. The program has not chosen the size of a page, so a slow link must not make it fail.
     pub(crate) fn for_page(self) -> Timeouts {
-        if self.limit == Limit::Whole { Timeouts { limit: Limit::Silence, ..self } } else { self }
+        if self.limit == Limit::Whole {
+            Timeouts {
+                limit: Limit::Silence,
+                ..self
+            }
+        } else {
+            self
+        }
     }
 
     /// Limits the time to reach a server, but not the time until it responds.
     #[cfg(feature = "admin")]
     pub(crate) fn only_for_sending(self) -> Timeouts {
-        Timeouts { limit: Limit::Sending, ..self }
+        Timeouts {
+            limit: Limit::Sending,
+            ..self
+        }
     }
 }
 
@@ -101,7 +112,13 @@ pub(crate) struct Plan {
 impl Plan {
     /// Plans a call with a request of type `Q`.
     pub(crate) fn new<Q>(purpose: Purpose, retry: Retry, timeouts: Timeouts) -> Plan {
-        Plan { request: type_name::<Q>(), purpose, retry, timeouts, prefer: None }
+        Plan {
+            request: type_name::<Q>(),
+            purpose,
+            retry,
+            timeouts,
+            prefer: None,
+        }
     }
 }
 
@@ -129,7 +146,8 @@ impl Core {
         request: Q,
     ) -> Result<Completed<Q::Response>> {
         let _turn = self.turn(purpose, self.call_timeout).await?;
-        self.call_within(self.timeouts(), purpose, retry, request).await
+        self.call_within(self.timeouts(), purpose, retry, request)
+            .await
     }
 
     /// Runs a [`call`](Self::call) that must not be applied twice.
@@ -163,13 +181,25 @@ impl Core {
     {
         let send: &SendAttempt<'_> = &|channel, head| {
             let response = send(channel, head);
-            Box::pin(
-                async move { response.await.map(|response| (header(&response), Box::new(response) as AnyResponse)) },
-            )
+            Box::pin(async move {
+                response
+                    .await
+                    .map(|response| (header(&response), Box::new(response) as AnyResponse))
+            })
         };
-        let Completed { response, connection, sent, maybe_applied_before } = attempts::run(self, plan, send).await?;
+        let Completed {
+            response,
+            connection,
+            sent,
+            maybe_applied_before,
+        } = attempts::run(self, plan, send).await?;
         let response = *response.downcast().map_err(|_| mistyped(plan))?;
-        Ok(Completed { response, connection, sent, maybe_applied_before })
+        Ok(Completed {
+            response,
+            connection,
+            sent,
+            maybe_applied_before,
+        })
     }
 
     /// Returns the runtime for the client's background tasks.
@@ -197,7 +227,10 @@ impl Core {
             self.lifetime.check()?;
             self.endpoint_sync.start(self);
             let checked = async {
-                self.auth.token(None).await.map_err(|fault| Error::from_fault(&fault))?;
+                self.auth
+                    .token(None)
+                    .await
+                    .map_err(|fault| Error::from_fault(&fault))?;
                 self.pool.reached().await;
                 Ok(())
             };
@@ -208,7 +241,9 @@ impl Core {
                 Ok(()) = distrust.changed() => None,
             };
             checked.unwrap_or_else(|| {
-                Err(self.why_unavailable().unwrap_or_else(|| Error::new(ErrorKind::DeadlineExceeded)))
+                Err(self
+                    .why_unavailable()
+                    .unwrap_or_else(|| Error::new(ErrorKind::DeadlineExceeded)))
             })
         })
     }
@@ -222,7 +257,11 @@ impl Core {
     pub(crate) fn timeouts(&self) -> Timeouts {
         Timeouts {
             call: self.call_timeout,
-            limit: if self.waits_for_responses { Limit::Sending } else { Limit::Whole },
+            limit: if self.waits_for_responses {
+                Limit::Sending
+            } else {
+                Limit::Whole
+            },
             silence: self.pool.try_timeout(),
         }
     }
@@ -247,4 +286,7 @@ fn mistyped(plan: Plan) -> Error {
     Error::internal()
 }
 
-debug_fields!(Core { endpoints: pool, auth });
+debug_fields!(Core {
+    endpoints: pool,
+    auth
+});

@@ -22,7 +22,10 @@ pub(crate) enum SecretKind {
 impl Secret {
     /// Creates a secret from a user and a password, which the server exchanges for a token.
     pub fn password(user: impl Into<String>, password: impl Into<String>) -> Secret {
-        Secret(SecretKind::Password { user: user.into(), password: password.into() })
+        Secret(SecretKind::Password {
+            user: user.into(),
+            password: password.into(),
+        })
     }
 
     /// Creates a secret from a token, which is sent unchanged.

@@ -21,7 +21,10 @@ pub(crate) async fn sleep_until(due: Option<Instant>) {
 }
 
 /// Runs a future for at most `timeout`, if there is one. Returns `None` if that passed first.
-pub(crate) async fn within<T>(timeout: Option<Duration>, future: impl Future<Output = T>) -> Option<T> {
+pub(crate) async fn within<T>(
+    timeout: Option<Duration>,
+    future: impl Future<Output = T>,
+) -> Option<T> {
     match timeout {
         None => Some(future.await),
         Some(timeout) => tokio::time::timeout(timeout, future).await.ok(),
@@ -36,6 +39,10 @@ mod tests {
     fn the_maximum_duration_can_be_added_to_the_current_time() {
         assert_eq!(bounded(Duration::from_secs(5)), Duration::from_secs(5));
         // Random intervals are up to one and a half times as long.
-        assert!(Instant::now().checked_add(bounded(Duration::MAX) * 3 / 2).is_some());
+        assert!(
+            Instant::now()
+                .checked_add(bounded(Duration::MAX) * 3 / 2)
+                .is_some()
+        );
     }
 }

@@ -31,7 +31,9 @@ pub(crate) use stub;
 
 /// Asks a member without a leader to refuse or end a stream. It would otherwise deliver nothing, and say nothing.
 pub(crate) fn require_leader<T>(request: &mut Request<T>) {
-    request.metadata_mut().insert("hasleader", MetadataValue::from_static("true"));
+    request
+        .metadata_mut()
+        .insert("hasleader", MetadataValue::from_static("true"));
 }
 
 /// Sends a request, and decodes the response. `head` has the metadata.
@@ -58,8 +60,16 @@ pub(crate) fn exchange(
 ) -> BoxFuture<'static, Result<Bytes, Status>> {
     Box::pin(async move {
         let mut grpc = Grpc::new(channel).max_decoding_message_size(max_response_bytes);
-        grpc.ready().await.map_err(|error| Status::unknown(format!("{NOT_READY}: {error}")))?;
-        let response = grpc.unary(head.map(|()| request), PathAndQuery::from_static(path), AnyCodec).await?;
+        grpc.ready()
+            .await
+            .map_err(|error| Status::unknown(format!("{NOT_READY}: {error}")))?;
+        let response = grpc
+            .unary(
+                head.map(|()| request),
+                PathAndQuery::from_static(path),
+                AnyCodec,
+            )
+            .await?;
         Ok(response.into_inner())
     })
 }
@@ -98,7 +108,9 @@ impl Encoder for AnyCodec {
     type Error = Status;
 
     fn encode(&mut self, request: Self::Item, buffer: &mut EncodeBuf<'_>) -> Result<(), Status> {
-        request.write(buffer).map_err(|error| Status::internal(error.to_string()))
+        request
+            .write(buffer)
+            .map_err(|error| Status::internal(error.to_string()))
     }
 }
 

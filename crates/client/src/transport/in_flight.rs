@@ -32,7 +32,12 @@ const WATCHES: usize = 128;
 impl Default for InFlight {
     fn default() -> InFlight {
         let [calls, leases] = [CALLS; 2].map(Semaphore::new);
-        InFlight { calls, lists: Semaphore::new(LISTS), leases, watches: Semaphore::new(WATCHES) }
+        InFlight {
+            calls,
+            lists: Semaphore::new(LISTS),
+            leases,
+            watches: Semaphore::new(WATCHES),
+        }
     }
 }
 
@@ -49,7 +54,11 @@ impl Core {
         Box::pin(self.queue(purpose, timeout))
     }
 
-    async fn queue(&self, purpose: Purpose, timeout: Option<Duration>) -> Result<SemaphorePermit<'_>> {
+    async fn queue(
+        &self,
+        purpose: Purpose,
+        timeout: Option<Duration>,
+    ) -> Result<SemaphorePermit<'_>> {
         runtime::current()?;
         let queue = match purpose {
             Purpose::Call | Purpose::Waiting => &self.in_flight.calls,
@@ -59,14 +68,18 @@ impl Core {
         };
         // The semaphores are never closed.
         let closed = |_| Error::closed();
-        let Some(timeout) = timeout else { return queue.acquire().await.map_err(closed) };
+        let Some(timeout) = timeout else {
+            return queue.acquire().await.map_err(closed);
+        };
         let mut turn = pin!(queue.acquire());
         let begun = Instant::now();
         loop {
             let waited = tokio::time::timeout(timeout, &mut turn).await;
             // The calls ahead may have made room by timing out.
             if begun.elapsed() >= timeout && self.is_unavailable() {
-                return Err(self.why_unavailable().unwrap_or_else(|| Error::new(ErrorKind::DeadlineExceeded)));
+                return Err(self
+                    .why_unavailable()
+                    .unwrap_or_else(|| Error::new(ErrorKind::DeadlineExceeded)));
             }
             if let Ok(turn) = waited {
                 return turn.map_err(closed);

@@ -29,12 +29,17 @@ impl Lifetime {
     pub(crate) fn add_lease(&self) -> Result<LeaseGuard> {
         // Counted before the check, so that a client that is closed at the same time waits for it.
         let guard = self.leases.token();
-        if self.is_closing() { Err(Error::closed()) } else { Ok(guard) }
+        if self.is_closing() {
+            Err(Error::closed())
+        } else {
+            Ok(guard)
+        }
     }
 
     /// Records that a lease could not be revoked, and may exist until its TTL ends.
     pub(crate) fn not_revoked(&self) {
-        self.not_revoked.fetch_add(self.is_closing().into(), Ordering::Relaxed);
+        self.not_revoked
+            .fetch_add(self.is_closing().into(), Ordering::Relaxed);
     }
 
     /// Refuses new leases, has all others revoked, and waits until none is left that still can be.
@@ -57,7 +62,11 @@ impl Lifetime {
 
     /// Returns an error if the client is closed.
     pub(crate) fn check(&self) -> Result<()> {
-        if self.closed.is_cancelled() { Err(Error::closed()) } else { Ok(()) }
+        if self.closed.is_cancelled() {
+            Err(Error::closed())
+        } else {
+            Ok(())
+        }
     }
 
     /// Waits until the client is being closed.

@@ -121,16 +121,26 @@ mod tests {
         // Rust spells `HashKVRequest` as `HashKvRequest`.
         let name = |path: &str| path.rsplit('.').next().unwrap().to_lowercase();
         let mut declared = Vec::new();
-        for file in prost_types::FileDescriptorSet::decode(stentor_proto::FILE_DESCRIPTORS).unwrap().file {
+        for file in prost_types::FileDescriptorSet::decode(stentor_proto::FILE_DESCRIPTORS)
+            .unwrap()
+            .file
+        {
             for service in &file.service {
-                for method in service.method.iter().filter(|method| !method.server_streaming()) {
+                for method in service
+                    .method
+                    .iter()
+                    .filter(|method| !method.server_streaming())
+                {
                     let path = format!("/{}.{}/{}", file.package(), service.name(), method.name());
                     declared.push((path, name(method.input_type()), name(method.output_type())));
                 }
             }
         }
         for &(path, request, response) in METHODS {
-            assert!(declared.contains(&(path.to_owned(), name(request), name(response))), "{path}");
+            assert!(
+                declared.contains(&(path.to_owned(), name(request), name(response))),
+                "{path}"
+            );
         }
     }
 }

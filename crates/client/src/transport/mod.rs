@@ -50,7 +50,9 @@ pub use connection::Purpose;
 pub use connection::Tls;
 #[cfg(feature = "tls")]
 pub(crate) use connection::TlsConnector;
-pub(crate) use connection::{Activity, Connection, Dial, DialOptions, KeepAlive, WriteCount, user_agent};
+pub(crate) use connection::{
+    Activity, Connection, Dial, DialOptions, KeepAlive, WriteCount, user_agent,
+};
 #[cfg(feature = "raw")]
 pub use connection::{CONNECTION_WINDOW_BYTES, STREAM_WINDOW_BYTES};
 #[cfg(feature = "raw")]

@@ -166,12 +166,21 @@ pub(crate) struct Observer {
 
 impl Observer {
     /// Warns that the version of a member has known watch bugs. Only the first such member is reported.
-    pub(crate) fn warn_of_flaw(&self, endpoint: &Endpoint, version: &impl fmt::Display, flaw: &'static str) {
+    pub(crate) fn warn_of_flaw(
+        &self,
+        endpoint: &Endpoint,
+        version: &impl fmt::Display,
+        flaw: &'static str,
+    ) {
         if !self.has_warned.swap(true, Ordering::Relaxed) {
             tracing::warn!(%endpoint, %version, "the server's version has known watch bugs: {flaw}");
             let endpoint = endpoint.clone();
             let version = version.to_string();
-            self.emit(|| ClientEvent::FlawedServer { endpoint, version, flaw });
+            self.emit(|| ClientEvent::FlawedServer {
+                endpoint,
+                version,
+                flaw,
+            });
         }
     }
 

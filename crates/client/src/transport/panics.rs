@@ -13,7 +13,10 @@ pub(crate) struct Panicked(String);
 /// Runs a callback of the program.
 pub(crate) async fn caught<T>(code: impl Future<Output = T>) -> Result<T, Panicked> {
     // The future contains no state of the client and is only dropped after a panic.
-    AssertUnwindSafe(code).catch_unwind().await.map_err(panicked)
+    AssertUnwindSafe(code)
+        .catch_unwind()
+        .await
+        .map_err(panicked)
 }
 
 /// Like [`caught`], for a callback that is not asynchronous.
@@ -22,6 +25,9 @@ pub(crate) fn caught_call<T>(code: impl FnOnce() -> T) -> Result<T, Panicked> {
 }
 
 fn panicked(payload: Box<dyn Any + Send>) -> Panicked {
-    let text = payload.downcast_ref::<&str>().copied().or(payload.downcast_ref().map(String::as_str));
+    let text = payload
+        .downcast_ref::<&str>()
+        .copied()
+        .or(payload.downcast_ref().map(String::as_str));
     Panicked(text.unwrap_or("without a text").to_owned())
 }

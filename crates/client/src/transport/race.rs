@@ -39,7 +39,11 @@ where
 }
 
 /// Starts an attempt up to `times` times, each after a head start, and returns the outcome of the first one that ends.
-pub(crate) async fn staggered<F: Future>(times: usize, head_start: Duration, attempt: impl Fn() -> F) -> F::Output {
+pub(crate) async fn staggered<F: Future>(
+    times: usize,
+    head_start: Duration,
+    attempt: impl Fn() -> F,
+) -> F::Output {
     let mut begun = Vec::new();
     loop {
         begun.push(Box::pin(attempt()));

@@ -48,7 +48,10 @@ impl Expiry {
         let expires_at = left.and_then(|left| Instant::now().checked_add(left));
         match (left, expires_at) {
             // Leave a fifth of the time for the renewal.
-            (Some(left), Some(expires_at)) => Expiry::Until { renew_at: expires_at - left / 5, expires_at },
+            (Some(left), Some(expires_at)) => Expiry::Until {
+                renew_at: expires_at - left / 5,
+                expires_at,
+            },
             _ => Expiry::Unknown,
         }
     }
@@ -68,7 +71,8 @@ impl Expiry {
 fn exp_claim(token: &str) -> Option<SystemTime> {
     let (_, claims) = token.rsplit_once('.')?.0.split_once('.')?;
     let claims = String::from_utf8(URL_SAFE_NO_PAD.decode(claims).ok()?).ok()?;
-    SystemTime::UNIX_EPOCH.checked_add(Duration::try_from_secs_f64(number(&claims, "\"exp\"")?).ok()?)
+    SystemTime::UNIX_EPOCH
+        .checked_add(Duration::try_from_secs_f64(number(&claims, "\"exp\"")?).ok()?)
 }
 
 /// Returns the number after a name in a JSON text. The text is not parsed, which would need a library: a wrong result
@@ -130,10 +134,17 @@ mod tests {
         let expiry = Expiry::of_jwt(&jwt(r#"{"username":"me","exp":1100}"#), issued);
         let start = Instant::now();
         let after = Duration::from_secs;
-        for (seconds, renewal) in
-            [(0, Renewal::NotYet), (79, Renewal::NotYet), (80, Renewal::Soon), (100, Renewal::Now)]
-        {
-            assert_eq!(expiry.renewal(start + after(seconds), start), renewal, "after {seconds} s");
+        for (seconds, renewal) in [
+            (0, Renewal::NotYet),
+            (79, Renewal::NotYet),
+            (80, Renewal::Soon),
+            (100, Renewal::Now),
+        ] {
+            assert_eq!(
+                expiry.renewal(start + after(seconds), start),
+                renewal,
+                "after {seconds} s"
+            );
         }
     }
 
@@ -159,8 +170,17 @@ mod tests {
     async fn simple_tokens_expire_when_they_are_not_used() {
         let expiry = Expiry::of_issued("abcdefghijklmnop.17");
         let last_use = Instant::now();
-        assert_eq!(expiry.renewal(last_use + UNUSED_TTL / 2, last_use), Renewal::NotYet);
-        assert_eq!(expiry.renewal(last_use + UNUSED_TTL, last_use), Renewal::Now);
-        assert_eq!(expiry.renewal(last_use + UNUSED_TTL, last_use + UNUSED_TTL / 2), Renewal::NotYet);
+        assert_eq!(
+            expiry.renewal(last_use + UNUSED_TTL / 2, last_use),
+            Renewal::NotYet
+        );
+        assert_eq!(
+            expiry.renewal(last_use + UNUSED_TTL, last_use),
+            Renewal::Now
+        );
+        assert_eq!(
+            expiry.renewal(last_use + UNUSED_TTL, last_use + UNUSED_TTL / 2),
+            Renewal::NotYet
+        );
     }
 }

@@ -24,7 +24,9 @@ impl Owner {
         }
         let runtime = Builder::new_current_thread().enable_all().build()?;
         let handle = runtime.handle().clone();
-        std::thread::Builder::new().name("stentor-client".to_owned()).spawn(move || runtime.block_on(until_unused))?;
+        std::thread::Builder::new()
+            .name("stentor-client".to_owned())
+            .spawn(move || runtime.block_on(until_unused))?;
         Ok(Owner { handle, alive })
     }
 
@@ -36,5 +38,6 @@ impl Owner {
 
 /// Returns the caller's runtime, which timers need.
 pub(crate) fn current() -> Result<Handle> {
-    Handle::try_current().map_err(|_| Error::with(ErrorKind::Closed, "called outside of a tokio runtime"))
+    Handle::try_current()
+        .map_err(|_| Error::with(ErrorKind::Closed, "called outside of a tokio runtime"))
 }

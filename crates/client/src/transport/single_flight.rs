@@ -61,7 +61,9 @@ impl<T: Clone + Send + Sync + 'static> SingleFlight<T> {
     /// Discards the last value if it `is_obsolete`. Returns false if it has been replaced, or is being replaced.
     pub(crate) fn discard(&self, is_obsolete: impl FnOnce(&T) -> bool) -> bool {
         let fetch = &mut self.0.lock().fetch;
-        let is_newer = |fetch: &Fetch<T>| fetch.is_pending() || fetch.value().is_some_and(|value| !is_obsolete(&value));
+        let is_newer = |fetch: &Fetch<T>| {
+            fetch.is_pending() || fetch.value().is_some_and(|value| !is_obsolete(&value))
+        };
         if fetch.as_ref().is_some_and(is_newer) {
             return false;
         }
@@ -89,6 +91,9 @@ impl<T: Clone> Fetch<T> {
 
 impl<T> Default for SingleFlight<T> {
     fn default() -> SingleFlight<T> {
-        SingleFlight(Mutex::new(Flight { fetch: None, task: JoinSet::new() }))
+        SingleFlight(Mutex::new(Flight {
+            fetch: None,
+            task: JoinSet::new(),
+        }))
     }
 }

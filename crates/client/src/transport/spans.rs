@@ -15,7 +15,8 @@ pub(crate) fn call(request: &'static str) -> Span {
 
 /// Records the end of a call with the endpoint of its last attempt.
 pub(crate) fn called(span: &Span, endpoint: &Endpoint, tries: u32) {
-    span.record("endpoint", display(endpoint)).record("tries", tries);
+    span.record("endpoint", display(endpoint))
+        .record("tries", tries);
 }
 
 /// Creates the span of an attempt to connect. It has no parent, since it may outlast the call that started it.
@@ -33,7 +34,9 @@ pub(crate) fn watch(range: &KeyRange) -> Span {
 /// Records that the server has created the watcher, starting at this revision.
 pub(crate) fn served(span: &Span, id: i64, endpoint: &Endpoint, from: Option<Revision>) {
     let from = from.map(Revision::get);
-    span.in_scope(|| tracing::debug!(target: "stentor_client", id, %endpoint, from, "the watch is served"));
+    span.in_scope(
+        || tracing::debug!(target: "stentor_client", id, %endpoint, from, "the watch is served"),
+    );
 }
 
 /// Records that the watch is interrupted.

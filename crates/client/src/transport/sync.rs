@@ -13,12 +13,20 @@ use crate::{Endpoint, Error, ErrorKind, Result};
 impl Core {
     pub(crate) async fn sync_endpoints(&self) -> Result<()> {
         let request = MemberListRequest { linearizable: true };
-        let members = self.call(Purpose::Call, Retry::Always, request).await?.response.members;
+        let members = self
+            .call(Purpose::Call, Retry::Always, request)
+            .await?
+            .response
+            .members;
         // A member that has not started has no name yet.
-        let serving = members.iter().filter(|member| !member.is_learner && !member.name.is_empty());
+        let serving = members
+            .iter()
+            .filter(|member| !member.is_learner && !member.name.is_empty());
         let mut endpoints = Vec::new();
         for url in serving.flat_map(|member| &member.client_ur_ls) {
-            match Endpoint::parse(url).and_then(|endpoint| self.pool.admit(&endpoint).map(|()| endpoint)) {
+            match Endpoint::parse(url)
+                .and_then(|endpoint| self.pool.admit(&endpoint).map(|()| endpoint))
+            {
                 Ok(endpoint) => endpoints.push(endpoint),
                 Err(error) => tracing::debug!(%error, "a member's address is left out"),
             }
@@ -43,17 +51,26 @@ pub(crate) struct EndpointSync {
 
 impl EndpointSync {
     pub(crate) fn new(sync_interval: Option<Duration>) -> EndpointSync {
-        EndpointSync { sync_interval, task: Mutex::default() }
+        EndpointSync {
+            sync_interval,
+            task: Mutex::default(),
+        }
     }
 
     /// Starts the task if there is periodic work and it is not running yet.
     pub(crate) fn start(&self, core: &Core) {
-        let Some(interval) = self.sync_interval else { return };
+        let Some(interval) = self.sync_interval else {
+            return;
+        };
         let mut task = self.task.lock();
         if task.is_empty() {
             // The task must not keep itself alive, so its core has a separate `EndpointSync`. A sync may take until the
             // next one is due.
-            let core = Core { endpoint_sync: Arc::default(), call_timeout: Some(interval), ..core.clone() };
+            let core = Core {
+                endpoint_sync: Arc::default(),
+                call_timeout: Some(interval),
+                ..core.clone()
+            };
             task.spawn_on(sync_periodically(core.clone(), interval), core.runtime());
         }
     }
@@ -65,7 +82,10 @@ async fn sync_periodically(core: Core, interval: Duration) {
         tokio::time::sleep(pause).await;
         match core.sync_endpoints().await {
             Err(error) if error.kind() == ErrorKind::Closed => return,
-            Err(error) => tracing::debug!(error = format_args!("{error:#}"), "can't sync endpoints from the cluster"),
+            Err(error) => tracing::debug!(
+                error = format_args!("{error:#}"),
+                "can't sync endpoints from the cluster"
+            ),
             Ok(()) => {}
         }
     }

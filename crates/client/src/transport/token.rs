@@ -37,5 +37,7 @@ pub(crate) fn header(token: &str) -> Option<MetadataValue<Ascii>> {
 }
 
 pub(crate) fn unusable() -> Fault {
-    Fault::Credentials { reason: "the token contains characters that are not allowed in a header".into() }
+    Fault::Credentials {
+        reason: "the token contains characters that are not allowed in a header".into(),
+    }
 }

@@ -8,16 +8,23 @@ use crate::txn::{key, nested};
 use crate::{Result, Revision};
 
 pub(super) fn wrap(request: TxnRequest, fences: &[(Bytes, Revision)]) -> Result<TxnRequest> {
-    let held = fences.iter().map(|(name, created)| key(name).create_revision().eq(*created));
+    let held = fences
+        .iter()
+        .map(|(name, created)| key(name).create_revision().eq(*created));
     let mut outer = Namespace::default().txn(&nested().when_all(held))?;
-    outer.success.push(RequestOp { request: Some(request_op::Request::RequestTxn(request)) });
+    outer.success.push(RequestOp {
+        request: Some(request_op::Request::RequestTxn(request)),
+    });
     Ok(outer)
 }
 
 /// Returns the response to the wrapped transaction, or `None` if there is none.
 pub(super) fn unwrap(mut outer: TxnResponse) -> Option<TxnResponse> {
     match outer.responses.pop()?.response? {
-        response_op::Response::ResponseTxn(inner) => Some(TxnResponse { header: outer.header, ..inner }),
+        response_op::Response::ResponseTxn(inner) => Some(TxnResponse {
+            header: outer.header,
+            ..inner
+        }),
         _ => None,
     }
 }

@@ -44,8 +44,8 @@ pub(crate) mod stm;
 use stentor_proto::debug_fields;
 
 pub use stentor_proto::kv::{
-    Comparable, Compare, DeleteOp, GetOp, ListOp, Nested, Op, OpResult, Operand, PutOp, Subject, TxnOutcome, delete,
-    delete_range, each, get, key, list, nested, put,
+    Comparable, Compare, DeleteOp, GetOp, ListOp, Nested, Op, OpResult, Operand, PutOp, Subject,
+    TxnOutcome, delete, delete_range, each, get, key, list, nested, put,
 };
 
 use crate::awaitable::awaitable;
@@ -91,7 +91,10 @@ impl Client {
     /// # }
     /// ```
     pub fn txn(&self) -> Txn {
-        Txn { client: self.clone(), body: Nested::default() }
+        Txn {
+            client: self.clone(),
+            body: Nested::default(),
+        }
     }
 }
 
@@ -107,32 +110,50 @@ pub(crate) struct CompletedTxn {
 impl Txn {
     /// Adds a condition. The transaction succeeds if all conditions hold.
     pub fn when(self, condition: Compare) -> Self {
-        Txn { body: self.body.when(condition), ..self }
+        Txn {
+            body: self.body.when(condition),
+            ..self
+        }
     }
 
     /// Adds conditions.
     pub fn when_all(self, conditions: impl IntoIterator<Item = Compare>) -> Self {
-        Txn { body: self.body.when_all(conditions), ..self }
+        Txn {
+            body: self.body.when_all(conditions),
+            ..self
+        }
     }
 
     /// Adds an operation that runs if all conditions hold.
     pub fn then(self, step: impl Into<Op>) -> Self {
-        Txn { body: self.body.then(step), ..self }
+        Txn {
+            body: self.body.then(step),
+            ..self
+        }
     }
 
     /// Adds operations that run if all conditions hold.
     pub fn then_all<I: IntoIterator<Item: Into<Op>>>(self, steps: I) -> Self {
-        Txn { body: self.body.then_all(steps), ..self }
+        Txn {
+            body: self.body.then_all(steps),
+            ..self
+        }
     }
 
     /// Adds an operation that runs if a condition does not hold.
     pub fn or_else(self, step: impl Into<Op>) -> Self {
-        Txn { body: self.body.or_else(step), ..self }
+        Txn {
+            body: self.body.or_else(step),
+            ..self
+        }
     }
 
     /// Adds operations that run if a condition does not hold.
     pub fn or_else_all<I: IntoIterator<Item: Into<Op>>>(self, steps: I) -> Self {
-        Txn { body: self.body.or_else_all(steps), ..self }
+        Txn {
+            body: self.body.or_else_all(steps),
+            ..self
+        }
     }
 
     async fn send(self) -> Result<TxnOutcome> {
@@ -141,7 +162,11 @@ impl Txn {
 
     /// Sends the transaction. It is retried only if it was certainly not applied, or changes no data.
     pub(crate) async fn send_once(self) -> Result<CompletedTxn> {
-        let retry = if self.body.writes() { Retry::IfNotApplied } else { Retry::Always };
+        let retry = if self.body.writes() {
+            Retry::IfNotApplied
+        } else {
+            Retry::Always
+        };
         self.send_as(retry).await
     }
 
@@ -161,22 +186,47 @@ impl Txn {
         #[cfg(feature = "controller")]
         let keys = crate::writes::put_keys(&request);
         let completed = self.client.core.call(Purpose::Call, retry, request).await?;
-        let Completed { response, connection: Connection { endpoint, .. }, maybe_applied_before, .. } = completed;
+        let Completed {
+            response,
+            connection: Connection { endpoint, .. },
+            maybe_applied_before,
+            ..
+        } = completed;
         if is_fenced && !response.succeeded {
-            let lost = Error::with(ErrorKind::LeaseLost, "the fenced write was refused").at(&endpoint);
-            return Err(if maybe_applied_before { lost.ambiguous() } else { lost });
+            let lost =
+                Error::with(ErrorKind::LeaseLost, "the fenced write was refused").at(&endpoint);
+            return Err(if maybe_applied_before {
+                lost.ambiguous()
+            } else {
+                lost
+            });
         }
-        let response = if is_fenced { fence::unwrap(response) } else { Some(response) };
-        let Some(outcome) = response.and_then(|response| namespace.outcome(&self.body, response)) else {
-            let error = Error::unexpected("the response doesn't match the operations of the transaction").at(&endpoint);
-            return Err(if retry == Retry::Always { error } else { error.ambiguous() });
+        let response = if is_fenced {
+            fence::unwrap(response)
+        } else {
+            Some(response)
+        };
+        let Some(outcome) = response.and_then(|response| namespace.outcome(&self.body, response))
+        else {
+            let error =
+                Error::unexpected("the response doesn't match the operations of the transaction")
+                    .at(&endpoint);
+            return Err(if retry == Retry::Always {
+                error
+            } else {
+                error.ambiguous()
+            });
         };
         self.client.core.newest_revision.observe(outcome.revision);
         #[cfg(feature = "controller")]
         if crate::writes::has_written(&outcome) {
             self.client.record_write(outcome.revision, keys);
         }
-        Ok(CompletedTxn { outcome, maybe_applied_before, endpoint })
+        Ok(CompletedTxn {
+            outcome,
+            maybe_applied_before,
+            endpoint,
+        })
     }
 }
 

@@ -12,8 +12,8 @@ use crate::txn::stm::Transaction;
 use crate::txn::{delete, key, put};
 use crate::typed::Codec;
 use crate::{
-    Client, DecodeError, Entry, Error, ErrorKind, Follow, IntoBytes, KeyRange, KeyValue, LeaseId, Result, Revision,
-    Snapshot, Swap,
+    Client, DecodeError, Entry, Error, ErrorKind, Follow, IntoBytes, KeyRange, KeyValue, LeaseId,
+    Result, Revision, Snapshot, Swap,
 };
 
 /// Keys with a common prefix, and values of one type; see `Client::json` and [`Client::collection`]. Cheap to clone.
@@ -38,7 +38,11 @@ enum UnknownFields {
 impl Client {
     /// Returns the collection of the keys with a prefix, with a custom encoding; see [`Codec`]. The prefix usually ends
     /// with a slash.
-    pub fn collection<T: 'static>(&self, prefix: impl IntoBytes, codec: impl Codec<T>) -> Collection<T> {
+    pub fn collection<T: 'static>(
+        &self,
+        prefix: impl IntoBytes,
+        codec: impl Codec<T>,
+    ) -> Collection<T> {
         Collection {
             client: self.namespaced(prefix),
             codec: Arc::new(codec),
@@ -65,14 +69,20 @@ impl<T: Send + Sync + 'static> Collection<T> {
     /// ```
     #[must_use]
     pub fn with_lease(&self, lease: impl Into<LeaseId>) -> Collection<T> {
-        Collection { lease: Some(lease.into()), ..self.clone() }
+        Collection {
+            lease: Some(lease.into()),
+            ..self.clone()
+        }
     }
 
     /// Returns a collection of the same keys whose updates discard the stored fields that `T` doesn't know, instead of
     /// failing with [`UnknownField`](ErrorKind::UnknownField). Use it once no program needs those fields any more.
     #[must_use]
     pub fn dropping_unknown_fields(&self) -> Collection<T> {
-        Collection { unknown_fields: UnknownFields::Drop, ..self.clone() }
+        Collection {
+            unknown_fields: UnknownFields::Drop,
+            ..self.clone()
+        }
     }
 
     /// Reads a key. Returns `None` if it doesn't exist.
@@ -105,7 +115,12 @@ impl<T: Send + Sync + 'static> Collection<T> {
             ([], None) => self.client.put(key, value).await,
             ([], Some(lease)) => self.client.put(key, value).lease(lease).await,
             (_, None) => Ok(self.client.txn().then(put(key, value)).await?.revision),
-            (_, Some(lease)) => Ok(self.client.txn().then(put(key, value).lease(lease)).await?.revision),
+            (_, Some(lease)) => Ok(self
+                .client
+                .txn()
+                .then(put(key, value).lease(lease))
+                .await?
+                .revision),
         }
     }
 
@@ -117,7 +132,13 @@ impl<T: Send + Sync + 'static> Collection<T> {
     /// # Cancel safety
     /// If the future is dropped, the key may or may not have been created.
     pub async fn create(&self, key: impl IntoBytes, value: &T) -> Result<Option<Revision>> {
-        self.swap(key.into_bytes(), self.encode(value)?, Revision::ZERO, self.lease).await
+        self.swap(
+            key.into_bytes(),
+            self.encode(value)?,
+            Revision::ZERO,
+            self.lease,
+        )
+        .await
     }
 
     /// Replaces the value of a key if it has not changed since `entry` was read. Returns the revision, or `None` if the
@@ -144,7 +165,13 @@ impl<T: Send + Sync + 'static> Collection<T> {
         let pair = &entry.pair;
         let lease = self.lease.or(entry.pair.lease());
         self.check_known(pair)?;
-        self.swap(pair.key().clone(), self.encode(value)?, pair.mod_revision(), lease).await
+        self.swap(
+            pair.key().clone(),
+            self.encode(value)?,
+            pair.mod_revision(),
+            lease,
+        )
+        .await
     }
 
     async fn swap(
@@ -204,7 +231,11 @@ impl<T: Send + Sync + 'static> Collection<T> {
     ///
     /// # Cancel safety
     /// If the future is dropped, the write may or may not have been applied.
-    pub async fn update(&self, key: impl IntoBytes, mut change: impl FnMut(&mut T) + Send) -> Result<Entry<T>>
+    pub async fn update(
+        &self,
+        key: impl IntoBytes,
+        mut change: impl FnMut(&mut T) + Send,
+    ) -> Result<Entry<T>>
     where
         T: PartialEq,
     {
@@ -243,20 +274,32 @@ impl<T: Send + Sync + 'static> Collection<T> {
     where
         T: PartialEq,
     {
-        self.write(key.into_bytes(), move |value| Ok(change(value))).await
+        self.write(key.into_bytes(), move |value| Ok(change(value)))
+            .await
     }
 
     /// Writes the value that the function returns for the current one, if the value or the lease is different.
-    async fn write(&self, key: Bytes, change: impl FnMut(Option<T>) -> Result<T> + Send) -> Result<Entry<T>>
+    async fn write(
+        &self,
+        key: Bytes,
+        change: impl FnMut(Option<T>) -> Result<T> + Send,
+    ) -> Result<Entry<T>>
     where
         T: PartialEq,
     {
         runtime::current()?;
         // If n updates raced, they would need up to n² attempts. Turns only save that work, so an update goes ahead if its
         // queue stalls: timeouts would otherwise add up in an outage, and a future that isn't polled would block the key.
-        let Client { core, namespace, updates, .. } = &self.client;
+        let Client {
+            core,
+            namespace,
+            updates,
+            ..
+        } = &self.client;
         let timeout = core.call_timeout.unwrap_or(core.pool.try_timeout());
-        let turn = &updates.claim_unless_stalled(&namespace.absolute(&key), timeout).await;
+        let turn = &updates
+            .claim_unless_stalled(&namespace.absolute(&key), timeout)
+            .await;
         let change = Mutex::new(change);
         let run = |transaction: Transaction| {
             let key = key.clone();
@@ -264,7 +307,11 @@ impl<T: Send + Sync + 'static> Collection<T> {
             async move {
                 let pair = transaction.stored(&key).await?;
                 turn.iter().for_each(Claim::advance);
-                let current = || pair.clone().map(|pair| self.decode(pair).map(Entry::into_value)).transpose();
+                let current = || {
+                    pair.clone()
+                        .map(|pair| self.decode(pair).map(Entry::into_value))
+                        .transpose()
+                };
                 let value = change.lock()(current()?)?;
                 let old_lease = pair.as_ref().and_then(KeyValue::lease);
                 let lease = self.lease.or(old_lease);
@@ -272,12 +319,15 @@ impl<T: Send + Sync + 'static> Collection<T> {
                 // `PartialEq` alone is not enough, since it may compare only an id.
                 let encoded = self.encode(&value)?;
                 let is_same = |old: T| {
-                    self.encode(&old)
-                        .is_ok_and(|it| it == encoded || (old == value && unordered(&it) == unordered(&encoded)))
+                    self.encode(&old).is_ok_and(|it| {
+                        it == encoded || (old == value && unordered(&it) == unordered(&encoded))
+                    })
                 };
                 let is_unchanged = current()?.is_some_and(is_same);
                 let after = match &pair {
-                    Some(_) if is_unchanged && lease == old_lease => return Ok((pair, None, value)),
+                    Some(_) if is_unchanged && lease == old_lease => {
+                        return Ok((pair, None, value));
+                    }
                     Some(stored) if is_unchanged => stored.value().clone(),
                     Some(stored) => self.check_known(stored).map(|()| encoded)?,
                     None => encoded,
@@ -311,7 +361,13 @@ impl<T: Send + Sync + 'static> Collection<T> {
             return Ok(self.client.delete(key).await?.count > 0);
         }
         let name = key.into_bytes();
-        Ok(self.client.txn().when(self::key(&name).exists()).then(delete(name)).await?.succeeded)
+        Ok(self
+            .client
+            .txn()
+            .when(self::key(&name).exists())
+            .then(delete(name))
+            .await?
+            .succeeded)
     }
 
     /// Deletes a key if it has not changed since `entry` was read. Returns whether it was deleted.
@@ -322,7 +378,10 @@ impl<T: Send + Sync + 'static> Collection<T> {
     /// # Cancel safety
     /// If the future is dropped, the key may or may not have been deleted.
     pub async fn delete_unchanged(&self, entry: &Entry<T>) -> Result<bool> {
-        let deleted = self.client.delete_unchanged(entry.pair.key(), entry.pair.mod_revision()).await?;
+        let deleted = self
+            .client
+            .delete_unchanged(entry.pair.key(), entry.pair.mod_revision())
+            .await?;
         Ok(matches!(deleted, Swap::Done(_)))
     }
 
@@ -369,7 +428,8 @@ impl<T: Send + Sync + 'static> Collection<T> {
     /// ```
     pub fn follow(&self) -> Follow<std::result::Result<Entry<T>, DecodeError>> {
         let codec = self.codec.clone();
-        let decode = move |pair: KeyValue| Entry::decode(pair.detached(), |pair| codec.decode(pair.value()));
+        let decode =
+            move |pair: KeyValue| Entry::decode(pair.detached(), |pair| codec.decode(pair.value()));
         Follow::new(&self.client, KeyRange::all(), decode)
     }
 
@@ -377,13 +437,17 @@ impl<T: Send + Sync + 'static> Collection<T> {
     /// last good one, so that it doesn't look like a deletion; see [`ReflectBuilder::decode`].
     pub fn reflect(&self) -> ReflectBuilder<Entry<T>> {
         let codec = self.codec.clone();
-        self.client.reflect(KeyRange::all()).decode(move |pair| codec.decode(pair.value()))
+        self.client
+            .reflect(KeyRange::all())
+            .decode(move |pair| codec.decode(pair.value()))
     }
 
     /// Tracks the value of one key; see [`Client::latest`].
     pub fn latest(&self, key: impl IntoBytes) -> Latest<Entry<T>> {
         let codec = self.codec.clone();
-        self.client.latest(key).decode(move |pair| codec.decode(pair.value()))
+        self.client
+            .latest(key)
+            .decode(move |pair| codec.decode(pair.value()))
     }
 
     fn encode(&self, value: &T) -> Result<Bytes> {
@@ -397,7 +461,10 @@ impl<T: Send + Sync + 'static> Collection<T> {
         self.codec.check_known(stored.value()).map_err(|error| {
             // The codec's error is the message rather than its source, since it names the field.
             let key = stored.key().escape_ascii();
-            let text = format!("{key}: {}; to discard the field, use `dropping_unknown_fields`", describe(&*error));
+            let text = format!(
+                "{key}: {}; to discard the field, use `dropping_unknown_fields`",
+                describe(&*error)
+            );
             Error::with(ErrorKind::UnknownField, text)
         })
     }
@@ -419,13 +486,20 @@ fn unordered(encoded: &[u8]) -> Vec<u8> {
 }
 
 fn not_encodable(error: BoxError) -> Error {
-    Error::with(ErrorKind::InvalidArgument, Reason::of(error).context("the value can't be encoded"))
+    Error::with(
+        ErrorKind::InvalidArgument,
+        Reason::of(error).context("the value can't be encoded"),
+    )
 }
 
 // Implemented manually, since `derive` would require `T: Clone`.
 impl<T> Clone for Collection<T> {
     fn clone(&self) -> Self {
-        Collection { client: self.client.clone(), codec: self.codec.clone(), ..*self }
+        Collection {
+            client: self.client.clone(),
+            codec: self.codec.clone(),
+            ..*self
+        }
     }
 }
 

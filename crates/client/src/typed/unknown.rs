@@ -37,13 +37,19 @@ pub(super) fn check(text: Text<'_>, reread: Reread<'_>, budget_bytes: usize) -> 
     let is_read = |value: Text<'_>| {
         let (before, rest) = text.split_at(value.as_ptr().addr() - text.as_ptr().addr());
         let probe = [before, NONSENSE.as_bytes(), &rest[value.len()..]].concat();
-        reread(&probe).map_or(true, |probed| probed.matches(NONSENSE).count() > kept.matches(NONSENSE).count())
+        reread(&probe).map_or(true, |probed| {
+            probed.matches(NONSENSE).count() > kept.matches(NONSENSE).count()
+        })
     };
     let mut read_bytes = 0;
     // The path of a value, its stored text, and the kept one: `None` for a field that must be probed.
     let mut pending = vec![(String::new(), text.trim_ascii(), Some(kept.as_bytes()))];
     while let Some((path, stored, kept)) = pending.pop() {
-        read_bytes += if kept.is_some() { stored.len() } else { text.len() };
+        read_bytes += if kept.is_some() {
+            stored.len()
+        } else {
+            text.len()
+        };
         let kept = match kept {
             Some(kept) if kept == stored => continue,
             _ if read_bytes > budget_bytes => return Err(Loss::Unchecked(path)),
@@ -51,15 +57,25 @@ pub(super) fn check(text: Text<'_>, reread: Reread<'_>, budget_bytes: usize) -> 
             kept => kept.unwrap_or_default(),
         };
         if let Some(fields) = members(stored) {
-            let kept = members(kept).filter(|kept| may_correspond(&fields, kept)).unwrap_or_default();
+            let kept = members(kept)
+                .filter(|kept| may_correspond(&fields, kept))
+                .unwrap_or_default();
             for (name, value) in fields {
                 pending.push((format!("{path}.{name}"), value, kept.get(&name).copied()));
             }
         } else if let Some(stored) = elements(stored) {
             let kept = elements(kept).unwrap_or_default();
             let intact = BTreeSet::from_iter(&kept);
-            for (at, element) in stored.into_iter().enumerate().filter(|(_, element)| !intact.contains(element)) {
-                pending.push((format!("{path}[{at}]"), element, Some(kept.get(at).copied().unwrap_or_default())));
+            for (at, element) in stored
+                .into_iter()
+                .enumerate()
+                .filter(|(_, element)| !intact.contains(element))
+            {
+                pending.push((
+                    format!("{path}[{at}]"),
+                    element,
+                    Some(kept.get(at).copied().unwrap_or_default()),
+                ));
             }
         }
     }
@@ -69,23 +85,34 @@ pub(super) fn check(text: Text<'_>, reread: Reread<'_>, budget_bytes: usize) -> 
 /// Returns false if two objects differ in a string. A set changes the order of its elements, so they may be different
 /// variants of an enum, which know different fields.
 fn may_correspond(stored: &Members<'_>, kept: &Members<'_>) -> bool {
-    kept.iter().all(|(name, kept)| !kept.starts_with(b"\"") || stored.get(name).is_none_or(|stored| stored == kept))
+    kept.iter().all(|(name, kept)| {
+        !kept.starts_with(b"\"") || stored.get(name).is_none_or(|stored| stored == kept)
+    })
 }
 
 /// Returns a text that is the same for any order of fields and elements, since hash maps and sets have none.
 pub(super) fn sorted(text: Text<'_>) -> Vec<u8> {
-    let Some(children) = children(text) else { return text.to_vec() };
-    let mut parts: Vec<_> =
-        children.iter().map(|(name, it)| [format!("{name:?}").into_bytes(), sorted(it)].concat()).collect();
+    let Some(children) = children(text) else {
+        return text.to_vec();
+    };
+    let mut parts: Vec<_> = children
+        .iter()
+        .map(|(name, it)| [format!("{name:?}").into_bytes(), sorted(it)].concat())
+        .collect();
     parts.sort();
     [&text[..1], &parts.join(&b','), b"]"].concat()
 }
 
 /// Splits an object, or an array, whose elements have empty names.
 fn children(text: Text<'_>) -> Option<Vec<(String, Text<'_>)>> {
-    members(text)
-        .map(Vec::from_iter)
-        .or_else(|| Some(elements(text)?.into_iter().map(|it| (String::new(), it)).collect()))
+    members(text).map(Vec::from_iter).or_else(|| {
+        Some(
+            elements(text)?
+                .into_iter()
+                .map(|it| (String::new(), it))
+                .collect(),
+        )
+    })
 }
 
 /// The fields of an object.
@@ -94,7 +121,10 @@ type Members<'a> = BTreeMap<String, Text<'a>>;
 /// Splits an object. Returns `None` for other values.
 fn members(text: Text<'_>) -> Option<Members<'_>> {
     let parts = parts(text.strip_prefix(b"{")?.strip_suffix(b"}")?)?;
-    parts.chunks_exact(2).map(|pair| Some((serde_json::from_slice(pair[0]).ok()?, pair[1]))).collect()
+    parts
+        .chunks_exact(2)
+        .map(|pair| Some((serde_json::from_slice(pair[0]).ok()?, pair[1])))
+        .collect()
 }
 
 /// Splits an array. Returns `None` for other values.
@@ -111,7 +141,11 @@ fn parts(text: &[u8]) -> Option<Vec<Text<'_>>> {
         values.next()?.ok()?;
         let (part, after) = rest.split_at_checked(values.byte_offset())?;
         parts.push(part);
-        rest = after.trim_ascii_start().get(1..).unwrap_or_default().trim_ascii_start();
+        rest = after
+            .trim_ascii_start()
+            .get(1..)
+            .unwrap_or_default()
+            .trim_ascii_start();
     }
     Some(parts)
 }
@@ -178,10 +212,16 @@ mod tests {
             (&format!("{{'any':{NONSENSE},'x':1}}"), ".x"),
             ("{'listen':[{'id':1},{'id':2,'x':1}]}", ".listen[1].x"),
             ("{'named':{'7':{'id':1,'x':{}}}}", ".named.7.x"),
-            ("{'logins':[{'by':'Name','secret':1},{'by':'Key','secret':1}]}", ".logins[0].secret"),
+            (
+                "{'logins':[{'by':'Name','secret':1},{'by':'Key','secret':1}]}",
+                ".logins[0].secret",
+            ),
         ] {
             let loss = checked(stored, BUDGET_BYTES);
-            assert!(matches!(&loss, Err(Loss::Unknown(path)) if path == expected), "{expected}: {loss:?}");
+            assert!(
+                matches!(&loss, Err(Loss::Unknown(path)) if path == expected),
+                "{expected}: {loss:?}"
+            );
         }
     }
 

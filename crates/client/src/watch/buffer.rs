@@ -74,7 +74,11 @@ pub(crate) struct Taken {
 
 impl Buffer {
     pub(crate) fn new(limit: usize, optional_items: OptionalItems) -> Buffer {
-        Buffer(Arc::new(Mutex::new(Inner { limit, optional_items, ..Inner::default() })))
+        Buffer(Arc::new(Mutex::new(Inner {
+            limit,
+            optional_items,
+            ..Inner::default()
+        })))
     }
 
     // The group's side.
@@ -263,7 +267,11 @@ impl Inner {
     fn notice(&mut self, notice: WatchItem) {
         let resumes = matches!(notice, WatchItem::Resumed { .. });
         // Every reported interruption must be followed by a notice of its end.
-        let fits = if resumes { self.is_interrupted } else { self.notices < NOTICES || self.ends_with_events() };
+        let fits = if resumes {
+            self.is_interrupted
+        } else {
+            self.notices < NOTICES || self.ends_with_events()
+        };
         if self.optional_items.notices && fits && !self.abandoned {
             self.is_interrupted = !resumes;
             self.notices += 1;
@@ -274,11 +282,20 @@ impl Inner {
     /// Returns whether events were queued after the last notice. An interruption is then reported in any case, so that the
     /// program can check that the store still has them. The limit on events bounds these notices.
     fn ends_with_events(&self) -> bool {
-        matches!(self.queue.iter().rfind(|entry| !matches!(entry, Entry::Progress(_))), Some(Entry::Batch(..)))
+        matches!(
+            self.queue
+                .iter()
+                .rfind(|entry| !matches!(entry, Entry::Progress(_))),
+            Some(Entry::Batch(..))
+        )
     }
 
     fn listen(&mut self, cx: &Context<'_>) {
-        if !self.waker.as_ref().is_some_and(|waker| waker.will_wake(cx.waker())) {
+        if !self
+            .waker
+            .as_ref()
+            .is_some_and(|waker| waker.will_wake(cx.waker()))
+        {
             self.waker = Some(cx.waker().clone());
         }
     }
@@ -309,7 +326,10 @@ mod tests {
     #[test]
     fn a_full_buffer_pauses_until_it_is_half_empty() {
         let buffer = Buffer::new(100, OptionalItems::default());
-        assert!(buffer.has_room(500), "a revision that is larger than an empty buffer has to go through");
+        assert!(
+            buffer.has_room(500),
+            "a revision that is larger than an empty buffer has to go through"
+        );
         for revision in 1..=5 {
             assert!(buffer.has_room(20));
             buffer.push(batch(revision), 20);
@@ -318,7 +338,10 @@ mod tests {
         assert!(buffer.pause());
         let drained: Vec<_> = (0..5).map(|_| take(&buffer).unwrap().drained).collect();
         assert_eq!(drained, [false, false, true, false, false]);
-        assert!(!buffer.pause(), "there is room, so nothing would resume the stream");
+        assert!(
+            !buffer.pause(),
+            "there is room, so nothing would resume the stream"
+        );
         assert!(take(&buffer).is_none());
     }
 
@@ -336,21 +359,35 @@ mod tests {
 
     #[test]
     fn progress_advances_the_position_and_only_the_latest_is_queued() {
-        let buffer = Buffer::new(100, OptionalItems { progress: true, notices: false });
+        let buffer = Buffer::new(
+            100,
+            OptionalItems {
+                progress: true,
+                notices: false,
+            },
+        );
         buffer.set_start(Revision::new(3).unwrap());
         assert_eq!(buffer.position(), Revision::new(3));
         for revision in 4..9 {
             buffer.progress(Revision::new(revision).unwrap());
         }
         buffer.interrupted(Interruption::SlowConsumer);
-        assert!(matches!(take(&buffer).unwrap().item, Some(Ok(WatchItem::Progress(r))) if r.get() == 8));
+        assert!(
+            matches!(take(&buffer).unwrap().item, Some(Ok(WatchItem::Progress(r))) if r.get() == 8)
+        );
         assert!(take(&buffer).is_none());
         assert_eq!(buffer.position(), Revision::new(8));
     }
 
     #[test]
     fn unread_notices_are_bounded() {
-        let buffer = Buffer::new(100, OptionalItems { progress: false, notices: true });
+        let buffer = Buffer::new(
+            100,
+            OptionalItems {
+                progress: false,
+                notices: true,
+            },
+        );
         for _ in 0..100 {
             buffer.interrupted(Interruption::SlowConsumer);
         }
@@ -361,7 +398,13 @@ mod tests {
 
     #[test]
     fn every_reported_interruption_is_followed_by_its_end() {
-        let buffer = Buffer::new(100, OptionalItems { progress: false, notices: true });
+        let buffer = Buffer::new(
+            100,
+            OptionalItems {
+                progress: false,
+                notices: true,
+            },
+        );
         for _ in 0..NOTICES {
             buffer.interrupted(Interruption::SlowConsumer);
             buffer.resumed(Endpoint::parse("a:1").unwrap(), Duration::ZERO);
@@ -375,7 +418,13 @@ mod tests {
 
     #[test]
     fn an_interruption_between_events_is_always_reported() {
-        let buffer = Buffer::new(100, OptionalItems { progress: false, notices: true });
+        let buffer = Buffer::new(
+            100,
+            OptionalItems {
+                progress: false,
+                notices: true,
+            },
+        );
         for revision in 1..=50 {
             buffer.push(batch(revision), 1);
             buffer.interrupted(Interruption::Moved);
@@ -391,8 +440,13 @@ mod tests {
         buffer.push(batch(1), 1);
         buffer.end(Some(Error::new(ErrorKind::Cancelled)));
         buffer.end(Some(Error::closed()));
-        assert!(matches!(take(&buffer).unwrap().item, Some(Ok(WatchItem::Events(_)))));
-        assert!(matches!(take(&buffer).unwrap().item, Some(Err(e)) if e.kind() == ErrorKind::Cancelled));
+        assert!(matches!(
+            take(&buffer).unwrap().item,
+            Some(Ok(WatchItem::Events(_)))
+        ));
+        assert!(
+            matches!(take(&buffer).unwrap().item, Some(Err(e)) if e.kind() == ErrorKind::Cancelled)
+        );
         assert!(take(&buffer).is_none());
     }
 
@@ -402,7 +456,9 @@ mod tests {
         let mut cx = Context::from_waker(Waker::noop());
         assert!(buffer.poll_created(&mut cx).is_pending());
         buffer.end(Some(Error::new(ErrorKind::PermissionDenied)));
-        let Poll::Ready(Err(error)) = buffer.poll_created(&mut cx) else { panic!("not ready") };
+        let Poll::Ready(Err(error)) = buffer.poll_created(&mut cx) else {
+            panic!("not ready")
+        };
         assert_eq!(error.kind(), ErrorKind::PermissionDenied);
     }
 }

@@ -198,7 +198,10 @@ impl WatchBuilder {
     }
 
     fn spec_in_namespace(&self) -> Result<Spec> {
-        Ok(Spec { range: self.client.namespace.range(&self.spec.range)?, ..self.spec })
+        Ok(Spec {
+            range: self.client.namespace.range(&self.spec.range)?,
+            ..self.spec
+        })
     }
 
     /// Hands the watcher to the hub.
@@ -243,4 +246,8 @@ impl WatchBuilder {
 
 awaitable!(WatchBuilder::start -> Watch);
 
-debug_fields!(WatchBuilder { spec, buffer_bytes, ready_timeout });
+debug_fields!(WatchBuilder {
+    spec,
+    buffer_bytes,
+    ready_timeout
+});

@@ -76,7 +76,11 @@ impl GroupDriver {
             let endpoint = reason.endpoint().cloned();
             let watchers = self.group.len();
             let reason = reason.clone();
-            core.observer.emit(|| ClientEvent::WatchInterrupted { endpoint, watchers, reason });
+            core.observer.emit(|| ClientEvent::WatchInterrupted {
+                endpoint,
+                watchers,
+                reason,
+            });
         }
     }
 
@@ -86,13 +90,28 @@ impl GroupDriver {
         let reported = std::mem::replace(&mut self.reported, now);
         let counted = [
             (Counter::Resumes, now.resumes - reported.resumes),
-            (Counter::StaleEvents, now.stale_events - reported.stale_events),
+            (
+                Counter::StaleEvents,
+                now.stale_events - reported.stale_events,
+            ),
             (Counter::Overflows, now.overflows - reported.overflows),
             (Counter::Breaks, now.breaks - reported.breaks),
-            (Counter::TornRevisions, now.torn_revisions - reported.torn_revisions),
-            (Counter::ProgressNotifications, now.progress_notifications - reported.progress_notifications),
-            (Counter::UntrustedNotifications, now.untrusted_notifications - reported.untrusted_notifications),
-            (Counter::SilentStreams, now.silent_streams - reported.silent_streams),
+            (
+                Counter::TornRevisions,
+                now.torn_revisions - reported.torn_revisions,
+            ),
+            (
+                Counter::ProgressNotifications,
+                now.progress_notifications - reported.progress_notifications,
+            ),
+            (
+                Counter::UntrustedNotifications,
+                now.untrusted_notifications - reported.untrusted_notifications,
+            ),
+            (
+                Counter::SilentStreams,
+                now.silent_streams - reported.silent_streams,
+            ),
         ];
         for (counter, by) in counted {
             core.observer.count(counter, by);
@@ -101,23 +120,43 @@ impl GroupDriver {
             let reason = Error::with(ErrorKind::Unavailable, "the stream was abandoned");
             self.report_interruption(core, &reason, self.group.last_heard);
         }
-        let Some(connection) = self.stream.as_ref().and_then(|stream| stream.connection.as_ref()) else { return };
-        if let Some(since) = self.interrupted.take_if(|_| self.group.is_serving() && !self.group.is_empty()) {
+        let Some(connection) = self
+            .stream
+            .as_ref()
+            .and_then(|stream| stream.connection.as_ref())
+        else {
+            return;
+        };
+        if let Some(since) = self
+            .interrupted
+            .take_if(|_| self.group.is_serving() && !self.group.is_empty())
+        {
             let endpoint = connection.endpoint.clone();
             let watchers = self.group.len();
             let gap = since.elapsed();
-            core.observer.emit(|| ClientEvent::WatchResumed { endpoint, watchers, gap });
+            core.observer.emit(|| ClientEvent::WatchResumed {
+                endpoint,
+                watchers,
+                gap,
+            });
         }
     }
 
     pub(super) fn tick(&mut self, core: &Core, now: Instant) {
         // A large message may take long on a slow link.
-        if let Some(last) = self.stream.as_ref().and_then(|stream| stream.activity.last()) {
+        if let Some(last) = self
+            .stream
+            .as_ref()
+            .and_then(|stream| stream.activity.last())
+        {
             self.group.data_received(last);
         }
         let abandoned = self.group.counters.silent_streams;
         self.group.tick(now);
-        if let Some(connection) = self.connection().filter(|_| self.group.counters.silent_streams > abandoned) {
+        if let Some(connection) = self
+            .connection()
+            .filter(|_| self.group.counters.silent_streams > abandoned)
+        {
             // A new connection to the same address may lead to another member.
             core.pool.discard(connection);
         }
@@ -174,7 +213,9 @@ impl GroupDriver {
                 self.refreshed = true;
                 self.refused = self.token;
             }
-            Reaction::RetryWhenAuthSettles if !core.auth.can_catch_up() => return self.group.end_all(&error),
+            Reaction::RetryWhenAuthSettles if !core.auth.can_catch_up() => {
+                return self.group.end_all(&error);
+            }
             Reaction::RetryWhenAuthSettles => self.refused = self.token,
             Reaction::RetryElsewhere(Some(problem)) => {
                 if let Some(connection) = &connection {
@@ -183,8 +224,14 @@ impl GroupDriver {
             }
             Reaction::RetryElsewhere(None) | Reaction::RetryLater => {}
         }
-        tracing::debug!(error = format_args!("{error:#}"), watchers = self.group.len(), "watch stream interrupted");
-        let last_heard = connection.and_then(|connection| connection.last_received()).unwrap_or(now);
+        tracing::debug!(
+            error = format_args!("{error:#}"),
+            watchers = self.group.len(),
+            "watch stream interrupted"
+        );
+        let last_heard = connection
+            .and_then(|connection| connection.last_received())
+            .unwrap_or(now);
         self.report_interruption(core, &error, last_heard);
         self.group.broke(error, last_heard, now);
     }

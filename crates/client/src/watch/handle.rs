@@ -49,9 +49,21 @@ pub struct WatchEvents {
 }
 
 impl Watch {
-    pub(super) fn start(hub: HubHandle, watcher: Watcher, range: KeyRange, prefix_len: usize) -> Watch {
+    pub(super) fn start(
+        hub: HubHandle,
+        watcher: Watcher,
+        range: KeyRange,
+        prefix_len: usize,
+    ) -> Watch {
         let buffer = watcher.buffer.clone();
-        Watch { id: hub.add(watcher), range, prefix_len, buffer, hub, ended: false }
+        Watch {
+            id: hub.add(watcher),
+            range,
+            prefix_len,
+            buffer,
+            hub,
+            ended: false,
+        }
     }
 
     /// Waits until the server has confirmed the watcher.
@@ -99,12 +111,19 @@ impl Watch {
     /// # }
     /// ```
     pub fn control(&self) -> WatchControl {
-        WatchControl { id: self.id, buffer: self.buffer.clone(), hub: self.hub.downgrade() }
+        WatchControl {
+            id: self.id,
+            buffer: self.buffer.clone(),
+            hub: self.hub.downgrade(),
+        }
     }
 
     /// Converts the watch to a stream of individual events. Progress notifications and notices are omitted.
     pub fn into_events(self) -> WatchEvents {
-        WatchEvents { watch: self, batch: Vec::new().into_iter() }
+        WatchEvents {
+            watch: self,
+            batch: Vec::new().into_iter(),
+        }
     }
 }
 

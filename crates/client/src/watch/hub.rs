@@ -21,7 +21,9 @@ use crate::fault::{Fault, OUTDATED_PAUSE, Reaction};
 use crate::keyspace::revision;
 use crate::transport::{Activity, Connection, Core, Purpose, Random, Retry, sleep_until};
 use crate::watch::group_driver::{GroupDriver, StreamTask};
-use crate::watch::resume::{Action, Distance, GroupOptions, ServerVersion, Watcher, WatcherGroup, WatcherId};
+use crate::watch::resume::{
+    Action, Distance, GroupOptions, ServerVersion, Watcher, WatcherGroup, WatcherId,
+};
 use crate::watch::stream::{self, Report};
 use crate::{Error, ErrorKind, Result, Revision};
 
@@ -117,14 +119,21 @@ impl HubHandle {
             tasks: JoinSet::new(),
         };
         runtime.spawn(hub.run());
-        HubHandle { commands, ids: Arc::default() }
+        HubHandle {
+            commands,
+            ids: Arc::default(),
+        }
     }
 
     /// Adds a watcher. It ends with `Closed` if the hub has ended.
     pub(crate) fn add(&self, watcher: Watcher) -> WatcherId {
         let id = self.ids.fetch_add(1, Ordering::Relaxed);
         let buffer = watcher.buffer.clone();
-        if self.commands.send(Command::Add(id, Box::new(watcher))).is_err() {
+        if self
+            .commands
+            .send(Command::Add(id, Box::new(watcher)))
+            .is_err()
+        {
             buffer.end(Some(Error::closed()));
         }
         id
@@ -156,7 +165,11 @@ impl WeakHubHandle {
 impl Hub {
     async fn run(mut self) {
         loop {
-            let wake_at = self.groups.values().filter_map(|driver| driver.group.wake_at()).min();
+            let wake_at = self
+                .groups
+                .values()
+                .filter_map(|driver| driver.group.wake_at())
+                .min();
             tokio::select! {
                 // The order is fixed for reproducible simulations. Responses come last, since there is always another
                 // one.
@@ -194,7 +207,9 @@ impl Hub {
     }
 
     fn remove(&mut self, id: WatcherId) {
-        let Some(group) = self.group_of.remove(&id) else { return };
+        let Some(group) = self.group_of.remove(&id) else {
+            return;
+        };
         self.counts.lock().watchers = self.group_of.len();
         if let Some(driver) = self.groups.get_mut(&group) {
             driver.group.remove(id);
@@ -231,20 +246,31 @@ impl Hub {
         self.groups_created += 1;
         let group = WatcherGroup::new(self.options, self.random.fork());
         let driver = GroupDriver::new(group, distance);
-        (self.groups_created, self.groups.entry(self.groups_created).or_insert(driver))
+        (
+            self.groups_created,
+            self.groups.entry(self.groups_created).or_insert(driver),
+        )
     }
 
     /// Moves half of a group's watchers to a new group. One of them causes a response above the message size limit, and
     /// the error doesn't say which one; splitting isolates it.
     fn split_group(&mut self, id: GroupId, now: Instant) {
-        let Some(driver) = self.groups.get_mut(&id).filter(|driver| driver.group.len() > 1) else { return };
+        let Some(driver) = self
+            .groups
+            .get_mut(&id)
+            .filter(|driver| driver.group.len() > 1)
+        else {
+            return;
+        };
         let leaving = driver.group.split();
         let distance = driver.distance;
         let interrupted = driver.interrupted;
         let ids: Vec<_> = leaving.keys().copied().collect();
         let (group, driver) = self.new_group(distance);
         driver.interrupted = interrupted;
-        leaving.into_iter().for_each(|(id, watcher)| driver.group.add(id, watcher, now));
+        leaving
+            .into_iter()
+            .for_each(|(id, watcher)| driver.group.add(id, watcher, now));
         self.group_of.extend(ids.into_iter().map(|id| (id, group)));
         self.run_actions(group);
     }
@@ -252,8 +278,12 @@ impl Hub {
     /// Assigns a watcher to a group again, now that a new token was fetched for it.
     fn rejoin(&mut self, fetched: std::result::Result<(task::Id, Result<u64>), JoinError>) {
         // Joining fails if the task has panicked, or the runtime is shutting down.
-        let (task, token) =
-            fetched.unwrap_or_else(|error| (error.id(), Err(Error::with(ErrorKind::Closed, error.to_string()))));
+        let (task, token) = fetched.unwrap_or_else(|error| {
+            (
+                error.id(),
+                Err(Error::with(ErrorKind::Closed, error.to_string())),
+            )
+        });
         let Some((id, watcher)) = self.awaiting_token.remove(&task) else {
             bug!("no watcher waits for the token of task {task}");
             return;
@@ -269,7 +299,10 @@ impl Hub {
 
     fn tick(&mut self) {
         let now = Instant::now();
-        let due = self.groups.iter().filter(|(_, driver)| driver.group.wake_at().is_some_and(|at| at <= now));
+        let due = self
+            .groups
+            .iter()
+            .filter(|(_, driver)| driver.group.wake_at().is_some_and(|at| at <= now));
         let due: Vec<_> = due.map(|(id, _)| *id).collect();
         for id in due {
             if let Some(driver) = self.groups.get_mut(&id) {
@@ -281,8 +314,17 @@ impl Hub {
 
     /// Handles endpoints that were added, removed or have recovered.
     fn endpoints_changed(&mut self) {
-        let gone = |driver: &GroupDriver| driver.endpoint().is_some_and(|index| !self.core.pool.has(index));
-        let stranded: Vec<_> = self.groups.iter().filter(|(_, driver)| gone(driver)).map(|(id, _)| *id).collect();
+        let gone = |driver: &GroupDriver| {
+            driver
+                .endpoint()
+                .is_some_and(|index| !self.core.pool.has(index))
+        };
+        let stranded: Vec<_> = self
+            .groups
+            .iter()
+            .filter(|(_, driver)| gone(driver))
+            .map(|(id, _)| *id)
+            .collect();
         for id in stranded {
             self.move_stream(id);
         }
@@ -290,11 +332,17 @@ impl Hub {
 
     /// Moves the stream of a group to another endpoint.
     fn move_stream(&mut self, id: GroupId) {
-        let Some(driver) = self.groups.get_mut(&id) else { return };
+        let Some(driver) = self.groups.get_mut(&id) else {
+            return;
+        };
         if driver.group.move_stream(Instant::now()) {
             let why = "the endpoint is not one of the client's any more";
             tracing::debug!(why, watchers = driver.group.len(), "moving watch stream");
-            driver.report_interruption(&self.core, &Error::with(ErrorKind::Unavailable, why), Instant::now());
+            driver.report_interruption(
+                &self.core,
+                &Error::with(ErrorKind::Unavailable, why),
+                Instant::now(),
+            );
             self.run_actions(id);
         }
     }
@@ -310,15 +358,23 @@ impl Hub {
 
     /// Handles a report of a group's task.
     fn handle_report(&mut self, id: GroupId, epoch: u64, report: Report) {
-        let Some(driver) = self.groups.get_mut(&id) else { return };
+        let Some(driver) = self.groups.get_mut(&id) else {
+            return;
+        };
         let now = Instant::now();
         // Reads are identified by their number, and may outlive the stream.
         let late = driver.epoch != epoch || driver.stream.is_none();
         match report {
-            Report::Read { number, found: Ok((current, cluster)) } => {
+            Report::Read {
+                number,
+                found: Ok((current, cluster)),
+            } => {
                 driver.group.read_done(number, current, cluster, now);
             }
-            Report::Read { number, found: Err(error) } => driver.group.read_failed(number, &error, now),
+            Report::Read {
+                number,
+                found: Err(error),
+            } => driver.group.read_failed(number, &error, now),
             // Ids of watchers are per stream, so a response of the previous stream could reach the wrong watcher.
             _ if late => return,
             // The group may contain watchers that were refused because of this token.
@@ -340,7 +396,9 @@ impl Hub {
                 if let (Some(version), Some(connection)) = (version, driver.connection())
                     && let Some(flaw) = version.flaw()
                 {
-                    self.core.observer.warn_of_flaw(&connection.endpoint, &version, flaw);
+                    self.core
+                        .observer
+                        .warn_of_flaw(&connection.endpoint, &version, flaw);
                 }
             }
             Report::Response(response) => driver.received(&self.core, response, now),
@@ -384,8 +442,16 @@ impl Hub {
                 },
                 Action::RequestVersion => self.request_version(id),
                 Action::Read { number, key } => self.read(id, number, key),
-                Action::Refused { id: watcher_id, watcher, error, pause } => {
-                    tracing::debug!(error = format_args!("{error:#}"), "watcher refused; retrying with a new token");
+                Action::Refused {
+                    id: watcher_id,
+                    watcher,
+                    error,
+                    pause,
+                } => {
+                    tracing::debug!(
+                        error = format_args!("{error:#}"),
+                        "watcher refused; retrying with a new token"
+                    );
                     let token = driver.token;
                     self.group_of.remove(&watcher_id);
                     self.fetch_token(watcher_id, watcher, &error, token, pause);
@@ -412,17 +478,25 @@ impl Hub {
         let backpressure = driver.group.backpressure().cloned();
         let task = self.tasks.spawn(async move {
             let report = |report| reporter.send((id, epoch, report));
-            if let Err(fault) = stream::run(&core, avoid, refused, queue, &tracked, backpressure, report).await {
+            if let Err(fault) =
+                stream::run(&core, avoid, refused, queue, &tracked, backpressure, report).await
+            {
                 report(Report::Broke(fault)).await.ok();
             }
         });
-        driver.stream = Some(StreamTask { requests, task, activity, connection: None });
+        driver.stream = Some(StreamTask {
+            requests,
+            task,
+            activity,
+            connection: None,
+        });
     }
 
     /// Requests the version of the stream's member.
     fn request_version(&mut self, id: GroupId) {
         let driver = self.groups.get(&id);
-        let Some((epoch, connection)) = driver.and_then(|driver| Some((driver.epoch, driver.connection()?.clone())))
+        let Some((epoch, connection)) =
+            driver.and_then(|driver| Some((driver.epoch, driver.connection()?.clone())))
         else {
             // Progress notifications would be ignored as long as the version is unknown.
             bug!("the version is requested, but group {id} has no open stream");
@@ -432,7 +506,10 @@ impl Hub {
         let reporter = self.reporter.clone();
         self.tasks.spawn(async move {
             let version = fetch_version(&core, &connection).await;
-            reporter.send((id, epoch, Report::Version(version))).await.ok();
+            reporter
+                .send((id, epoch, Report::Version(version)))
+                .await
+                .ok();
         });
     }
 
@@ -441,7 +518,10 @@ impl Hub {
         let reporter = self.reporter.clone();
         self.tasks.spawn(async move {
             let found = read_store_revision(&core, key).await;
-            reporter.send((id, 0, Report::Read { number, found })).await.ok();
+            reporter
+                .send((id, 0, Report::Read { number, found }))
+                .await
+                .ok();
         });
     }
 
@@ -468,7 +548,9 @@ impl Hub {
                     Ok(token) => return Ok(token.number),
                     Err(fault) => {
                         let error = Error::from_fault(&fault);
-                        if !error.is_recoverable() && fault.reaction() != Reaction::RetryWhenAuthSettles {
+                        if !error.is_recoverable()
+                            && fault.reaction() != Reaction::RetryWhenAuthSettles
+                        {
                             return Err(error);
                         }
                     }
@@ -490,7 +572,9 @@ impl Drop for Hub {
         for driver in self.groups.values_mut() {
             driver.group.end_all(&closed);
         }
-        self.awaiting_token.values().for_each(|(_, watcher)| watcher.buffer.end(Some(closed.clone())));
+        self.awaiting_token
+            .values()
+            .for_each(|(_, watcher)| watcher.buffer.end(Some(closed.clone())));
         // Watchers that were added, but not processed yet.
         self.commands.close();
         while let Ok(command) = self.commands.try_recv() {
@@ -507,12 +591,18 @@ async fn fetch_version(core: &Core, connection: &Connection) -> Option<ServerVer
     for _ in 0..VERSION_TRIES {
         let token = core.auth.token(refused).await.ok()?;
         let response = connection.send(Some(&token), StatusRequest {});
-        let Ok(response) = tokio::time::timeout(core.pool.try_timeout(), response).await else { continue };
+        let Ok(response) = tokio::time::timeout(core.pool.try_timeout(), response).await else {
+            continue;
+        };
         match response {
             Ok(status) => return ServerVersion::parse(&status.version),
-            Err(Fault::Etcd(EtcdError::PermissionDenied)) => return Some(ServerVersion::HIDDEN_FROM_USERS),
+            Err(Fault::Etcd(EtcdError::PermissionDenied)) => {
+                return Some(ServerVersion::HIDDEN_FROM_USERS);
+            }
             Err(fault) => match fault.reaction() {
-                Reaction::RetryWithNewToken if core.auth.has_credentials() => refused = Some(token.number),
+                Reaction::RetryWithNewToken if core.auth.has_credentials() => {
+                    refused = Some(token.number)
+                }
                 Reaction::RetryWhenAuthSettles if core.auth.can_catch_up() => {
                     refused = Some(token.number);
                     tokio::time::sleep(OUTDATED_PAUSE).await;
@@ -526,9 +616,15 @@ async fn fetch_version(core: &Core, connection: &Connection) -> Option<ServerVer
 
 /// Returns the revision of the store and the cluster id, by a linearizable read of a key.
 async fn read_store_revision(core: &Core, key: Bytes) -> Result<(Revision, u64)> {
-    let request = RangeRequest { key, count_only: true, ..RangeRequest::default() };
+    let request = RangeRequest {
+        key,
+        count_only: true,
+        ..RangeRequest::default()
+    };
     // All watchers of a stream wait for this read, so it doesn't queue behind the program's calls.
-    let completed = core.call_within(core.timeouts(), Purpose::Call, Retry::Always, request).await?;
+    let completed = core
+        .call_within(core.timeouts(), Purpose::Call, Retry::Always, request)
+        .await?;
     let header = completed.response.header.unwrap_or_default();
     Ok((revision(header.revision), header.cluster_id))
 }

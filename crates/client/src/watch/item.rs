@@ -58,7 +58,11 @@ impl WatchItem {
     pub(crate) fn without(self, bytes: usize) -> WatchItem {
         match self {
             WatchItem::Events(mut batch) if bytes > 0 => {
-                batch.events = batch.events.into_iter().map(|event| event.without(bytes)).collect();
+                batch.events = batch
+                    .events
+                    .into_iter()
+                    .map(|event| event.without(bytes))
+                    .collect();
                 WatchItem::Events(batch)
             }
             other => other,
@@ -91,7 +95,9 @@ impl Batch {
     /// Returns the events grouped by revision. The events of a revision were applied atomically.
     pub fn revisions(&self) -> impl Iterator<Item = (Revision, &[WatchEvent])> {
         let same = |a: &WatchEvent, b: &WatchEvent| a.revision() == b.revision();
-        self.events.chunk_by(same).filter_map(|events| Some((events.first()?.revision(), events)))
+        self.events
+            .chunk_by(same)
+            .filter_map(|events| Some((events.first()?.revision(), events)))
     }
 }
 

@@ -23,7 +23,11 @@ enum HubState {
 
 impl LazyHub {
     pub(crate) fn new(core: Arc<Core>) -> LazyHub {
-        LazyHub { core, state: Mutex::new(HubState::NotStarted), counts: Arc::default() }
+        LazyHub {
+            core,
+            state: Mutex::new(HubState::NotStarted),
+            counts: Arc::default(),
+        }
     }
 
     /// Returns the running hub. Starts it for the first watch, and again if it has panicked.
@@ -42,7 +46,8 @@ impl LazyHub {
 
     /// Ends all watches, and refuses new ones.
     pub(crate) fn close(&self) {
-        if let HubState::Running(hub) = std::mem::replace(&mut *self.state.lock(), HubState::Closed) {
+        if let HubState::Running(hub) = std::mem::replace(&mut *self.state.lock(), HubState::Closed)
+        {
             hub.send(Command::Close);
         }
     }

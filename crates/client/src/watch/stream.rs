@@ -27,7 +27,10 @@ pub(crate) enum Report {
     Response(WatchResponse),
     Broke(Fault),
     Version(Option<ServerVersion>),
-    Read { number: u64, found: crate::error::Result<(Revision, u64)> },
+    Read {
+        number: u64,
+        found: crate::error::Result<(Revision, u64)>,
+    },
 }
 
 /// Opens a stream and reports responses until it fails or the receiver is dropped. The request channel needs room for
@@ -41,8 +44,14 @@ pub(crate) async fn run<E, Fut: Future<Output = Result<(), E>>>(
     backpressure: Option<Buffer>,
     report: impl Fn(Report) -> Fut,
 ) -> Result<(), Fault> {
-    let token = core.pool.unless_replaced(core.auth.token(refused)).await??;
-    let connection = core.pool.unless_replaced(core.pool.connection(Purpose::Watch, avoid)).await?;
+    let token = core
+        .pool
+        .unless_replaced(core.auth.token(refused))
+        .await??;
+    let connection = core
+        .pool
+        .unless_replaced(core.pool.connection(Purpose::Watch, avoid))
+        .await?;
     let called = connection.clone();
     let fault = |status| called.state.fault(&status);
     let mut request = Request::new(UnboundedReceiverStream::new(requests));
@@ -50,7 +59,13 @@ pub(crate) async fn run<E, Fut: Future<Output = Result<(), E>>>(
     require_leader(&mut request);
     let mut stub = stub!(WatchClient<_>, activity.track(&connection.channel));
     // Reported before the response, because a server may send nothing, not even headers, before it receives a request.
-    if report(Report::Opened(Opened { connection, token: token.number })).await.is_err() {
+    if report(Report::Opened(Opened {
+        connection,
+        token: token.number,
+    }))
+    .await
+    .is_err()
+    {
         return Ok(());
     }
     let mut responses = stub.watch(request).await.map_err(fault)?.into_inner();
@@ -63,5 +78,8 @@ pub(crate) async fn run<E, Fut: Future<Output = Result<(), E>>>(
             poll_fn(|cx| buffer.poll_room(cx)).await;
         }
     }
-    Err(Fault::Connection { endpoint: called.endpoint.to_string(), reason: "the server ended the stream".into() })
+    Err(Fault::Connection {
+        endpoint: called.endpoint.to_string(),
+        reason: "the server ended the stream".into(),
+    })
 }

@@ -11,13 +11,23 @@ const TTL: Duration = Duration::from_secs(60);
 async fn cancelled_grants_leave_only_expiring_leases() {
     let server = TestServer::start().await;
     let client = server.client();
-    let (lease, drops) = dropped_everywhere(|| client.lease(Duration::from_secs(10)), nothing()).await;
+    let (lease, drops) =
+        dropped_everywhere(|| client.lease(Duration::from_secs(10)), nothing()).await;
     let lease = lease.unwrap();
     assert!(drops >= 1, "{drops}");
     tokio::time::sleep(Duration::from_secs(60)).await;
-    assert_eq!(client.lease_list().await.unwrap(), [lease.id()], "only the lease with a handle may remain");
+    assert_eq!(
+        client.lease_list().await.unwrap(),
+        [lease.id()],
+        "only the lease with a handle may remain"
+    );
     // The lease is still being revoked although the caller is gone.
-    assert_eq!(soon(polled(1, lease.revoke())).await.map(|revoked| revoked.is_ok()), None);
+    assert_eq!(
+        soon(polled(1, lease.revoke()))
+            .await
+            .map(|revoked| revoked.is_ok()),
+        None
+    );
     let ended = async || client.lease_list().await.unwrap().is_empty();
     while !soon(ended()).await {
         tokio::time::sleep(Duration::from_millis(1)).await;
@@ -31,7 +41,12 @@ async fn cancelled_lease_calls_are_atomic() {
     let id = client.lease_grant(TTL).await.unwrap().id;
     let a_second_later = async || {
         tokio::time::sleep(Duration::from_secs(1)).await;
-        client.lease_time_to_live(id).await.unwrap().expect("it is there").remaining
+        client
+            .lease_time_to_live(id)
+            .await
+            .unwrap()
+            .expect("it is there")
+            .remaining
     };
     let is_there = async || assert!(a_second_later().await > Duration::ZERO);
     let (renewed, drops) = dropped_everywhere(|| client.lease_renew(id), is_there).await;
@@ -39,14 +54,18 @@ async fn cancelled_lease_calls_are_atomic() {
     let left = a_second_later().await;
     assert!(left >= TTL - Duration::from_secs(2), "{left:?}");
 
-    let (left, drops) = dropped_everywhere(|| client.lease_time_to_live(id).keys(), nothing()).await;
+    let (left, drops) =
+        dropped_everywhere(|| client.lease_time_to_live(id).keys(), nothing()).await;
     assert!(left.unwrap().is_some() && drops >= 1, "{drops}");
     let (leases, drops) = dropped_everywhere(|| client.lease_list(), nothing()).await;
     assert!(leases.unwrap() == [id] && drops >= 1, "{drops}");
 
     let (revoked, drops) = dropped_everywhere(|| client.lease_revoke(id), nothing()).await;
     // A dropped call may have revoked the lease.
-    let is_done = revoked.as_ref().err().is_none_or(|error| error.kind() == ErrorKind::LeaseNotFound);
+    let is_done = revoked
+        .as_ref()
+        .err()
+        .is_none_or(|error| error.kind() == ErrorKind::LeaseNotFound);
     assert!(is_done && drops >= 1, "{revoked:?} {drops}");
     assert_eq!(client.lease_list().await.unwrap(), []);
 }

@@ -10,7 +10,10 @@ use crate::harness::{TestServer, soon};
 async fn reading_a_snapshot_is_cancel_safe() {
     let server = TestServer::start().await;
     let client = server.client();
-    client.put_all((0..40).map(|n| (format!("/{n}"), vec![b'x'; 32 << 10]))).await.unwrap();
+    client
+        .put_all((0..40).map(|n| (format!("/{n}"), vec![b'x'; 32 << 10])))
+        .await
+        .unwrap();
     let mut snapshot = client.member("pipe:1").unwrap().snapshot().await.unwrap();
     let mut bytes = 0;
     let mut drops = 0;
@@ -43,9 +46,13 @@ async fn member_calls_can_be_repeated_after_cancellation() {
     let (snapshot, drops) = dropped_everywhere(|| member.snapshot(), nothing()).await;
     assert!(snapshot.is_ok() && drops >= 1, "{drops}");
 
-    let all_is_there = async || assert_eq!(client.list(KeyRange::all()).await.unwrap().pairs().len(), 1);
+    let all_is_there =
+        async || assert_eq!(client.list(KeyRange::all()).await.unwrap().pairs().len(), 1);
     let (defragmented, drops) = dropped_everywhere(|| member.defragment(), all_is_there).await;
-    assert!(defragmented.is_ok() && drops >= 1, "{defragmented:?} {drops}");
+    assert!(
+        defragmented.is_ok() && drops >= 1,
+        "{defragmented:?} {drops}"
+    );
     let leads = async || assert_eq!(member.status().await.unwrap().leader, Some(id));
     let (moved, drops) = dropped_everywhere(|| member.move_leader(id), leads).await;
     assert!(moved.is_ok() && drops >= 1, "{moved:?} {drops}");
@@ -58,7 +65,9 @@ async fn cancelled_disarming_is_atomic() {
     soon(async { while client.put("/a", vec![b'x'; 30_000]).await.is_ok() {} }).await;
     let (alarms, drops) = dropped_everywhere(|| client.alarm_list(), nothing()).await;
     assert!(drops >= 1, "{drops}");
-    let [alarm] = alarms.unwrap()[..] else { panic!("it is out of space") };
+    let [alarm] = alarms.unwrap()[..] else {
+        panic!("it is out of space")
+    };
     let is_either = async || {
         let left = client.alarm_list().await.unwrap();
         assert!(left.is_empty() || left == [alarm], "{left:?}");
@@ -77,14 +86,26 @@ async fn cancelled_membership_changes_are_atomic() {
     let (members, drops) = dropped_everywhere(|| client.member_list(), nothing()).await;
     assert!(members.unwrap().len() == 1 && drops >= 1, "{drops}");
     let learners = async || -> Vec<MemberInfo> {
-        client.member_list().await.unwrap().into_iter().filter(|member| member.is_learner).collect()
+        client
+            .member_list()
+            .await
+            .unwrap()
+            .into_iter()
+            .filter(|member| member.is_learner)
+            .collect()
     };
 
     let one_at_most = async || assert!(learners().await.len() <= 1);
-    let (added, drops) = dropped_everywhere(|| client.member_add([OLD]).learner(), one_at_most).await;
+    let (added, drops) =
+        dropped_everywhere(|| client.member_add([OLD]).learner(), one_at_most).await;
     // Added by the last call or by a dropped one; in that case the address is already in use.
-    let [learner] = &learners().await[..] else { panic!("{added:?}") };
-    assert!(learner.peer_urls == [OLD] && drops >= 1, "{learner:?} {drops}");
+    let [learner] = &learners().await[..] else {
+        panic!("{added:?}")
+    };
+    assert!(
+        learner.peer_urls == [OLD] && drops >= 1,
+        "{learner:?} {drops}"
+    );
     let id = learner.id;
 
     // The learner has never started.
@@ -101,6 +122,9 @@ async fn cancelled_membership_changes_are_atomic() {
     assert_eq!(learners().await[0].peer_urls, [NEW]);
 
     let (removed, drops) = dropped_everywhere(|| client.member_remove(id), one_at_most).await;
-    assert!(learners().await.is_empty() && drops >= 1, "{removed:?} {drops}");
+    assert!(
+        learners().await.is_empty() && drops >= 1,
+        "{removed:?} {drops}"
+    );
     client.put("a", "1").await.unwrap();
 }

@@ -55,7 +55,11 @@ async fn cancelled_connects_leave_no_open_connection() {
     let connect = || server.builder().credentials("root", "secret").connect();
     let closed = async || until(|| server.network.connections() == 0).await;
     let (client, drops) = dropped_everywhere(connect, closed).await;
-    assert!(drops >= 1 && server.network.accepted() >= 2, "{drops} {}", server.network.accepted());
+    assert!(
+        drops >= 1 && server.network.accepted() >= 2,
+        "{drops} {}",
+        server.network.accepted()
+    );
     client.unwrap().put("a", "1").await.unwrap();
     closed().await;
 }
@@ -73,11 +77,14 @@ async fn watch_next_is_cancel_safe() {
         }
         // Dropped after it is woken once or twice.
         let key = format!("k{n}");
-        let (mut taken, last) = tokio::join!(soon(polled(1 + n % 2, watch.next())), server.put(&key, "v"));
+        let (mut taken, last) =
+            tokio::join!(soon(polled(1 + n % 2, watch.next())), server.put(&key, "v"));
         loop {
             match taken {
                 Some(item) => match item.unwrap().unwrap() {
-                    WatchItem::Events(batch) => revisions.extend(batch.iter().map(|e| e.revision().get())),
+                    WatchItem::Events(batch) => {
+                        revisions.extend(batch.iter().map(|e| e.revision().get()))
+                    }
                     other => panic!("{other:?}"),
                 },
                 None => drops += 1,
@@ -109,7 +116,13 @@ async fn cancelled_watches_leave_no_watcher() {
 async fn cancelled_writes_are_atomic() {
     let server = TestServer::start().await;
     let client = server.client();
-    let value = async |key: &str| client.get(key).await.unwrap().map(|kv| kv.value_str().unwrap().to_owned());
+    let value = async |key: &str| {
+        client
+            .get(key)
+            .await
+            .unwrap()
+            .map(|kv| kv.value_str().unwrap().to_owned())
+    };
     server.put("a", "old").await;
     let is_either = async || {
         let found = value("a").await;
@@ -126,11 +139,22 @@ async fn cancelled_writes_are_atomic() {
     };
     let (created, drops) = dropped_everywhere(|| client.create("b", "1"), once).await;
     assert!(drops >= 1 && created.is_ok(), "{drops}");
-    assert_eq!((value("b").await.as_deref(), server.revision() - revision), (Some("1"), 1));
+    assert_eq!(
+        (value("b").await.as_deref(), server.revision() - revision),
+        (Some("1"), 1)
+    );
     let (deleted, drops) = dropped_everywhere(|| client.delete("b"), nothing()).await;
     assert!(deleted.is_ok() && drops >= 1, "{drops}");
     assert_eq!(value("b").await, None);
-    assert!(client.status().endpoints.iter().all(|endpoint| endpoint.problem.is_none()), "{:?}", client.status());
+    assert!(
+        client
+            .status()
+            .endpoints
+            .iter()
+            .all(|endpoint| endpoint.problem.is_none()),
+        "{:?}",
+        client.status()
+    );
 }
 
 #[tokio::test(start_paused = true)]
@@ -138,7 +162,8 @@ async fn cancelled_conditional_writes_are_applied_at_most_once() {
     let server = TestServer::start().await;
     let client = server.client();
     let known = server.put("a", "old").await;
-    let (replaced, drops) = dropped_everywhere(|| client.replace("a", "new", known), nothing()).await;
+    let (replaced, drops) =
+        dropped_everywhere(|| client.replace("a", "new", known), nothing()).await;
     let now = client.get("a").await.unwrap().unwrap();
     assert_eq!((now.value_str(), now.version()), (Some("new"), 2));
     match replaced.unwrap() {
@@ -147,8 +172,15 @@ async fn cancelled_conditional_writes_are_applied_at_most_once() {
         Swap::Lost(found) => assert_eq!(found.as_ref(), Some(&now)),
     }
     assert!(drops >= 1, "{drops}");
-    let (removed, drops) = dropped_everywhere(|| client.delete_unchanged("a", now.mod_revision()), nothing()).await;
-    assert!(matches!(removed, Ok(Swap::Done(_) | Swap::Lost(None))) && drops >= 1, "{removed:?} {drops}");
+    let (removed, drops) = dropped_everywhere(
+        || client.delete_unchanged("a", now.mod_revision()),
+        nothing(),
+    )
+    .await;
+    assert!(
+        matches!(removed, Ok(Swap::Done(_) | Swap::Lost(None))) && drops >= 1,
+        "{removed:?} {drops}"
+    );
     assert_eq!(client.get("a").await.unwrap(), None);
     assert_eq!(server.revision(), known.get() + 2);
 }
@@ -174,10 +206,16 @@ async fn cancelled_compactions_are_atomic() {
     };
     let (compacted, drops) = dropped_everywhere(|| client.compact(new).physical(), is_either).await;
     // A dropped call may have compacted the history.
-    let is_done = compacted.as_ref().err().is_none_or(|error| error.kind() == ErrorKind::Compacted);
+    let is_done = compacted
+        .as_ref()
+        .err()
+        .is_none_or(|error| error.kind() == ErrorKind::Compacted);
     assert!(is_done && drops >= 1, "{compacted:?} {drops}");
     assert!(is_compacted().await);
-    assert_eq!(client.get("a").await.unwrap().unwrap().value_str(), Some("new"));
+    assert_eq!(
+        client.get("a").await.unwrap().unwrap().value_str(),
+        Some("new")
+    );
 }
 
 #[tokio::test(start_paused = true)]
@@ -189,7 +227,11 @@ async fn reads_and_pages_are_cancel_safe() {
     let client = server.client();
     let (read, drops) = dropped_everywhere(|| client.get("k00"), nothing()).await;
     assert!(read.unwrap().is_some() && drops >= 1, "{drops}");
-    let (list, drops) = dropped_everywhere(|| client.list(KeyRange::prefix("k")).page_entries(10), nothing()).await;
+    let (list, drops) = dropped_everywhere(
+        || client.list(KeyRange::prefix("k")).page_entries(10),
+        nothing(),
+    )
+    .await;
     assert!(drops >= 1, "{drops}");
     assert_eq!(list.unwrap().pairs().len(), 25);
     let mut pages = client.list(KeyRange::prefix("k")).page_entries(10).pages();
@@ -199,7 +241,11 @@ async fn reads_and_pages_are_cancel_safe() {
     loop {
         match soon(polled(times, pages.next())).await {
             Some(Some(page)) => {
-                keys.extend(page.unwrap().iter().map(|kv| kv.key_str().unwrap().to_owned()));
+                keys.extend(
+                    page.unwrap()
+                        .iter()
+                        .map(|kv| kv.key_str().unwrap().to_owned()),
+                );
                 times = 0;
             }
             Some(None) => break,
@@ -211,7 +257,10 @@ async fn reads_and_pages_are_cancel_safe() {
             server.put("k99", "v").await;
         }
     }
-    assert_eq!(keys, (0..25).map(|n| format!("k{n:02}")).collect::<Vec<_>>());
+    assert_eq!(
+        keys,
+        (0..25).map(|n| format!("k{n:02}")).collect::<Vec<_>>()
+    );
     assert!(drops >= 3, "{drops}");
 }
 
@@ -235,16 +284,25 @@ async fn transactions_are_never_seen_in_part() {
     let client = server.client();
     let values = async |prefix: &str| -> Vec<_> {
         let pairs = client.list(KeyRange::prefix(prefix)).await.unwrap();
-        pairs.into_iter().map(|pair| pair.value_str().unwrap().parse::<usize>().unwrap()).collect()
+        pairs
+            .into_iter()
+            .map(|pair| pair.value_str().unwrap().parse::<usize>().unwrap())
+            .collect()
     };
     let mut runs = 0;
     let write = || {
         runs += 1;
-        client.txn().then(put("t/a", runs.to_string())).then(put("t/b", runs.to_string()))
+        client
+            .txn()
+            .then(put("t/a", runs.to_string()))
+            .then(put("t/b", runs.to_string()))
     };
     let both = async || {
         let values = values("t/").await;
-        assert!(values.is_empty() || values.len() == 2 && values[0] == values[1], "{values:?}");
+        assert!(
+            values.is_empty() || values.len() == 2 && values[0] == values[1],
+            "{values:?}"
+        );
     };
     let (written, drops) = dropped_everywhere(write, both).await;
     assert!(written.is_ok() && drops >= 1, "{drops}");
@@ -252,15 +310,22 @@ async fn transactions_are_never_seen_in_part() {
 
     let count = || {
         client.stm(async |t: Transaction| {
-            let counted = t.get("s/n").await?.map_or(0, |n| std::str::from_utf8(&n).unwrap().parse::<usize>().unwrap());
+            let counted = t.get("s/n").await?.map_or(0, |n| {
+                std::str::from_utf8(&n).unwrap().parse::<usize>().unwrap()
+            });
             t.put("s/n", (counted + 1).to_string());
             Ok(())
         })
     };
     let (counted, drops) = dropped_everywhere(count, nothing()).await;
     assert!(counted.is_ok() && drops >= 2, "{drops}");
-    let [counted] = values("s/").await[..] else { panic!("it was written") };
-    assert!((1..=drops + 1).contains(&counted), "{counted} of {drops} runs and one");
+    let [counted] = values("s/").await[..] else {
+        panic!("it was written")
+    };
+    assert!(
+        (1..=drops + 1).contains(&counted),
+        "{counted} of {drops} runs and one"
+    );
 }
 
 #[tokio::test(start_paused = true)]
@@ -269,14 +334,25 @@ async fn cancelled_bulk_puts_write_a_prefix_of_the_pairs() {
     let client = server.client();
     let pairs: Vec<_> = (0..50).map(|n| (format!("p/{n:02}"), "v")).collect();
     let found = async || {
-        let list = client.list(KeyRange::prefix("p/")).keys_only().await.unwrap().into_pairs();
-        assert!(list.iter().zip(&pairs).all(|(found, (key, _))| found.key() == key.as_bytes()), "{list:?}");
+        let list = client
+            .list(KeyRange::prefix("p/"))
+            .keys_only()
+            .await
+            .unwrap()
+            .into_pairs();
+        assert!(
+            list.iter()
+                .zip(&pairs)
+                .all(|(found, (key, _))| found.key() == key.as_bytes()),
+            "{list:?}"
+        );
         list.len()
     };
     let in_order = async || {
         found().await;
     };
-    let (put, drops) = dropped_everywhere(|| client.put_all(pairs.clone()).batch(10), in_order).await;
+    let (put, drops) =
+        dropped_everywhere(|| client.put_all(pairs.clone()).batch(10), in_order).await;
     assert!(put.is_ok() && drops >= 5, "{drops}");
     assert_eq!(found().await, 50);
 }
@@ -286,11 +362,20 @@ async fn cancelled_election_calls_are_safe() {
     let server = TestServer::start().await;
     let client = server.client();
     let election = client.election("/lead");
-    let leader = async || election.leader().await.unwrap().map(|leader| leader.value_str().unwrap().to_owned());
+    let leader = async || {
+        election
+            .leader()
+            .await
+            .unwrap()
+            .map(|leader| leader.value_str().unwrap().to_owned())
+    };
     let leads = soon(election.campaign("me")).await.unwrap();
     let is_either = async || {
         let leader = leader().await;
-        assert!(matches!(leader.as_deref(), Some("me" | "me, busy")), "{leader:?}");
+        assert!(
+            matches!(leader.as_deref(), Some("me" | "me, busy")),
+            "{leader:?}"
+        );
     };
     let (proclaimed, drops) = dropped_everywhere(|| leads.proclaim("me, busy"), is_either).await;
     assert!(proclaimed.is_ok() && drops >= 1, "{drops}");

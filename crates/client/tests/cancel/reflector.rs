@@ -14,7 +14,10 @@ async fn waiting_for_a_reflector_is_cancel_safe() -> Result<()> {
     for n in 0..10 {
         let key = format!("k{n}");
         let revision = copy.revision().next();
-        let (waited, _) = tokio::join!(soon(polled(1, copy.wait_for(revision))), server.put(&key, "v"));
+        let (waited, _) = tokio::join!(
+            soon(polled(1, copy.wait_for(revision))),
+            server.put(&key, "v")
+        );
         drops += usize::from(waited.is_none());
         copy.wait_for(revision).await?;
         assert!(copy.get(key).is_some());
@@ -34,12 +37,19 @@ async fn subscriptions_are_cancel_safe() {
     let mut drops = 0;
     for n in 0..50 {
         // Dropped after it is woken once or twice.
-        let (mut taken, last) = tokio::join!(soon(polled(1 + n % 2, changes.changed())), server.put("k", "v"));
+        let (mut taken, last) = tokio::join!(
+            soon(polled(1 + n % 2, changes.changed())),
+            server.put("k", "v")
+        );
         loop {
             match taken {
-                Some(values) => {
-                    revisions.extend(values.unwrap().values().flatten().map(|pair| pair.mod_revision().get()))
-                }
+                Some(values) => revisions.extend(
+                    values
+                        .unwrap()
+                        .values()
+                        .flatten()
+                        .map(|pair| pair.mod_revision().get()),
+                ),
                 None => drops += 1,
             }
             if revisions.last() == Some(&last.get()) {
@@ -61,7 +71,10 @@ async fn following_is_cancel_safe() {
         let written = server.put("k", "v").await;
         let mut puts = 0;
         loop {
-            match soon(polled(1, follow.next())).await.map(|update| update.unwrap().unwrap()) {
+            match soon(polled(1, follow.next()))
+                .await
+                .map(|update| update.unwrap().unwrap())
+            {
                 None => drops += 1,
                 Some(Update::Synced(position)) if position.revision() == written => break,
                 update => puts += usize::from(matches!(update, Some(Update::Put(_)))),

@@ -32,7 +32,14 @@ enum Fault {
     Swapped,
 }
 
-const FAULTS: [Fault; 6] = [Fault::Cut, Fault::CutWithin, Fault::Slow, Fault::Refused, Fault::Killed, Fault::Swapped];
+const FAULTS: [Fault; 6] = [
+    Fault::Cut,
+    Fault::CutWithin,
+    Fault::Slow,
+    Fault::Refused,
+    Fault::Killed,
+    Fault::Swapped,
+];
 
 async fn watch_all(fixture: &Fixture<impl Server>, from: i64) -> Result<Vec<Reader>> {
     let ranges = [
@@ -57,8 +64,14 @@ async fn watch_all(fixture: &Fixture<impl Server>, from: i64) -> Result<Vec<Read
 }
 
 async fn write(fixture: &mut Fixture<impl Server>, random: &mut StdRng) -> Result<i64> {
-    const KEYS: [&str; 6] =
-        ["/task/10.0.0.1", "/task/10.0.0.1/a", "/task/10.0.0.1/c", "/task/10.0.0.10", "/task/10.0.0.10/a", "/other"];
+    const KEYS: [&str; 6] = [
+        "/task/10.0.0.1",
+        "/task/10.0.0.1/a",
+        "/task/10.0.0.1/c",
+        "/task/10.0.0.10",
+        "/task/10.0.0.10/a",
+        "/other",
+    ];
     let mut revision = 0;
     for number in 0..random.random_range(3..12) {
         let key = KEYS[random.random_range(0..KEYS.len())];
@@ -68,10 +81,16 @@ async fn write(fixture: &mut Fixture<impl Server>, random: &mut StdRng) -> Resul
         };
     }
     // This write matches all watches except one. They can wait for its revision.
-    fixture.put("/task/10.0.0.1", &format!("after {revision}")).await
+    fixture
+        .put("/task/10.0.0.1", &format!("after {revision}"))
+        .await
 }
 
-async fn inject(fixture: &mut Fixture<impl Server>, fault: Fault, random: &mut StdRng) -> Result<()> {
+async fn inject(
+    fixture: &mut Fixture<impl Server>,
+    fault: Fault,
+    random: &mut StdRng,
+) -> Result<()> {
     match fault {
         Fault::Cut => {
             write(fixture, random).await?;
@@ -88,7 +107,10 @@ async fn inject(fixture: &mut Fixture<impl Server>, fault: Fault, random: &mut S
             fixture.links.iter().for_each(|link| link.heal());
         }
         Fault::Slow => {
-            fixture.links.iter().for_each(|link| link.set(Mode::Slow(Duration::from_millis(20))));
+            fixture
+                .links
+                .iter()
+                .for_each(|link| link.set(Mode::Slow(Duration::from_millis(20))));
             write(fixture, random).await?;
             fixture.links.iter().for_each(|link| link.cut());
             write(fixture, random).await?;
@@ -124,13 +146,18 @@ async fn watches_survive_faults(mut fixture: Fixture<impl Server>) -> Result<()>
         for (reader, before) in readers.iter_mut().zip(resumed) {
             reader.wait_for_history(&history).await?;
             if !matches!(fault, Fault::CutWithin | Fault::Swapped) {
-                reader.until("a resume", |progress| progress.resumes > before).await?;
+                reader
+                    .until("a resume", |progress| progress.resumes > before)
+                    .await?;
             }
             reader.check(&history)?;
         }
     }
     let resumes: u64 = readers.iter().map(Reader::resumes).sum();
-    ensure!(resumes >= (readers.len() * ROUNDS / 2) as u64, "only {resumes} resumes");
+    ensure!(
+        resumes >= (readers.len() * ROUNDS / 2) as u64,
+        "only {resumes} resumes"
+    );
     Ok(())
 }
 

@@ -9,7 +9,9 @@ use stentor_harness::requests::{get, put, revision};
 use stentor_proto::etcdserverpb::kv_client::KvClient;
 use stentor_proto::etcdserverpb::watch_client::WatchClient;
 use stentor_proto::etcdserverpb::watch_request::RequestUnion;
-use stentor_proto::etcdserverpb::{CompactionRequest, DeleteRangeRequest, WatchCreateRequest, WatchRequest};
+use stentor_proto::etcdserverpb::{
+    CompactionRequest, DeleteRangeRequest, WatchCreateRequest, WatchRequest,
+};
 use tokio_stream::StreamExt as _;
 use tonic::transport::Channel;
 
@@ -58,8 +60,18 @@ pub(crate) struct Fixture<S> {
 
 impl<S: Server> Fixture<S> {
     pub(crate) async fn new(server: S) -> Result<Self> {
-        let client = server.builder().call_timeout(TIMEOUT).seed(1).connect().await?;
-        Ok(Fixture { links: server.links(), client, kv: KvClient::new(server.channel()), server })
+        let client = server
+            .builder()
+            .call_timeout(TIMEOUT)
+            .seed(1)
+            .connect()
+            .await?;
+        Ok(Fixture {
+            links: server.links(),
+            client,
+            kv: KvClient::new(server.channel()),
+            server,
+        })
     }
 
     /// Returns a new client that faults of the links don't affect.
@@ -68,32 +80,58 @@ impl<S: Server> Fixture<S> {
     }
 
     pub(crate) async fn put(&mut self, key: &str, value: &str) -> Result<i64> {
-        Ok(revision(self.kv.put(put(key, value)).await?.into_inner().header))
+        Ok(revision(
+            self.kv.put(put(key, value)).await?.into_inner().header,
+        ))
     }
 
     pub(crate) async fn delete(&mut self, key: &str) -> Result<i64> {
-        let request = DeleteRangeRequest { key: key.to_owned().into(), ..DeleteRangeRequest::default() };
-        Ok(revision(self.kv.delete_range(request).await?.into_inner().header))
+        let request = DeleteRangeRequest {
+            key: key.to_owned().into(),
+            ..DeleteRangeRequest::default()
+        };
+        Ok(revision(
+            self.kv.delete_range(request).await?.into_inner().header,
+        ))
     }
 
     pub(crate) async fn compact(&mut self, revision: i64) -> Result<()> {
-        self.kv.compact(CompactionRequest { revision, physical: true }).await?;
+        self.kv
+            .compact(CompactionRequest {
+                revision,
+                physical: true,
+            })
+            .await?;
         Ok(())
     }
 
     pub(crate) async fn revision(&mut self) -> Result<i64> {
-        Ok(revision(self.kv.range(get("any")).await?.into_inner().header))
+        Ok(revision(
+            self.kv.range(get("any")).await?.into_inner().header,
+        ))
     }
 
     /// Watches a range with the client under test.
     pub(crate) async fn watch(&self, range: KeyRange, after: i64) -> Result<Reader> {
-        Ok(Reader::new(self.client.watch(range).after(at(after)).prev_kv().notices().progress().await?, after))
+        Ok(Reader::new(
+            self.client
+                .watch(range)
+                .after(at(after))
+                .prev_kv()
+                .notices()
+                .progress()
+                .await?,
+            after,
+        ))
     }
 
     /// Closes the connections on both links, and refuses new ones until [`Fixture::reconnect`].
     pub(crate) async fn disconnect(&self) -> Result<()> {
         self.links.iter().for_each(|link| link.set(Mode::Down));
-        until("no connection", || self.links.iter().all(|link| link.connections() == 0)).await
+        until("no connection", || {
+            self.links.iter().all(|link| link.connections() == 0)
+        })
+        .await
     }
 
     pub(crate) fn reconnect(&self) {
@@ -126,12 +164,20 @@ impl<S: Server> Fixture<S> {
             prev_kv: true,
             ..WatchCreateRequest::default()
         };
-        let create = WatchRequest { request_union: Some(RequestUnion::CreateRequest(all)) };
-        let mut watch = WatchClient::new(self.server.channel()).max_decoding_message_size(usize::MAX);
-        let mut responses = watch.watch(tokio_stream::once(create).chain(tokio_stream::pending())).await?.into_inner();
+        let create = WatchRequest {
+            request_union: Some(RequestUnion::CreateRequest(all)),
+        };
+        let mut watch =
+            WatchClient::new(self.server.channel()).max_decoding_message_size(usize::MAX);
+        let mut responses = watch
+            .watch(tokio_stream::once(create).chain(tokio_stream::pending()))
+            .await?
+            .into_inner();
         let mut events: Vec<ComparedEvent> = Vec::new();
         while events.last().is_none_or(|event| event.revision < last) {
-            let response = within("the history", responses.message()).await??.context("the stream has ended")?;
+            let response = within("the history", responses.message())
+                .await??
+                .context("the stream has ended")?;
             ensure!(!response.canceled, "{response:?}");
             for event in &response.events {
                 events.push(ComparedEvent::from_store(event)?);
@@ -143,7 +189,9 @@ impl<S: Server> Fixture<S> {
 
 /// Waits with a time limit suitable for a busy machine.
 pub(crate) async fn within<T>(what: &str, future: impl IntoFuture<Output = T>) -> Result<T> {
-    tokio::time::timeout(TIMEOUT, future).await.with_context(|| format!("{what} has not come in time"))
+    tokio::time::timeout(TIMEOUT, future)
+        .await
+        .with_context(|| format!("{what} has not come in time"))
 }
 
 /// Polls until a condition holds.

@@ -16,7 +16,9 @@ pub(crate) type Reached = BTreeMap<&'static str, u32>;
 
 /// The range is a segment of a namespace, with other keys between its parts and around it.
 const NAMESPACE: &str = "/ns/";
-const KEYS: [&str; 10] = ["s", "t", "t-", "t/0", "t/1", "t/2", "t/3", "t/4", "t/5", "u"];
+const KEYS: [&str; 10] = [
+    "s", "t", "t-", "t/0", "t/1", "t/2", "t/3", "t/4", "t/5", "u",
+];
 
 fn range() -> KeyRange {
     KeyRange::segment("t")
@@ -41,7 +43,12 @@ struct Run<'a> {
 }
 
 /// Runs rounds of faults on a server that is empty at first.
-pub(crate) async fn run(fixture: &mut Fixture<impl Server>, seed: u64, rounds: usize, reached: &mut Reached) {
+pub(crate) async fn run(
+    fixture: &mut Fixture<impl Server>,
+    seed: u64,
+    rounds: usize,
+    reached: &mut Reached,
+) {
     println!("seed {seed}");
     let client = fixture.client.namespaced(NAMESPACE);
     let mut run = Run {
@@ -77,9 +84,15 @@ pub(crate) async fn run(fixture: &mut Fixture<impl Server>, seed: u64, rounds: u
 
 /// Checks that the runs have reached every situation that a server without retained history allows.
 pub(crate) fn check_coverage(reached: &Reached) {
-    for what in
-        ["event", "restart", "compacted gap", "restore gap", "reused revision", "delete in a gap", "put in a gap"]
-    {
+    for what in [
+        "event",
+        "restart",
+        "compacted gap",
+        "restore gap",
+        "reused revision",
+        "delete in a gap",
+        "put in a gap",
+    ] {
         assert!(reached.contains_key(what), "no {what} in {reached:?}");
     }
 }
@@ -90,7 +103,11 @@ impl Run<'_> {
     }
 
     fn newest(&self) -> Revision {
-        self.history.keys().next_back().copied().unwrap_or(Revision::FIRST)
+        self.history
+            .keys()
+            .next_back()
+            .copied()
+            .unwrap_or(Revision::FIRST)
     }
 
     fn pairs_at(&self, revision: Revision) -> Pairs {
@@ -145,7 +162,10 @@ impl Run<'_> {
     /// Loses the last revisions, and writes others.
     async fn restore(&mut self, fixture: &mut Fixture<impl Server>) {
         let seen = self.newest();
-        let kept = self.history.len().saturating_sub(self.random.random_range(1..6));
+        let kept = self
+            .history
+            .len()
+            .saturating_sub(self.random.random_range(1..6));
         fixture.restart_with(Data::RolledBack).await.unwrap();
         self.writer = fixture.direct_client().unwrap().namespaced(NAMESPACE);
         for events in std::mem::take(&mut self.history).into_values().take(kept) {
@@ -160,7 +180,10 @@ impl Run<'_> {
 
     fn restart(&mut self, client: &Client) {
         let saved = self.position.as_ref().unwrap().to_string();
-        let keys = self.map.iter().map(|(key, (_, revision))| (key.clone(), *revision));
+        let keys = self
+            .map
+            .iter()
+            .map(|(key, (_, revision))| (key.clone(), *revision));
         self.follow = client.follow(range()).resume(saved.parse().unwrap(), keys);
         self.count("restart");
     }
@@ -170,7 +193,11 @@ impl Run<'_> {
         let last = (Bytes::from("t/3"), self.value());
         self.write(vec![last]).await;
         while self.check_next_mark().await != self.newest() {}
-        assert_ne!(self.expected_gap.take(), Some(ErrorKind::HistoryReset), "the restore went unnoticed");
+        assert_ne!(
+            self.expected_gap.take(),
+            Some(ErrorKind::HistoryReset),
+            "the restore went unnoticed"
+        );
     }
 
     async fn check_next_mark(&mut self) -> Revision {
@@ -178,24 +205,43 @@ impl Run<'_> {
         let mut events = Vec::new();
         let mut gap: Option<Gap> = None;
         let position = loop {
-            let update = tokio::time::timeout(Duration::from_secs(120), self.follow.next()).await.expect("an update");
+            let update = tokio::time::timeout(Duration::from_secs(120), self.follow.next())
+                .await
+                .expect("an update");
             match update.unwrap().unwrap() {
                 Update::Put(pair) => {
                     let new = (pair.value().clone(), pair.mod_revision());
                     let old = self.map.insert(pair.key().clone(), new.clone());
-                    let is_restored = gap.as_ref().is_some_and(|gap| gap.cause.kind() == ErrorKind::HistoryReset);
+                    let is_restored = gap
+                        .as_ref()
+                        .is_some_and(|gap| gap.cause.kind() == ErrorKind::HistoryReset);
                     assert!(old != Some(new) || is_restored, "{pair:?} is repeated");
                     events.push((pair.key().clone(), Some(pair.value().clone())));
-                    self.count(if gap.is_some() { "put in a gap" } else { "event" });
+                    self.count(if gap.is_some() {
+                        "put in a gap"
+                    } else {
+                        "event"
+                    });
                 }
                 Update::Delete(pair) => {
-                    assert!(self.map.remove(pair.key()).is_some(), "{pair:?} is deleted, but unknown");
+                    assert!(
+                        self.map.remove(pair.key()).is_some(),
+                        "{pair:?} is deleted, but unknown"
+                    );
                     events.push((pair.key().clone(), None));
-                    self.count(if gap.is_some() { "delete in a gap" } else { "event" });
+                    self.count(if gap.is_some() {
+                        "delete in a gap"
+                    } else {
+                        "event"
+                    });
                 }
                 Update::Gap(found) => {
                     assert_eq!(events, [], "a gap within a revision");
-                    assert_eq!(Some(found.cause.kind()), self.expected_gap.take(), "{found}");
+                    assert_eq!(
+                        Some(found.cause.kind()),
+                        self.expected_gap.take(),
+                        "{found}"
+                    );
                     self.count(if found.cause.kind() == ErrorKind::Compacted {
                         "compacted gap"
                     } else {
@@ -213,8 +259,16 @@ impl Run<'_> {
         if let Some(gap) = gap {
             assert_eq!((Some(gap.after), gap.until), (before, revision));
         } else if let Some(before) = before {
-            let due = self.history.range(before.next()..=revision).flat_map(|(_, events)| events);
-            assert_eq!(events, due.filter(|(key, _)| range().contains(key)).cloned().collect::<Vec<_>>());
+            let due = self
+                .history
+                .range(before.next()..=revision)
+                .flat_map(|(_, events)| events);
+            assert_eq!(
+                events,
+                due.filter(|(key, _)| range().contains(key))
+                    .cloned()
+                    .collect::<Vec<_>>()
+            );
         }
         self.position = Some(position);
         revision

@@ -46,7 +46,9 @@ impl Reader {
                     Ok(WatchItem::Progress(revision)) => {
                         report.send_modify(|progress| progress.revision = revision.get());
                     }
-                    Ok(WatchItem::Resumed { .. }) => report.send_modify(|progress| progress.resumes += 1),
+                    Ok(WatchItem::Resumed { .. }) => {
+                        report.send_modify(|progress| progress.resumes += 1)
+                    }
                     Ok(_) => {}
                     Err(end) => error = Some(end),
                 }
@@ -54,12 +56,24 @@ impl Reader {
             report.send_modify(|progress| progress.ended = true);
             error
         });
-        Reader { range, after, progress, events, reading }
+        Reader {
+            range,
+            after,
+            progress,
+            events,
+            reading,
+        }
     }
 
     /// Waits until a condition holds.
-    pub(crate) async fn until(&mut self, what: &str, met: impl Fn(&Progress) -> bool) -> Result<Progress> {
-        let waited = tokio::time::timeout(TIMEOUT, self.progress.wait_for(|p| met(p) || p.ended)).await.is_ok();
+    pub(crate) async fn until(
+        &mut self,
+        what: &str,
+        met: impl Fn(&Progress) -> bool,
+    ) -> Result<Progress> {
+        let waited = tokio::time::timeout(TIMEOUT, self.progress.wait_for(|p| met(p) || p.ended))
+            .await
+            .is_ok();
         let now = *self.progress.borrow();
         match waited {
             true if met(&now) => Ok(now),
@@ -80,19 +94,33 @@ impl Reader {
     /// Waits until it has received all of its events in `history`.
     pub(crate) async fn wait_for_history(&mut self, history: &[ComparedEvent]) -> Result<()> {
         let last = self.due(history).last().map_or(0, |event| event.revision);
-        self.until("events", |progress| progress.revision >= last).await.map(|_| ())
+        self.until("events", |progress| progress.revision >= last)
+            .await
+            .map(|_| ())
     }
 
-    fn due<'a>(&'a self, history: &'a [ComparedEvent]) -> impl DoubleEndedIterator<Item = &'a ComparedEvent> {
-        history.iter().filter(|event| event.revision > self.after && self.range.contains(&event.pair.0))
+    fn due<'a>(
+        &'a self,
+        history: &'a [ComparedEvent],
+    ) -> impl DoubleEndedIterator<Item = &'a ComparedEvent> {
+        history
+            .iter()
+            .filter(|event| event.revision > self.after && self.range.contains(&event.pair.0))
     }
 
     /// Compares the received events with history: the same events in the same order, with the right previous values.
     pub(crate) fn check(&self, history: &[ComparedEvent]) -> Result<usize> {
         let due: Vec<_> = self.due(history).collect();
-        let came: Vec<_> = lock(&self.events).iter().map(ComparedEvent::from_client).collect();
+        let came: Vec<_> = lock(&self.events)
+            .iter()
+            .map(ComparedEvent::from_client)
+            .collect();
         let revisions: BTreeSet<_> = came.iter().map(|seen| seen.revision).collect();
-        ensure!(came.iter().eq(due.iter().copied()), "{:?}: {came:#?} came instead of {due:#?}", self.range);
+        ensure!(
+            came.iter().eq(due.iter().copied()),
+            "{:?}: {came:#?} came instead of {due:#?}",
+            self.range
+        );
         Ok(revisions.len())
     }
 }

@@ -10,7 +10,10 @@ use stentor_client::{ErrorKind, KeyRange, KeyValue, Revision, Snapshot, Subscrip
 use super::fixture::{Fixture, Server, at, until, within};
 
 pub(crate) fn text(pair: &KeyValue) -> (String, String) {
-    (pair.key_str().unwrap().to_owned(), pair.value_str().unwrap().to_owned())
+    (
+        pair.key_str().unwrap().to_owned(),
+        pair.value_str().unwrap().to_owned(),
+    )
 }
 
 pub(crate) fn contents(snapshot: &Snapshot) -> BTreeMap<String, String> {
@@ -18,7 +21,10 @@ pub(crate) fn contents(snapshot: &Snapshot) -> BTreeMap<String, String> {
 }
 
 pub(crate) fn pairs<const N: usize>(pairs: [(&str, &str); N]) -> BTreeMap<String, String> {
-    pairs.into_iter().map(|(key, value)| (key.to_owned(), value.to_owned())).collect()
+    pairs
+        .into_iter()
+        .map(|(key, value)| (key.to_owned(), value.to_owned()))
+        .collect()
 }
 
 pub(crate) type Changes = BTreeMap<bytes::Bytes, Option<Arc<KeyValue>>>;
@@ -27,19 +33,31 @@ pub(crate) type Changes = BTreeMap<bytes::Bytes, Option<Arc<KeyValue>>>;
 pub(crate) fn shape(changes: &Changes) -> Vec<String> {
     changes
         .iter()
-        .map(|(key, pair)| format!("{}{}", if pair.is_some() { '+' } else { '-' }, key.escape_ascii()))
+        .map(|(key, pair)| {
+            format!(
+                "{}{}",
+                if pair.is_some() { '+' } else { '-' },
+                key.escape_ascii()
+            )
+        })
         .collect()
 }
 
 pub(crate) async fn next_changes(subscription: &mut Subscription) -> Changes {
-    within("changes", subscription.changed()).await.unwrap().unwrap()
+    within("changes", subscription.changed())
+        .await
+        .unwrap()
+        .unwrap()
 }
 
 /// Applies changes to a subscriber's state.
 pub(crate) fn apply(has: &mut BTreeMap<String, String>, changes: &Changes) {
     for (key, pair) in changes {
         let before = has.remove(std::str::from_utf8(key).unwrap());
-        assert!(before.is_some() || pair.is_some(), "{key:?} is deleted, but unknown");
+        assert!(
+            before.is_some() || pair.is_some(),
+            "{key:?} is deleted, but unknown"
+        );
         has.extend(pair.as_deref().map(text));
     }
 }
@@ -49,13 +67,18 @@ async fn assert_matches_store(fixture: &Fixture<impl Server>, copy: &Snapshot) -
     let stored = fixture.client.list(KeyRange::all()).await?;
     let compared = |pair: &KeyValue| (text(pair), pair.mod_revision());
     let copied: Vec<_> = copy.iter().map(|pair| compared(pair)).collect();
-    assert_eq!(copied, stored.pairs().iter().map(compared).collect::<Vec<_>>());
+    assert_eq!(
+        copied,
+        stored.pairs().iter().map(compared).collect::<Vec<_>>()
+    );
     Ok(())
 }
 
 /// The history is compacted while the client is disconnected. The range is listed again, and only the differences are
 /// reported.
-async fn compaction_during_an_outage_is_resolved_by_a_difference(mut fixture: Fixture<impl Server>) -> Result<()> {
+async fn compaction_during_an_outage_is_resolved_by_a_difference(
+    mut fixture: Fixture<impl Server>,
+) -> Result<()> {
     for key in ["a", "b", "c", "d", "e"] {
         fixture.put(key, "1").await?;
     }
@@ -83,7 +106,10 @@ async fn compaction_during_an_outage_is_resolved_by_a_difference(mut fixture: Fi
     assert_eq!(copy.revision(), at(newest));
     let mut has = contents(&snapshot);
     apply(&mut has, &difference);
-    assert_eq!(has, pairs([("a", "1"), ("b", "2"), ("bb", "1"), ("d", "1")]));
+    assert_eq!(
+        has,
+        pairs([("a", "1"), ("b", "2"), ("bb", "1"), ("d", "1")])
+    );
     let (late_snapshot, mut late_changes) = copy.subscribe();
     assert_eq!(has, contents(&late_snapshot));
     assert_matches_store(&fixture, &late_snapshot).await?;
@@ -94,7 +120,11 @@ async fn compaction_during_an_outage_is_resolved_by_a_difference(mut fixture: Fi
     let status = copy.status();
     assert_eq!(status.lists, 2);
     let error = status.last_error.unwrap();
-    assert_eq!((error.kind(), error.compact_revision()), (ErrorKind::Compacted, Some(at(newest))), "{error}");
+    assert_eq!(
+        (error.kind(), error.compact_revision()),
+        (ErrorKind::Compacted, Some(at(newest))),
+        "{error}"
+    );
     let written = fixture.put("f", "1").await?;
     for changes in [&mut changes, &mut late_changes] {
         assert_eq!(shape(&next_changes(changes).await), ["+f"]);
@@ -125,7 +155,9 @@ async fn outages_and_restarts_require_no_new_list(mut fixture: Fixture<impl Serv
     assert_matches_store(&fixture, &copy.snapshot()).await
 }
 
-async fn late_subscribers_receive_a_snapshot_and_all_changes(mut fixture: Fixture<impl Server>) -> Result<()> {
+async fn late_subscribers_receive_a_snapshot_and_all_changes(
+    mut fixture: Fixture<impl Server>,
+) -> Result<()> {
     // Subscribes before the copy has any data.
     fixture.disconnect().await?;
     let copy = fixture.client.reflect(KeyRange::all()).start();
@@ -137,7 +169,11 @@ async fn late_subscribers_receive_a_snapshot_and_all_changes(mut fixture: Fixtur
     let mut newest = 0;
     for n in 0..200 {
         let key = format!("{:02}", n * 7 % 23);
-        newest = if n % 5 == 4 { fixture.delete(&key).await? } else { fixture.put(&key, &n.to_string()).await? };
+        newest = if n % 5 == 4 {
+            fixture.delete(&key).await?
+        } else {
+            fixture.put(&key, &n.to_string()).await?
+        };
         if n % 20 == 7 {
             let (snapshot, changes) = copy.subscribe();
             subscribers.push((contents(&snapshot), changes));

@@ -12,7 +12,11 @@ use crate::harness::{TestServer, failed, soon};
 const LONG: Duration = Duration::from_secs(150);
 
 async fn leased(server: &TestServer) -> (Client, Lease) {
-    let client = server.builder().call_timeout(Duration::from_secs(5)).build().unwrap();
+    let client = server
+        .builder()
+        .call_timeout(Duration::from_secs(5))
+        .build()
+        .unwrap();
     let lease = client.lease(Duration::from_secs(60)).await.unwrap();
     (client, lease)
 }
@@ -28,7 +32,13 @@ async fn lock_unheard(server: &TestServer, client: &Client, lease: &Lease) {
 
 /// Applies the delayed request.
 async fn comes_through(server: &TestServer, lease: &Lease) {
-    server.other_network().client().put(format!("/l/{}", lease.id()), "").lease(lease).await.unwrap();
+    server
+        .other_network()
+        .client()
+        .put(format!("/l/{}", lease.id()), "")
+        .lease(lease)
+        .await
+        .unwrap();
 }
 
 async fn is_cleared_each_time(server: &TestServer, lease: &Lease) {
@@ -59,7 +69,10 @@ async fn unconfirmed_locks_are_cleaned_up() {
     let server = TestServer::start().await;
     let (client, lease) = leased(&server).await;
     server.network.drop_requests(true);
-    failed(soon(client.lock("/l").lease(&lease)).await, ErrorKind::Ambiguous);
+    failed(
+        soon(client.lock("/l").lease(&lease)).await,
+        ErrorKind::Ambiguous,
+    );
     server.network.drop_requests(false);
     server.network.cut();
     // Waits longer than one search for the key takes.
@@ -71,7 +84,9 @@ async fn unconfirmed_locks_are_cleaned_up() {
 async fn try_lock_does_not_take_the_lock_later() {
     let server = TestServer::start().await;
     let (client, lease) = leased(&server).await;
-    let holder = soon(server.other_network().client().lock("/l")).await.unwrap();
+    let holder = soon(server.other_network().client().lock("/l"))
+        .await
+        .unwrap();
     // Opens the connection for calls, so that the first request is sent at once.
     client.get("k").await.unwrap();
     server.network.drop_requests(true);

@@ -31,11 +31,15 @@ impl Instance {
         let listener = TcpListener::bind("127.0.0.1:0").await?;
         let address = listener.local_addr()?.to_string();
         let (reporter, service) = tonic_health::server::health_reporter();
-        reporter.set_service_status(name, ServingStatus::Serving).await;
+        reporter
+            .set_service_status(name, ServingStatus::Serving)
+            .await;
         let server = tonic::transport::Server::builder().add_service(service);
         let serving = tokio::spawn(async move {
             // Ends with the test.
-            let _ = server.serve_with_incoming(TcpListenerStream::new(listener)).await;
+            let _ = server
+                .serve_with_incoming(TcpListenerStream::new(listener))
+                .await;
         });
         Ok(Instance { address, serving })
     }
@@ -52,7 +56,9 @@ async fn responder(channel: &Channel) -> Option<&'static str> {
     let mut client = HealthClient::new(channel.clone());
     // Balancing is random, and an instance knows only its own name: try names until an instance knows the name.
     for name in NAMES.iter().cycle().take(100) {
-        let request = HealthCheckRequest { service: (*name).to_owned() };
+        let request = HealthCheckRequest {
+            service: (*name).to_owned(),
+        };
         match client.check(request).await {
             Ok(_) => return Some(name),
             Err(status) if status.code() == tonic::Code::NotFound => {}
@@ -83,9 +89,15 @@ async fn until_served_by(channel: &Channel, names: &[&str]) -> Result {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn channels_follow_the_registered_instances() -> Result {
     let store = TestServer::start().await?;
-    let [a, b, c] = [Instance::start("a").await?, Instance::start("b").await?, Instance::start("c").await?];
+    let [a, b, c] = [
+        Instance::start("a").await?,
+        Instance::start("b").await?,
+        Instance::start("c").await?,
+    ];
     let register = async |client: &Client, name: &str, instance: &Instance| {
-        client.register(format!("/services/test/{name}"), &instance.address).await
+        client
+            .register(format!("/services/test/{name}"), &instance.address)
+            .await
     };
     let services = store.client();
     let first = register(&services, "a", &a).await?;

@@ -8,7 +8,9 @@ use super::{clients, keys, queued};
 use crate::harness::{TestServer, failed, soon};
 
 async fn next(leaders: &mut Observation) -> Option<String> {
-    let leader = tokio::time::timeout(Duration::from_secs(60), leaders.next()).await.expect("a leader in time");
+    let leader = tokio::time::timeout(Duration::from_secs(60), leaders.next())
+        .await
+        .expect("a leader in time");
     text(leader.expect("it goes on").unwrap())
 }
 
@@ -26,7 +28,10 @@ async fn one_candidate_leads_and_observers_see_it() {
     let [one, two, seer] = clients(&server);
     let election = seer.election("/lead");
     let mut leaders = election.observe().await.unwrap();
-    assert_eq!((next(&mut leaders).await, election.leader().await.unwrap()), (None, None));
+    assert_eq!(
+        (next(&mut leaders).await, election.leader().await.unwrap()),
+        (None, None)
+    );
 
     let first = soon(one.election("/lead").campaign("one")).await.unwrap();
     assert_eq!(next(&mut leaders).await, some("one"));
@@ -35,7 +40,10 @@ async fn one_candidate_leads_and_observers_see_it() {
     first.proclaim("one, busy").await.unwrap();
     assert_eq!(next(&mut leaders).await, some("one, busy"));
     let seen = election.leader().await.unwrap().unwrap();
-    assert_eq!((seen.key(), seen.lease()), (first.key(), Some(first.lease().id())));
+    assert_eq!(
+        (seen.key(), seen.lease()),
+        (first.key(), Some(first.lease().id()))
+    );
     assert_eq!(seen.create_revision(), first.fence());
 
     // A new observer first receives the current leader.
@@ -43,7 +51,11 @@ async fn one_candidate_leads_and_observers_see_it() {
     assert_eq!(next(&mut late).await, some("one, busy"));
     first.resign().await.unwrap();
     let second = soon(second).await.unwrap().unwrap();
-    assert_eq!(next(&mut leaders).await, some("two"), "observers must not see a candidate before it leads");
+    assert_eq!(
+        next(&mut leaders).await,
+        some("two"),
+        "observers must not see a candidate before it leads"
+    );
     assert_eq!(next(&mut late).await, some("two"));
     assert!(second.txn().await.unwrap().succeeded);
     drop(second);
@@ -58,11 +70,17 @@ async fn only_the_leader_can_proclaim() {
     let second = tokio::spawn(two.election("/lead").campaign("two").into_future());
     queued(&server, "/lead/", 2).await;
     one.lease_revoke(first.lease()).await.unwrap();
-    assert!(matches!(soon(first.lost()).await, OwnershipLoss::Deleted | OwnershipLoss::Lease(_)));
+    assert!(matches!(
+        soon(first.lost()).await,
+        OwnershipLoss::Deleted | OwnershipLoss::Lease(_)
+    ));
     let second = soon(second).await.unwrap().unwrap();
     failed(first.proclaim("still one").await, ErrorKind::LeaseLost);
     failed(first.resign().await, ErrorKind::LeaseLost);
-    assert_eq!(text(one.election("/lead").leader().await.unwrap()), some("two"));
+    assert_eq!(
+        text(one.election("/lead").leader().await.unwrap()),
+        some("two")
+    );
     assert_eq!(keys(&server, "/lead/").await.len(), 1);
     drop(second);
 }
@@ -91,7 +109,12 @@ async fn candidates_created_in_one_transaction_are_ordered() {
     let client = server.client();
     let mut leaders = client.election("/lead").observe().await.unwrap();
     assert_eq!(next(&mut leaders).await, None);
-    client.txn().then(put("/lead/1", "one")).then(put("/lead/2", "two")).await.unwrap();
+    client
+        .txn()
+        .then(put("/lead/1", "one"))
+        .then(put("/lead/2", "two"))
+        .await
+        .unwrap();
     assert_eq!(next(&mut leaders).await, some("one"));
     client.delete("/lead/1").await.unwrap();
     assert_eq!(next(&mut leaders).await, some("two"));
@@ -104,21 +127,38 @@ async fn an_existing_candidacy_takes_the_new_value() {
     let lease = client.lease(Duration::from_secs(30)).await.unwrap();
     let election = client.election("/lead");
     // A key of an earlier candidacy may remain, if the program kept its lease or another client uses the same lease.
-    client.put(format!("/lead/{}", lease.id()), "before").lease(&lease).await.unwrap();
+    client
+        .put(format!("/lead/{}", lease.id()), "before")
+        .lease(&lease)
+        .await
+        .unwrap();
     let leads = soon(election.campaign("now").lease(&lease)).await.unwrap();
     assert_eq!(text(election.leader().await.unwrap()), some("now"));
     assert!(leads.txn().await.unwrap().succeeded);
     leads.resign().await.unwrap();
 
     // This happens, for example, after the first response was lost.
-    let client = server.builder().call_timeout(Duration::from_secs(30)).build().unwrap();
+    let client = server
+        .builder()
+        .call_timeout(Duration::from_secs(30))
+        .build()
+        .unwrap();
     let lease = client.lease(Duration::from_secs(30)).await.unwrap();
     let before = server.revision();
     server.network.drop_responses(true);
-    let campaign = tokio::spawn(client.election("/lead").campaign("me").lease(&lease).into_future());
+    let campaign = tokio::spawn(
+        client
+            .election("/lead")
+            .campaign("me")
+            .lease(&lease)
+            .into_future(),
+    );
     server.lose_response(before).await;
     let leads = soon(campaign).await.unwrap().unwrap();
-    assert_eq!((leads.fence().get(), server.revision()), (before + 1, before + 1));
+    assert_eq!(
+        (leads.fence().get(), server.revision()),
+        (before + 1, before + 1)
+    );
 }
 
 #[tokio::test(start_paused = true)]
@@ -127,30 +167,40 @@ async fn lead_campaigns_again_until_its_function_succeeds() {
     let one = server.client();
     let two = server.other_network().client();
     let calls = AtomicUsize::new(0);
-    let work = one.election("/lead").campaign("one").lead(async |leadership| {
-        match calls.fetch_add(1, Ordering::Relaxed) {
-            // The leadership is lost: this future is dropped.
-            0 => {
-                two.delete(leadership.key()).await?;
-                std::future::pending().await
+    let work = one
+        .election("/lead")
+        .campaign("one")
+        .lead(async |leadership| {
+            match calls.fetch_add(1, Ordering::Relaxed) {
+                // The leadership is lost: this future is dropped.
+                0 => {
+                    two.delete(leadership.key()).await?;
+                    std::future::pending().await
+                }
+                // Temporary, since the client tries again for some seconds.
+                1 => {
+                    server.network.refuse_connections(true);
+                    server.network.cut();
+                    let error = one.get("a").await.unwrap_err();
+                    server.network.refuse_connections(false);
+                    Err(error)
+                }
+                _ => Ok(leadership.txn().await?.succeeded),
             }
-            // Temporary, since the client tries again for some seconds.
-            1 => {
-                server.network.refuse_connections(true);
-                server.network.cut();
-                let error = one.get("a").await.unwrap_err();
-                server.network.refuse_connections(false);
-                Err(error)
-            }
-            _ => Ok(leadership.txn().await?.succeeded),
-        }
-    });
+        });
     assert!(soon(work).await.unwrap());
     assert_eq!(calls.into_inner(), 3);
-    assert_eq!(two.election("/lead").leader().await.unwrap(), None, "it has resigned");
+    assert_eq!(
+        two.election("/lead").leader().await.unwrap(),
+        None,
+        "it has resigned"
+    );
 
     // Other errors are returned.
-    let work = one.election("/lead").campaign("one").lead(async |_| one.get("").await.map(drop));
+    let work = one
+        .election("/lead")
+        .campaign("one")
+        .lead(async |_| one.get("").await.map(drop));
     failed(soon(work).await, ErrorKind::InvalidArgument);
     one.close().await.unwrap();
     let work = one.election("/lead").campaign("one").lead(async |_| Ok(()));
@@ -178,7 +228,10 @@ async fn lead_resigns_although_a_task_keeps_the_leadership() {
     let client = server.client();
     let election = client.election("/lead");
     let lease = client.lease(Duration::from_secs(10)).await.unwrap();
-    for campaign in [election.campaign("one"), election.campaign("one").lease(&lease)] {
+    for campaign in [
+        election.campaign("one"),
+        election.campaign("one").lease(&lease),
+    ] {
         let (keep, mut kept) = tokio::sync::mpsc::unbounded_channel();
         let work = campaign.clone().lead(async |leadership| {
             keep.send(leadership).unwrap();
@@ -204,7 +257,10 @@ async fn lead_resigns_although_a_task_keeps_the_leadership() {
             drop(old);
         }
         tokio::time::sleep(Duration::from_secs(60)).await;
-        assert!(third.txn().await.unwrap().succeeded, "dropping an old reference doesn't delete the new key");
+        assert!(
+            third.txn().await.unwrap().succeeded,
+            "dropping an old reference doesn't delete the new key"
+        );
         third.resign().await.unwrap();
     }
 }

@@ -9,7 +9,8 @@ use stentor_proto::etcdserverpb::compare::TargetUnion;
 use stentor_proto::etcdserverpb::request_op::Request;
 use stentor_proto::etcdserverpb::response_op::Response;
 use stentor_proto::etcdserverpb::{
-    DeleteRangeResponse, LeaseGrantResponse, LeaseKeepAliveResponse, RangeResponse, ResponseOp, TxnRequest, TxnResponse,
+    DeleteRangeResponse, LeaseGrantResponse, LeaseKeepAliveResponse, RangeResponse, ResponseOp,
+    TxnRequest, TxnResponse,
 };
 use stentor_proto::mvccpb::KeyValue;
 use tokio::sync::mpsc;
@@ -30,7 +31,10 @@ async fn a_disconnected_holder_is_notified_before_the_next_one_acquires() {
     queued(&server, "/l/", 2).await;
     server.network.refuse_connections(true);
     server.network.cut();
-    assert!(matches!(soon(guard.lost()).await, OwnershipLoss::LeaseDoubtful));
+    assert!(matches!(
+        soon(guard.lost()).await,
+        OwnershipLoss::LeaseDoubtful
+    ));
     let told = Instant::now();
     assert!(!guard.is_held());
     let (next, held) = soon(next).await.unwrap();
@@ -40,13 +44,25 @@ async fn a_disconnected_holder_is_notified_before_the_next_one_acquires() {
 
     // The previous holder can't write, even after it has reconnected.
     server.network.refuse_connections(false);
-    assert!(matches!(soon(guard.lost()).await, OwnershipLoss::Lease(LeaseLoss::Gone) | OwnershipLoss::LeaseDoubtful));
+    assert!(matches!(
+        soon(guard.lost()).await,
+        OwnershipLoss::Lease(LeaseLoss::Gone) | OwnershipLoss::LeaseDoubtful
+    ));
     until(|| guard.lease().state() == LeaseState::Lost(LeaseLoss::Gone)).await;
     let late = guard.txn().then(put("/done", "late")).await.unwrap();
     assert!(!late.succeeded);
-    assert!(next.txn().then(put("/done", "in time")).await.unwrap().succeeded);
+    assert!(
+        next.txn()
+            .then(put("/done", "in time"))
+            .await
+            .unwrap()
+            .succeeded
+    );
     failed(guard.unlock().await, ErrorKind::LeaseLost);
-    assert_eq!(keys(&server, "/l/").await, [std::str::from_utf8(next.key()).unwrap()]);
+    assert_eq!(
+        keys(&server, "/l/").await,
+        [std::str::from_utf8(next.key()).unwrap()]
+    );
 }
 
 #[tokio::test(start_paused = true)]
@@ -85,10 +101,20 @@ async fn a_guard_dropped_during_an_outage_releases_the_lock_later() {
     tokio::time::sleep(Duration::from_secs(10)).await;
     assert_eq!(keys(&server, "/l/").await.len(), 1);
     // Meanwhile, the lock is not free for the same lease either.
-    assert!(soon(client.lock("/l").lease(&lease).try_lock()).await.unwrap().is_none());
+    assert!(
+        soon(client.lock("/l").lease(&lease).try_lock())
+            .await
+            .unwrap()
+            .is_none()
+    );
     server.network.refuse_connections(false);
     queued(&server, "/l/", 0).await;
-    soon(client.lock("/l").lease(&lease)).await.unwrap().unlock().await.unwrap();
+    soon(client.lock("/l").lease(&lease))
+        .await
+        .unwrap()
+        .unlock()
+        .await
+        .unwrap();
 }
 
 #[tokio::test(start_paused = true)]
@@ -98,7 +124,8 @@ async fn cancelled_waiters_leave_the_queue() {
     let client = server.client();
     let lease = client.lease(TTL).await.unwrap();
     let guard = soon(holder.lock("/l")).await.unwrap();
-    let waiting = tokio::time::timeout(Duration::from_secs(100), client.lock("/l").lease(&lease)).await;
+    let waiting =
+        tokio::time::timeout(Duration::from_secs(100), client.lock("/l").lease(&lease)).await;
     assert!(waiting.is_err());
     queued(&server, "/l/", 1).await;
 
@@ -131,14 +158,24 @@ async fn cancelled_waiters_leave_the_queue() {
 #[tokio::test(start_paused = true)]
 async fn a_lost_response_does_not_lose_the_place_in_the_queue() {
     let server = TestServer::start().await;
-    let client = server.builder().call_timeout(Duration::from_secs(30)).build().unwrap();
+    let client = server
+        .builder()
+        .call_timeout(Duration::from_secs(30))
+        .build()
+        .unwrap();
     let lease = client.lease(TTL).await.unwrap();
     for tried in [false, true] {
         let before = server.revision();
         server.network.drop_responses(true);
         let lock = client.lock("/l").lease(&lease);
         let taken = tokio::spawn(async move {
-            if tried { lock.try_lock().await.map(|guard| guard.expect("it is free")) } else { lock.await }
+            if tried {
+                lock.try_lock()
+                    .await
+                    .map(|guard| guard.expect("it is free"))
+            } else {
+                lock.await
+            }
         });
         server.lose_response(before).await;
         let guard = soon(taken).await.unwrap().unwrap();
@@ -152,14 +189,32 @@ async fn a_lost_response_does_not_lose_the_place_in_the_queue() {
 async fn unconfirmed_keys_are_read_before_deletion() {
     let (tell, mut deleted) = mpsc::unbounded_channel();
     let client = scripted::client(move |asked| match asked.path.rsplit('/').next().unwrap() {
-        "LeaseGrant" => Ok(LeaseGrantResponse { id: 7, ttl: 60, ..LeaseGrantResponse::default() }.encode_to_vec()),
-        "LeaseKeepAlive" => Ok(LeaseKeepAliveResponse { id: 7, ttl: 60, header: None }.encode_to_vec()),
+        "LeaseGrant" => Ok(LeaseGrantResponse {
+            id: 7,
+            ttl: 60,
+            ..LeaseGrantResponse::default()
+        }
+        .encode_to_vec()),
+        "LeaseKeepAlive" => Ok(LeaseKeepAliveResponse {
+            id: 7,
+            ttl: 60,
+            header: None,
+        }
+        .encode_to_vec()),
         _ => {
             let asked: TxnRequest = asked.message();
             let response = match asked.success[0].request.as_ref().unwrap() {
                 Request::RequestRange(_) => {
-                    let own = KeyValue { key: "/l/7".into(), create_revision: 9, lease: 7, ..KeyValue::default() };
-                    Response::ResponseRange(RangeResponse { kvs: vec![own], ..RangeResponse::default() })
+                    let own = KeyValue {
+                        key: "/l/7".into(),
+                        create_revision: 9,
+                        lease: 7,
+                        ..KeyValue::default()
+                    };
+                    Response::ResponseRange(RangeResponse {
+                        kvs: vec![own],
+                        ..RangeResponse::default()
+                    })
                 }
                 Request::RequestDeleteRange(_) => {
                     tell.send(asked.compare).unwrap();
@@ -167,16 +222,29 @@ async fn unconfirmed_keys_are_read_before_deletion() {
                 }
                 _ => return Err(EtcdError::Timeout.into()),
             };
-            let responses = vec![ResponseOp { response: Some(response) }];
-            Ok(TxnResponse { header: None, succeeded: true, responses }.encode_to_vec())
+            let responses = vec![ResponseOp {
+                response: Some(response),
+            }];
+            Ok(TxnResponse {
+                header: None,
+                succeeded: true,
+                responses,
+            }
+            .encode_to_vec())
         }
     });
     let client = client.build().unwrap();
     let lease = client.lease(TTL).await.unwrap();
-    failed(soon(client.lock("/l").lease(&lease)).await, ErrorKind::Ambiguous);
+    failed(
+        soon(client.lock("/l").lease(&lease)).await,
+        ErrorKind::Ambiguous,
+    );
     let conditions = soon(deleted.recv()).await.unwrap();
     assert_eq!(conditions.len(), 1);
-    assert_eq!(conditions[0].target_union, Some(TargetUnion::CreateRevision(9)));
+    assert_eq!(
+        conditions[0].target_union,
+        Some(TargetUnion::CreateRevision(9))
+    );
 }
 
 #[tokio::test(start_paused = true)]
@@ -185,10 +253,17 @@ async fn tasks_with_the_same_lease_exclude_each_other() {
     let client = server.client();
     let lease = client.lease(TTL).await.unwrap();
     let guard = soon(client.lock("/l").lease(&lease)).await.unwrap();
-    assert!(soon(client.lock("/l").lease(&lease).try_lock()).await.unwrap().is_none());
+    assert!(
+        soon(client.lock("/l").lease(&lease).try_lock())
+            .await
+            .unwrap()
+            .is_none()
+    );
     let waiting = tokio::spawn(client.lock("/l").lease(&lease).into_future());
     // A lock with the same name in another namespace is independent.
-    let elsewhere = soon(client.namespaced("/n").lock("/l").lease(&lease)).await.unwrap();
+    let elsewhere = soon(client.namespaced("/n").lock("/l").lease(&lease))
+        .await
+        .unwrap();
     assert_eq!(keys(&server, "/n/l/").await.len(), 1);
     tokio::time::sleep(Duration::from_secs(10)).await;
     assert!(!waiting.is_finished());
@@ -196,7 +271,14 @@ async fn tasks_with_the_same_lease_exclude_each_other() {
     guard.unlock().await.unwrap();
     let guard = soon(waiting).await.unwrap().unwrap();
     assert!(guard.fence() > fence);
-    assert!(elsewhere.txn().then(put("/done", "1")).await.unwrap().succeeded);
+    assert!(
+        elsewhere
+            .txn()
+            .then(put("/done", "1"))
+            .await
+            .unwrap()
+            .succeeded
+    );
     assert_eq!(keys(&server, "/n/done").await.len(), 1);
 }
 
@@ -210,7 +292,10 @@ async fn waiting_fails_when_the_lease_ends() {
     queued(&server, "/l/", 2).await;
     lease.revoke().await.unwrap();
     failed(soon(waiting).await.unwrap(), ErrorKind::LeaseLost);
-    failed(soon(client.lock("/l").lease(&lease)).await, ErrorKind::LeaseLost);
+    failed(
+        soon(client.lock("/l").lease(&lease)).await,
+        ErrorKind::LeaseLost,
+    );
 
     // A client that is disconnected for longer than its lease lives loses its place.
     let waiting = tokio::spawn(server.client().lock("/l").ttl(TTL).into_future());
@@ -259,7 +344,13 @@ async fn waiting_survives_disconnects_and_compaction() {
     tokio::time::sleep(TTL).await;
     assert!(!waiting.is_finished(), "the holder is still before it");
     guard.unlock().await.unwrap();
-    soon(waiting).await.unwrap().unwrap().unlock().await.unwrap();
+    soon(waiting)
+        .await
+        .unwrap()
+        .unwrap()
+        .unlock()
+        .await
+        .unwrap();
 }
 
 #[tokio::test(start_paused = true)]
@@ -267,8 +358,14 @@ async fn keys_of_other_leases_are_not_taken_over() {
     let server = TestServer::start().await;
     let client = server.client();
     let lease = client.lease(TTL).await.unwrap();
-    client.put(format!("/l/{}", lease.id()), "by hand").await.unwrap();
-    failed(soon(client.lock("/l").lease(&lease)).await, ErrorKind::Other);
+    client
+        .put(format!("/l/{}", lease.id()), "by hand")
+        .await
+        .unwrap();
+    failed(
+        soon(client.lock("/l").lease(&lease)).await,
+        ErrorKind::Other,
+    );
     assert_eq!(keys(&server, "/l/").await.len(), 1);
 }
 
@@ -282,7 +379,14 @@ async fn a_doubtful_lease_holds_no_lock() {
     let ending = tokio::spawn(async move { ending.revoke().await });
     until(|| lease.state() == LeaseState::Doubtful).await;
     // A client with a working connection requests the lock while the server still keeps the lease.
-    let waiting = tokio::spawn(server.other_network().client().lock("/l").lease(&lease).into_future());
+    let waiting = tokio::spawn(
+        server
+            .other_network()
+            .client()
+            .lock("/l")
+            .lease(&lease)
+            .into_future(),
+    );
     queued(&server, "/l/", 1).await;
     tokio::time::sleep(Duration::from_secs(1)).await;
     assert!(!waiting.is_finished());
@@ -302,9 +406,22 @@ async fn locks_survive_two_thirds_of_their_ttl_minus_the_time_to_reconnect() {
             let [broken, healed] = [server.other_network(), server.other_network()];
             let start = Instant::now() + Duration::from_millis(200) * (step + 1);
             let network = broken.clone();
-            let dial =
-                move |_| std::future::ready(if Instant::now() < start + outage { &network } else { &healed }.dial());
-            let client = server.builder().connector(dial).seed(step.into()).build().unwrap();
+            let dial = move |_| {
+                std::future::ready(
+                    if Instant::now() < start + outage {
+                        &network
+                    } else {
+                        &healed
+                    }
+                    .dial(),
+                )
+            };
+            let client = server
+                .builder()
+                .connector(dial)
+                .seed(step.into())
+                .build()
+                .unwrap();
             let guard = client.lock("/l").ttl(TTL).await.unwrap();
             assert!(tokio::time::timeout_at(start, guard.lost()).await.is_err());
             if is_silent {

@@ -13,7 +13,9 @@ async fn registered(hand: &Client, value: &str) -> LeaseId {
     let registered = async {
         loop {
             match hand.get(KEY).await.unwrap() {
-                Some(pair) if pair.value_str() == Some(value) => return pair.lease().expect("it has a lease"),
+                Some(pair) if pair.value_str() == Some(value) => {
+                    return pair.lease().expect("it has a lease");
+                }
                 _ => tokio::time::sleep(Duration::from_millis(100)).await,
             }
         }
@@ -34,7 +36,12 @@ async fn gone(hand: &Client) {
 async fn a_registered_key_is_written_again_when_it_disappears() {
     let server = TestServer::start().await;
     let [hand] = clients(&server);
-    let registration = server.client().register(KEY, "a").ttl(Duration::from_secs(20)).await.unwrap();
+    let registration = server
+        .client()
+        .register(KEY, "a")
+        .ttl(Duration::from_secs(20))
+        .await
+        .unwrap();
     assert_eq!(registration.key(), KEY);
     let first = registered(&hand, "a").await;
     tokio::time::sleep(Duration::from_secs(100)).await;
@@ -46,7 +53,10 @@ async fn a_registered_key_is_written_again_when_it_disappears() {
     hand.lease_revoke(first).await.unwrap();
     let second = registered(&hand, "a").await;
     assert_ne!(second, first);
-    assert!(revoked.elapsed() < Duration::from_secs(1), "it doesn't wait for the next renewal");
+    assert!(
+        revoked.elapsed() < Duration::from_secs(1),
+        "it doesn't wait for the next renewal"
+    );
 
     // Disconnects the client for longer than the lease lives, and longer than the call timeout.
     server.network.refuse_connections(true);
@@ -60,7 +70,10 @@ async fn a_registered_key_is_written_again_when_it_disappears() {
     registration.close().await.unwrap();
     assert_eq!(hand.get(KEY).await.unwrap(), None);
     assert!(hand.lease_list().await.unwrap().is_empty());
-    assert!(begun.elapsed() < Duration::from_secs(1), "the key must disappear before the lease expires");
+    assert!(
+        begun.elapsed() < Duration::from_secs(1),
+        "the key must disappear before the lease expires"
+    );
 }
 
 #[tokio::test(start_paused = true)]

@@ -20,7 +20,11 @@ async fn until_mark(follow: &mut Follow) -> (Vec<String>, Position) {
     let mut seen = Vec::new();
     loop {
         match soon(follow.next()).await.unwrap().unwrap() {
-            Update::Put(pair) => seen.push(format!("{}={}", pair.key_str().unwrap(), pair.value_str().unwrap())),
+            Update::Put(pair) => seen.push(format!(
+                "{}={}",
+                pair.key_str().unwrap(),
+                pair.value_str().unwrap()
+            )),
             Update::Delete(pair) => seen.push(format!("-{}", pair.key_str().unwrap())),
             Update::Gap(gap) => seen.push(format!("{:?}", gap.cause.kind())),
             Update::Synced(_) if seen.is_empty() => {}
@@ -63,7 +67,10 @@ async fn with_retained_history_only_restores_cause_gaps() {
     for seed in 0..15 {
         model::run(&mut fixture(RETENTION).await, seed, 20, &mut reached).await;
     }
-    assert!(reached["compaction"] > 50 && reached["restore gap"] > 10, "{reached:?}");
+    assert!(
+        reached["compaction"] > 50 && reached["restore gap"] > 10,
+        "{reached:?}"
+    );
     assert!(!reached.contains_key("compacted gap"), "{reached:?}");
 }
 
@@ -81,7 +88,11 @@ async fn a_store_that_went_back_in_time_is_a_gap_if_that_is_evident() {
         // The key is gone without a delete.
         ("b=1", "z=1 z=2 z=3 compact", "HistoryReset -b"),
         // Only the list of keys shows it.
-        ("b=1 c=1", "b=2 d=1 e=1 z=1 compact", "HistoryReset -c b=2 d=1 e=1"),
+        (
+            "b=1 c=1",
+            "b=2 d=1 e=1 z=1 compact",
+            "HistoryReset -c b=2 d=1 e=1",
+        ),
         // The same history, in which the event can't be checked any more.
         ("b=1", "b=1 b=2 compact", "b=2"),
         ("b=1", "b=1 z=1 z=2 compact -b", "-b"),
@@ -100,7 +111,11 @@ async fn a_store_that_went_back_in_time_is_a_gap_if_that_is_evident() {
         }
         old.network.disconnect();
         old.network.join(new.port());
-        assert_eq!(next(&mut follow).await, expected, "{instead} instead of {seen}");
+        assert_eq!(
+            next(&mut follow).await,
+            expected,
+            "{instead} instead of {seen}"
+        );
     }
 }
 
@@ -114,22 +129,36 @@ async fn a_reflector_drops_the_keys_that_an_old_copy_of_the_store_lacks() {
     until(|| copy.status().out_of_sync.is_none()).await;
     old.network.disconnect();
     old.network.join(new.port());
-    let pairs = soon(copy.wait_until(|pairs| pairs.contains_key("c"))).await.unwrap();
-    assert_eq!(pairs.iter().map(|pair| pair.key()).collect::<Vec<_>>(), ["a", "b", "c"]);
+    let pairs = soon(copy.wait_until(|pairs| pairs.contains_key("c")))
+        .await
+        .unwrap();
+    assert_eq!(
+        pairs.iter().map(|pair| pair.key()).collect::<Vec<_>>(),
+        ["a", "b", "c"]
+    );
 }
 
 #[tokio::test(start_paused = true)]
 async fn a_gap_after_a_restart_reports_the_deletion_of_named_keys() {
     let server = TestServer::start().await;
     let client = server.client();
-    let keys = [("a".into(), server.put("a", "1").await), ("b".into(), server.put("b", "1").await)];
+    let keys = [
+        ("a".into(), server.put("a", "1").await),
+        ("b".into(), server.put("b", "1").await),
+    ];
     let follow = || client.follow(KeyRange::all());
     let (_, saved) = until_mark(&mut follow()).await;
     play(&server, "-a c=1").await;
     assert_eq!(next(&mut follow().resume(saved.clone(), [])).await, "-a");
     play(&server, "compact").await;
-    assert_eq!(next(&mut follow().resume(saved.clone(), keys)).await, "Compacted -a c=1");
-    assert_eq!(next(&mut follow().resume(saved.clone(), [])).await, "Compacted b=1 c=1");
+    assert_eq!(
+        next(&mut follow().resume(saved.clone(), keys)).await,
+        "Compacted -a c=1"
+    );
+    assert_eq!(
+        next(&mut follow().resume(saved.clone(), [])).await,
+        "Compacted b=1 c=1"
+    );
 
     let mut other = client.follow(KeyRange::key("b")).resume(saved, []);
     failed(other.next().await.unwrap(), ErrorKind::InvalidArgument);
@@ -142,7 +171,10 @@ async fn a_long_list_survives_outages_and_compaction_without_repeating_keys() {
     const KEYS: usize = 20_000;
     let server = TestServer::start().await;
     server.client().put_all(numbered(KEYS)).await.unwrap();
-    for (meanwhile, others) in [("z=1 -z", &[][..]), ("-00000 compact", &["Compacted", "-00000"])] {
+    for (meanwhile, others) in [
+        ("z=1 -z", &[][..]),
+        ("-00000 compact", &["Compacted", "-00000"]),
+    ] {
         let mut follow = server.client().follow(KeyRange::all());
         assert!(matches!(follow.next().await, Some(Ok(Update::Put(_)))));
         server.network.disconnect();
@@ -152,8 +184,12 @@ async fn a_long_list_survives_outages_and_compaction_without_repeating_keys() {
             server.network.join(server.port());
         };
         let ((seen, _), ()) = tokio::join!(until_mark(&mut follow), outage);
-        let (puts, rest): (Vec<_>, Vec<_>) = seen.into_iter().partition(|update| update.contains('='));
-        assert!(puts.into_iter().eq(numbered(KEYS).skip(1).map(|(key, _)| format!("{key}=x"))));
+        let (puts, rest): (Vec<_>, Vec<_>) =
+            seen.into_iter().partition(|update| update.contains('='));
+        assert!(
+            puts.into_iter()
+                .eq(numbered(KEYS).skip(1).map(|(key, _)| format!("{key}=x")))
+        );
         assert_eq!(rest, others);
     }
 }
@@ -166,7 +202,10 @@ async fn followers_spread_their_lists() {
     play(&server, "a=2 a=3 compact").await;
     let begun = tokio::time::Instant::now();
     let tenths = (0..100).map(async |_| {
-        assert_eq!(next(&mut client.follow(KeyRange::all()).resume(saved.into(), [])).await, "Compacted a=3");
+        assert_eq!(
+            next(&mut client.follow(KeyRange::all()).resume(saved.into(), [])).await,
+            "Compacted a=3"
+        );
         begun.elapsed().as_millis() / 100
     });
     let tenths = BTreeSet::from_iter(futures_util::future::join_all(tenths).await);
@@ -178,7 +217,8 @@ async fn refusals_are_reported_and_lose_nothing() {
     let server = TestServer::start().await;
     let is_refused = Arc::new(AtomicBool::new(false));
     let refuses = is_refused.clone();
-    let (route, _listener) = server.proxy(move |path| path.ends_with("/Range") && refuses.load(Ordering::Relaxed));
+    let (route, _listener) =
+        server.proxy(move |path| path.ends_with("/Range") && refuses.load(Ordering::Relaxed));
     play(&server, "a=1").await;
     let client = route.client();
     let mut follow = client.follow(KeyRange::all());

@@ -18,7 +18,11 @@ async fn a_revision_that_spans_pages_arrives_whole_despite_an_outage() {
     let mut follow = client.follow(KeyRange::all()).resume(saved.into(), []);
     assert_eq!(next(&mut follow).await, "a=1");
     server.network.disconnect();
-    assert!(tokio::time::timeout(20 * MINUTE, follow.next()).await.is_err());
+    assert!(
+        tokio::time::timeout(20 * MINUTE, follow.next())
+            .await
+            .is_err()
+    );
     server.network.join(server.port());
     assert_eq!(until_mark(&mut follow).await.0.len(), KEYS + 1);
     assert_eq!(next(&mut follow).await, "a=2");
@@ -30,7 +34,16 @@ async fn a_proxy_that_refuses_history_causes_a_gap() {
     let saved = server.put("a", "1").await;
     play(&server, "a=2 a=3 compact").await;
     let (route, _listener) = server.proxy(|path| path.ends_with("/Changes"));
-    assert_eq!(next(&mut route.client().follow(KeyRange::all()).resume(saved.into(), [])).await, "Compacted a=3");
+    assert_eq!(
+        next(
+            &mut route
+                .client()
+                .follow(KeyRange::all())
+                .resume(saved.into(), [])
+        )
+        .await,
+        "Compacted a=3"
+    );
 }
 
 #[tokio::test(start_paused = true)]
@@ -41,9 +54,13 @@ async fn one_member_with_the_history_is_enough() {
         play(&member, "a=1 a=2 a=3 compact").await;
         members.push(member);
     }
-    let client = over([0, 1, 2].map(|n| members[n].other_network())).build().unwrap();
+    let client = over([0, 1, 2].map(|n| members[n].other_network()))
+        .build()
+        .unwrap();
     let followers = (0..20).map(async |_| {
-        let mut follow = client.follow(KeyRange::all()).resume(stentor_client::Revision::FIRST.into(), []);
+        let mut follow = client
+            .follow(KeyRange::all())
+            .resume(stentor_client::Revision::FIRST.into(), []);
         assert_eq!(next(&mut follow).await, "a=1");
     });
     futures_util::future::join_all(followers).await;

@@ -22,7 +22,13 @@ pub(crate) struct InProcess {
 pub(crate) async fn fixture(flags: &'static [&'static str]) -> Fixture<InProcess> {
     let member = Setup::new(flags).with_seed(SEED).start().await;
     let routes = std::array::from_fn(|_| Route::to(member.port()));
-    Fixture::new(InProcess { flags, member: Some(member), routes }).await.unwrap()
+    Fixture::new(InProcess {
+        flags,
+        member: Some(member),
+        routes,
+    })
+    .await
+    .unwrap()
 }
 
 impl InProcess {

@@ -66,9 +66,16 @@ impl TestServer {
     /// Starts a cluster with this id from a backup of the member.
     pub(crate) async fn restored_as(&self, cluster_id: u64) -> TestServer {
         let mut reader = self.node.store().snapshot("test").unwrap();
-        let backup: Vec<u8> = std::iter::from_fn(|| reader.next_chunk(1 << 20).unwrap()).flatten().collect();
+        let backup: Vec<u8> = std::iter::from_fn(|| reader.next_chunk(1 << 20).unwrap())
+            .flatten()
+            .collect();
         let disks = Disks::new();
-        restore(&mut &backup[..], &MemoryEngine::open(&disks.engine()).unwrap(), &RestoreOptions::default()).unwrap();
+        restore(
+            &mut &backup[..],
+            &MemoryEngine::open(&disks.engine()).unwrap(),
+            &RestoreOptions::default(),
+        )
+        .unwrap();
         disks.close();
         let setup = Setup::on_disks(disks, &[&format!("--cluster-id={cluster_id}")]);
         TestServer::new(setup.with_seed(cluster_id).start().await)
@@ -77,7 +84,12 @@ impl TestServer {
     pub(crate) fn new(server: TestMember) -> TestServer {
         let network = Route::to(server.port());
         let admin = Route::to(server.port()).client();
-        TestServer { server, network, listeners: Arc::default(), admin }
+        TestServer {
+            server,
+            network,
+            listeners: Arc::default(),
+            admin,
+        }
     }
 
     pub(crate) fn client(&self) -> Client {
@@ -91,7 +103,10 @@ impl TestServer {
 
     /// Returns a client whose call timeout leaves time to retry a call.
     pub(crate) fn retrying_client(&self) -> Client {
-        self.builder().call_timeout(Duration::from_secs(30)).build().unwrap()
+        self.builder()
+            .call_timeout(Duration::from_secs(30))
+            .build()
+            .unwrap()
     }
 
     /// Waits for a write after revision `before` while responses are dropped, and then lets the client reconnect.
@@ -115,7 +130,10 @@ impl TestServer {
 
     /// Returns a route to the member through a proxy, which refuses some calls by their path, such as
     /// `/etcdserverpb.KV/Put`.
-    pub(crate) fn proxy(&self, refuses: impl Fn(&str) -> bool + Send + Sync + 'static) -> (Route, TestListener) {
+    pub(crate) fn proxy(
+        &self,
+        refuses: impl Fn(&str) -> bool + Send + Sync + 'static,
+    ) -> (Route, TestListener) {
         let interceptor = Interceptor::new(move |call| match refuses(call.path) {
             true => Err(tonic::Status::unknown("refused by a proxy").into()),
             false => Ok(Admitted::default()),
@@ -152,25 +170,35 @@ impl TestServer {
     /// Serves under an address, and passes its connections through `wrap`.
     pub(crate) fn open_with(&self, address: &str, wrap: Wrap) {
         let listener = self.listen(self.app());
-        self.listeners.lock().unwrap().insert(address.to_owned(), (listener, wrap));
+        self.listeners
+            .lock()
+            .unwrap()
+            .insert(address.to_owned(), (listener, wrap));
     }
 
     /// Closes an address and its connections.
     pub(crate) async fn shut(&self, address: &str) {
-        let (listener, _) = self.listeners.lock().unwrap().remove(address).expect("it is open");
+        let (listener, _) = self
+            .listeners
+            .lock()
+            .unwrap()
+            .remove(address)
+            .expect("it is open");
         listener.server.shutdown(Duration::ZERO).await;
     }
 
     /// Returns a builder for a client that uses these addresses of the member.
     pub(crate) fn by_address(&self, endpoints: &[&str]) -> ClientBuilder {
         let listeners = self.listeners.clone();
-        Client::builder(endpoints).seed(1).connector(move |endpoint| {
-            let pipe = match listeners.lock().unwrap().get(endpoint.authority()) {
-                Some((listener, wrap)) => listener.port.connect().map(&**wrap),
-                None => Err(io::ErrorKind::ConnectionRefused.into()),
-            };
-            async { pipe }
-        })
+        Client::builder(endpoints)
+            .seed(1)
+            .connector(move |endpoint| {
+                let pipe = match listeners.lock().unwrap().get(endpoint.authority()) {
+                    Some((listener, wrap)) => listener.port.connect().map(&**wrap),
+                    None => Err(io::ErrorKind::ConnectionRefused.into()),
+                };
+                async { pipe }
+            })
     }
 }
 
@@ -182,7 +210,11 @@ pub(crate) struct TestListener {
 
 impl TestListener {
     fn open(config: &Config, metrics: &Metrics, app: App) -> TestListener {
-        let server = Server::new(config.client_transport(), metrics.transport.clone(), CancellationToken::new());
+        let server = Server::new(
+            config.client_transport(),
+            metrics.transport.clone(),
+            CancellationToken::new(),
+        );
         let port = MemoryPort::default();
         server.serve(port.listen(), app);
         TestListener { server, port }
@@ -190,13 +222,20 @@ impl TestListener {
 
     /// Serves the clients of a member of a cluster.
     pub(crate) fn of_member(cluster: &TestCluster, number: usize) -> TestListener {
-        TestListener::open(&Config::from_flags(&[]).unwrap(), cluster.metrics(number), cluster.member(number).app())
+        TestListener::open(
+            &Config::from_flags(&[]).unwrap(),
+            cluster.metrics(number),
+            cluster.member(number).app(),
+        )
     }
 
     /// Passes every call to a handler.
     pub(crate) fn of_handler(handler: axum::routing::MethodRouter) -> TestListener {
         let config = Config::from_flags(&[]).unwrap();
-        let app = App::new(axum::Router::new().route("/{*call}", handler).into(), axum::Router::new());
+        let app = App::new(
+            axum::Router::new().route("/{*call}", handler).into(),
+            axum::Router::new(),
+        );
         TestListener::open(&config, &Metrics::new(config.metrics), app)
     }
 
@@ -206,15 +245,25 @@ impl TestListener {
 }
 
 /// Starts a server that refuses every call with this status, and counts the calls.
-pub(crate) fn refusing_server(code: &'static str, message: &'static str) -> (TestListener, Arc<AtomicU64>) {
-    let headers = [("content-type", "application/grpc"), ("grpc-status", code), ("grpc-message", message)];
+pub(crate) fn refusing_server(
+    code: &'static str,
+    message: &'static str,
+) -> (TestListener, Arc<AtomicU64>) {
+    let headers = [
+        ("content-type", "application/grpc"),
+        ("grpc-status", code),
+        ("grpc-message", message),
+    ];
     let calls = Arc::new(AtomicU64::new(0));
     let counted = calls.clone();
     let response = move || {
         counted.fetch_add(1, Ordering::Relaxed);
         std::future::ready(headers)
     };
-    (TestListener::of_handler(axum::routing::any(response)), calls)
+    (
+        TestListener::of_handler(axum::routing::any(response)),
+        calls,
+    )
 }
 
 /// Checks that a call failed with this kind of error.

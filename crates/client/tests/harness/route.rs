@@ -18,7 +18,10 @@ pub(crate) struct Route {
 
 impl Route {
     pub(crate) fn to(port: MemoryPort) -> Route {
-        Route { link: Link::default(), target: Arc::new(Mutex::new(port)) }
+        Route {
+            link: Link::default(),
+            target: Arc::new(Mutex::new(port)),
+        }
     }
 
     /// Connects to this port from now on.
@@ -56,8 +59,14 @@ impl Deref for Route {
 /// Returns a builder for a client that uses each of the routes as an endpoint.
 pub(crate) fn over<const N: usize>(routes: [Route; N]) -> ClientBuilder {
     let endpoints = (0..N).map(|n| format!("pipe:{}", n + 1));
-    Client::builder(endpoints).seed(1).connector(move |endpoint: Endpoint| {
-        let n: usize = endpoint.authority().trim_start_matches("pipe:").parse().unwrap();
-        std::future::ready(routes[n - 1].dial())
-    })
+    Client::builder(endpoints)
+        .seed(1)
+        .connector(move |endpoint: Endpoint| {
+            let n: usize = endpoint
+                .authority()
+                .trim_start_matches("pipe:")
+                .parse()
+                .unwrap();
+            std::future::ready(routes[n - 1].dial())
+        })
 }

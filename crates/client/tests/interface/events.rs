@@ -30,7 +30,9 @@ impl Visit for Line {
 
 impl Subscriber for Log {
     fn enabled(&self, metadata: &Metadata<'_>) -> bool {
-        metadata.is_event() && metadata.target().starts_with("stentor_client") && *metadata.level() <= Level::INFO
+        metadata.is_event()
+            && metadata.target().starts_with("stentor_client")
+            && *metadata.level() <= Level::INFO
     }
 
     fn event(&self, event: &Event<'_>) {
@@ -63,14 +65,24 @@ async fn leaderships_and_invalid_values_are_logged_with_full_keys() {
     let server = TestServer::of_cluster(1).await;
     let client = server.client().namespaced("/app/");
     server.put("/app/config/größe", "typo").await;
-    let size = client.json::<u32>("config/").latest("größe").allow_invalid();
+    let size = client
+        .json::<u32>("config/")
+        .latest("größe")
+        .allow_invalid();
     let size = soon(size).await.unwrap();
     assert!(size.borrow().is_none());
-    assert!(log.contains("WARN message=can't decode a value key=\"/app/config/größe\""), "{}", log.0.lock().unwrap());
+    assert!(
+        log.contains("WARN message=can't decode a value key=\"/app/config/größe\""),
+        "{}",
+        log.0.lock().unwrap()
+    );
 
     let jobs = client.json::<u32>("jobs/");
     let (stop, stopped) = tokio::sync::oneshot::channel::<()>();
-    let controller = jobs.controller().while_leading(&client.election("leader")).shutdown(stopped);
+    let controller = jobs
+        .controller()
+        .while_leading(&client.election("leader"))
+        .shutdown(stopped);
     let running = tokio::spawn(controller.run(async |_, _| RunResult::Ok(Next::on_change())));
     until(|| log.contains("INFO message=elected election=\"/app/leader\"\n")).await;
     let leader = client.election("leader").leader().await.unwrap().unwrap();
@@ -79,7 +91,11 @@ async fn leaderships_and_invalid_values_are_logged_with_full_keys() {
     until(|| log.0.lock().unwrap().matches("message=elected").count() == 2).await;
     stop.send(()).unwrap();
     soon(running).await.unwrap().unwrap();
-    assert!(log.contains("INFO message=resigned election=\"/app/leader\"\n"), "{}", log.0.lock().unwrap());
+    assert!(
+        log.contains("INFO message=resigned election=\"/app/leader\"\n"),
+        "{}",
+        log.0.lock().unwrap()
+    );
 }
 
 #[derive(Debug, thiserror::Error)]

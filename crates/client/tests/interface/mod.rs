@@ -16,7 +16,10 @@ use crate::harness::TestServer;
 #[track_caller]
 fn at_once<T: std::fmt::Debug>(future: impl IntoFuture<Output = Result<T>>) -> ErrorKind {
     let mut future = pin!(future.into_future());
-    match future.as_mut().poll(&mut Context::from_waker(Waker::noop())) {
+    match future
+        .as_mut()
+        .poll(&mut Context::from_waker(Waker::noop()))
+    {
         Poll::Ready(result) => result.expect_err("nothing can be reached").kind(),
         Poll::Pending => panic!("it waits for what never comes"),
     }
@@ -31,23 +34,45 @@ fn calls_outside_of_a_runtime_return_closed() {
     assert_eq!(at_once(client.list(KeyRange::key("a"))), ErrorKind::Closed);
     assert_eq!(at_once(client.txn()), ErrorKind::Closed);
     assert_eq!(at_once(client.watch(KeyRange::all())), ErrorKind::Closed);
-    assert_eq!(at_once(client.lease(Duration::from_secs(10))), ErrorKind::Closed);
-    assert_eq!(at_once(client.history().versions("a").read_all()), ErrorKind::Closed);
+    assert_eq!(
+        at_once(client.lease(Duration::from_secs(10))),
+        ErrorKind::Closed
+    );
+    assert_eq!(
+        at_once(client.history().versions("a").read_all()),
+        ErrorKind::Closed
+    );
     assert_eq!(at_once(client.lock("a")), ErrorKind::Closed);
-    assert_eq!(at_once(client.election("a").campaign("me")), ErrorKind::Closed);
+    assert_eq!(
+        at_once(client.election("a").campaign("me")),
+        ErrorKind::Closed
+    );
     assert_eq!(at_once(client.election("a").observe()), ErrorKind::Closed);
-    assert_eq!(at_once(client.stm(async |t: stentor_client::stm::Transaction| t.get("a").await)), ErrorKind::Closed);
+    assert_eq!(
+        at_once(client.stm(async |t: stentor_client::stm::Transaction| t.get("a").await)),
+        ErrorKind::Closed
+    );
     assert_eq!(at_once(client.sync_endpoints()), ErrorKind::Closed);
 
     // Within a runtime, the same client works, and only lacks a server.
-    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().start_paused(true).build().unwrap();
-    let error = runtime.block_on(client.watch(KeyRange::all()).into_future()).unwrap_err();
+    let runtime = tokio::runtime::Builder::new_current_thread()
+        .enable_all()
+        .start_paused(true)
+        .build()
+        .unwrap();
+    let error = runtime
+        .block_on(client.watch(KeyRange::all()).into_future())
+        .unwrap_err();
     assert_eq!(error.kind(), ErrorKind::Unavailable);
 }
 
 #[test]
 fn background_operations_outside_of_a_runtime_return_closed() {
-    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().start_paused(true).build().unwrap();
+    let runtime = tokio::runtime::Builder::new_current_thread()
+        .enable_all()
+        .start_paused(true)
+        .build()
+        .unwrap();
     let (_server, client, _watch, lease) = runtime.block_on(async {
         let server = TestServer::start().await;
         let client = server.client();
@@ -62,12 +87,23 @@ fn background_operations_outside_of_a_runtime_return_closed() {
 #[test]
 fn the_front_page_of_the_documentation_lists_every_type_by_its_task() {
     let source = include_str!("../../src/lib.rs");
-    let page: String = source.lines().filter(|line| line.starts_with("//!")).collect();
+    let page: String = source
+        .lines()
+        .filter(|line| line.starts_with("//!"))
+        .collect();
     // The types of modules are on their own pages.
-    let exported = source.split("\npub use ").skip(1).filter_map(|rest| rest.split(';').next());
+    let exported = source
+        .split("\npub use ")
+        .skip(1)
+        .filter_map(|rest| rest.split(';').next());
     let names = exported.flat_map(|names| names.split(|c: char| !c.is_alphanumeric()));
-    let types: Vec<_> = names.filter(|name| name.starts_with(char::is_uppercase)).collect();
+    let types: Vec<_> = names
+        .filter(|name| name.starts_with(char::is_uppercase))
+        .collect();
     assert!(types.len() > 40, "the exported types could not be read");
-    let missing: Vec<_> = types.into_iter().filter(|name| !page.contains(&format!("`{name}`"))).collect();
+    let missing: Vec<_> = types
+        .into_iter()
+        .filter(|name| !page.contains(&format!("`{name}`")))
+        .collect();
     assert!(missing.is_empty(), "not listed: {missing:?}");
 }

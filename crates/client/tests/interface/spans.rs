@@ -47,7 +47,14 @@ fn place(id: &Id) -> usize {
 
 impl Listener {
     fn of(&self, name: &str) -> Vec<Seen> {
-        self.0.lock().unwrap().all.iter().filter(|span| span.name == name).cloned().collect()
+        self.0
+            .lock()
+            .unwrap()
+            .all
+            .iter()
+            .filter(|span| span.name == name)
+            .cloned()
+            .collect()
     }
 
     fn only(&self, name: &str) -> Seen {
@@ -73,7 +80,10 @@ impl Subscriber for Listener {
     }
 
     fn new_span(&self, attributes: &Attributes<'_>) -> Id {
-        let mut seen = Seen { name: attributes.metadata().name(), ..Seen::default() };
+        let mut seen = Seen {
+            name: attributes.metadata().name(),
+            ..Seen::default()
+        };
         attributes.record(&mut seen);
         let spans = &mut *self.0.lock().unwrap();
         spans.all.push(seen);
@@ -101,7 +111,11 @@ impl Subscriber for Listener {
         let mut message = Message(String::new());
         event.record(&mut message);
         let spans = &mut *self.0.lock().unwrap();
-        let within = spans.entered.last().copied().expect("each event is within a span");
+        let within = spans
+            .entered
+            .last()
+            .copied()
+            .expect("each event is within a span");
         spans.all[within].events.push(message.0);
     }
 
@@ -132,7 +146,10 @@ async fn calls_and_connections_have_spans() {
     let (listener, _listening) = listen();
     server.client().put("key", "secret").await.unwrap();
     let call = listener.only("call");
-    assert_eq!((&*call.fields["request"], &*call.fields["tries"]), ("\"PutRequest\"", "1"));
+    assert_eq!(
+        (&*call.fields["request"], &*call.fields["tries"]),
+        ("\"PutRequest\"", "1")
+    );
     assert!(call.closed);
     let dial = listener.only("dial");
     assert_eq!(dial.fields["endpoint"], call.fields["endpoint"]);
@@ -152,9 +169,17 @@ async fn call_spans_contain_the_endpoint() {
     }
     assert!(listener.of("call").iter().all(|call| call.closed));
     for call in listener.of("call") {
-        assert_eq!((&*call.fields["request"], &*call.fields["endpoint"]), ("\"RangeRequest\"", "b:1"));
+        assert_eq!(
+            (&*call.fields["request"], &*call.fields["endpoint"]),
+            ("\"RangeRequest\"", "b:1")
+        );
     }
-    assert!(listener.of("dial").iter().any(|dial| dial.fields["endpoint"] == "a:1" && dial.closed));
+    assert!(
+        listener
+            .of("dial")
+            .iter()
+            .any(|dial| dial.fields["endpoint"] == "a:1" && dial.closed)
+    );
 }
 
 #[tokio::test(start_paused = true)]
@@ -162,7 +187,11 @@ async fn a_watch_has_one_span() {
     let server = TestServer::start().await;
     let client = server.client();
     let (listener, _listening) = listen();
-    let mut watch = client.watch(KeyRange::prefix("a/")).notices().await.unwrap();
+    let mut watch = client
+        .watch(KeyRange::prefix("a/"))
+        .notices()
+        .await
+        .unwrap();
     let begun = listener.only("watch");
     assert_eq!(begun.fields["range"], "[\"a/\", \"a0\")");
     assert_eq!(begun.events, ["the watch is served from 2"]);
@@ -171,7 +200,11 @@ async fn a_watch_has_one_span() {
     server.network.cut();
     while !matches!(watch.next().await, Some(Ok(WatchItem::Resumed { .. }))) {}
     let resumed = listener.only("watch");
-    let events = ["the watch is served from 2", "the watch is interrupted", "the watch is served from 3"];
+    let events = [
+        "the watch is served from 2",
+        "the watch is interrupted",
+        "the watch is served from 3",
+    ];
     assert_eq!(resumed.events, events);
     assert!(!resumed.closed);
     drop(watch);
@@ -187,10 +220,16 @@ async fn failed_watches_record_the_error_in_their_span() {
     for _ in 0..4 {
         server.put("a", "1").await;
     }
-    server.compact(stentor_client::Revision::new(4).unwrap()).await;
+    server
+        .compact(stentor_client::Revision::new(4).unwrap())
+        .await;
     let client = server.client();
     let (listener, _listening) = listen();
-    client.watch(KeyRange::key("a")).from(stentor_client::Revision::new(2).unwrap()).await.unwrap_err();
+    client
+        .watch(KeyRange::key("a"))
+        .from(stentor_client::Revision::new(2).unwrap())
+        .await
+        .unwrap_err();
     let failed = listener.only("watch");
     assert_eq!(failed.events.last().unwrap(), "the watch ends");
     assert!(failed.closed);

@@ -130,8 +130,18 @@ fn public_types_are_send_and_sync() {
         PrefixUsage,
     ];
     {
-        use stentor_client::history::{Difference, History, Moment, RestorePlan, Scan, Stamp, Version};
-        shared![Difference, History, Moment, RestorePlan, Scan<Version>, Stamp, Version];
+        use stentor_client::history::{
+            Difference, History, Moment, RestorePlan, Scan, Stamp, Version,
+        };
+        shared![
+            Difference,
+            History,
+            Moment,
+            RestorePlan,
+            Scan<Version>,
+            Stamp,
+            Version
+        ];
     }
     #[cfg(feature = "tls")]
     shared![Tls];
@@ -146,13 +156,22 @@ fn public_types_are_send_and_sync() {
 fn every_public_type_is_checked() {
     // Values of these are types in the list above.
     let no_types = ["IntoBytes"];
-    let exported = include_str!("../../src/lib.rs").split(';').filter_map(|item| item.split("pub use ").nth(1));
+    let exported = include_str!("../../src/lib.rs")
+        .split(';')
+        .filter_map(|item| item.split("pub use ").nth(1));
     let names = exported.flat_map(|names| names.split(|c: char| !c.is_alphanumeric() && c != '_'));
-    let types: BTreeSet<_> = names.filter(|name| name.starts_with(char::is_uppercase)).collect();
+    let types: BTreeSet<_> = names
+        .filter(|name| name.starts_with(char::is_uppercase))
+        .collect();
     assert!(types.len() > 80, "the exported types could not be read");
     let here = include_str!("threads.rs");
-    let listed: BTreeSet<_> = here.split(|c: char| !c.is_alphanumeric() && c != '_').collect();
-    let forgotten: Vec<_> = types.iter().filter(|name| !listed.contains(**name) && !no_types.contains(name)).collect();
+    let listed: BTreeSet<_> = here
+        .split(|c: char| !c.is_alphanumeric() && c != '_')
+        .collect();
+    let forgotten: Vec<_> = types
+        .iter()
+        .filter(|name| !listed.contains(**name) && !no_types.contains(name))
+        .collect();
     assert!(forgotten.is_empty(), "not checked: {forgotten:?}");
 }
 
@@ -238,21 +257,42 @@ fn raw_futures_are_moved(
     client: &'static stentor_client::raw::Client,
     responses: &'static mut stentor_client::raw::Responses<()>,
 ) {
-    moved(stentor_client::raw::Client::connect_with(Client::builder(["a:1"])));
+    moved(stentor_client::raw::Client::connect_with(Client::builder(
+        ["a:1"],
+    )));
     moved(client.call(stentor_proto::etcdserverpb::RangeRequest::default()));
     moved(client.range_stream(Default::default()));
     moved(client.snapshot());
     moved(client.renew(1));
     moved(responses.next());
-    moved(Client::builder(["a:1"]).build().unwrap().watch(KeyRange::all()).with_responses());
+    moved(
+        Client::builder(["a:1"])
+            .build()
+            .unwrap()
+            .watch(KeyRange::all())
+            .with_responses(),
+    );
 }
 
 /// Like above, for streams that must be opened first.
 #[allow(dead_code)]
 fn streams_are_moved(
-    (watch, events, observation): (&'static mut Watch, &'static mut WatchEvents, &'static mut Observation),
-    (follow, copy, subscription): (&'static mut Follow, &'static Reflector, &'static mut Subscription),
-    (guard, leads, resigns, t): (LockGuard, &'static Leadership, Leadership, &'static Transaction),
+    (watch, events, observation): (
+        &'static mut Watch,
+        &'static mut WatchEvents,
+        &'static mut Observation,
+    ),
+    (follow, copy, subscription): (
+        &'static mut Follow,
+        &'static Reflector,
+        &'static mut Subscription,
+    ),
+    (guard, leads, resigns, t): (
+        LockGuard,
+        &'static Leadership,
+        Leadership,
+        &'static Transaction,
+    ),
     snapshot: &'static mut Backup,
 ) {
     moved(watch.next());
@@ -295,7 +335,16 @@ fn typed_futures_are_moved(
 ) {
     use stentor_client::controller::{Context, Controller, Next};
     use stentor_client::typed::{Codec, Collection, Json};
-    shared![Context, Controller<'_, u32>, Next, dyn Codec<u32>, Collection<u32>, Json, Register, Registration];
+    shared![
+        Context,
+        Controller<'_, u32>,
+        Next,
+        dyn Codec<u32>,
+        Collection<u32>,
+        Json,
+        Register,
+        Registration
+    ];
     let numbers: &'static Collection<u32> = Box::leak(Box::new(client.json("/numbers/")));
     moved(numbers.get("a"));
     moved(numbers.put("a", &1));
@@ -313,14 +362,17 @@ fn typed_futures_are_moved(
         leadership.txn().await?;
         numbers.put("a", &1).await
     }));
-    let controller = numbers.controller().while_leading(&client.election("a")).on_start(
-        async |now, _| -> stentor_client::Result<()> {
+    let controller = numbers
+        .controller()
+        .while_leading(&client.election("a"))
+        .on_start(async |now, _| -> stentor_client::Result<()> {
             numbers.put("count", &(now.len() as u32)).await?;
             Ok(())
-        },
+        });
+    moved(
+        controller.run(async |number, _| -> stentor_client::Result<Next> {
+            numbers.put(number.pair().key(), &2).await?;
+            Ok(Next::on_change())
+        }),
     );
-    moved(controller.run(async |number, _| -> stentor_client::Result<Next> {
-        numbers.put(number.pair().key(), &2).await?;
-        Ok(Next::on_change())
-    }));
 }

@@ -1,4 +1,6 @@
-use stentor_client::txn::{Compare, OpResult, TxnOutcome, delete_range, each, get, key, list, nested, put};
+use stentor_client::txn::{
+    Compare, OpResult, TxnOutcome, delete_range, each, get, key, list, nested, put,
+};
 use stentor_client::{Client, ErrorKind, KeyRange, Revision};
 
 use crate::harness::{TestServer, failed, until};
@@ -11,7 +13,11 @@ async fn holds(client: &Client, condition: Compare) -> bool {
 async fn one_branch_runs_and_returns_ordered_results() {
     let server = TestServer::start().await;
     let client = server.client();
-    let txn = client.txn().when(key("/a").version().eq(0)).then(put("/a", "1")).or_else(get("/a"));
+    let txn = client
+        .txn()
+        .when(key("/a").version().eq(0))
+        .then(put("/a", "1"))
+        .or_else(get("/a"));
     let created = txn.clone().await.unwrap();
     assert!(created.succeeded);
     assert_eq!(created.results, [OpResult::Put(None)]);
@@ -21,19 +27,38 @@ async fn one_branch_runs_and_returns_ordered_results() {
     assert!(!lost.succeeded);
     assert_eq!((lost.revision, lost.results.len()), (created.revision, 1));
     let pair = lost.pair(0).unwrap();
-    assert_eq!((pair.value_str(), pair.mod_revision()), (Some("1"), created.revision));
+    assert_eq!(
+        (pair.value_str(), pair.mod_revision()),
+        (Some("1"), created.revision)
+    );
 
     // Each operation sees the effects of the previous ones, and all have the same revision.
-    let steps = client.txn().when(key("/a").exists()).then(put("/a", "2").prev_kv());
-    let steps = steps.then_all([put("/b", "x"), put("/c", "y")]).then(get("/a")).then(get("/none"));
-    let TxnOutcome { results, revision, .. } = steps.then(list(KeyRange::prefix("/")).limit(2)).await.unwrap();
+    let steps = client
+        .txn()
+        .when(key("/a").exists())
+        .then(put("/a", "2").prev_kv());
+    let steps = steps
+        .then_all([put("/b", "x"), put("/c", "y")])
+        .then(get("/a"))
+        .then(get("/none"));
+    let TxnOutcome {
+        results, revision, ..
+    } = steps
+        .then(list(KeyRange::prefix("/")).limit(2))
+        .await
+        .unwrap();
     assert_eq!(revision, created.revision.next());
     assert_eq!(results[0].pair().unwrap().value_str(), Some("1"));
     assert_eq!(results[1..3], [OpResult::Put(None), OpResult::Put(None)]);
     assert_eq!(results[3].pair().unwrap().mod_revision(), revision);
     assert_eq!(results[4], OpResult::Get(None));
-    let OpResult::List { pairs, more: true } = &results[5] else { panic!("{results:?}") };
-    assert_eq!(pairs.iter().map(|pair| &pair.key()[..]).collect::<Vec<_>>(), [b"/a", b"/b"]);
+    let OpResult::List { pairs, more: true } = &results[5] else {
+        panic!("{results:?}")
+    };
+    assert_eq!(
+        pairs.iter().map(|pair| &pair.key()[..]).collect::<Vec<_>>(),
+        [b"/a", b"/b"]
+    );
 }
 
 #[tokio::test(start_paused = true)]
@@ -54,7 +79,10 @@ async fn conditions_can_use_every_attribute_of_a_key() {
 
     assert!(holds(&client, key("/none").is_missing()).await);
     assert!(holds(&client, key("/none").mod_revision().eq(Revision::ZERO)).await);
-    assert!(!holds(&client, key("/none").value().ne("1")).await, "there is no value to compare");
+    assert!(
+        !holds(&client, key("/none").value().ne("1")).await,
+        "there is no value to compare"
+    );
 }
 
 #[tokio::test(start_paused = true)]
@@ -70,7 +98,13 @@ async fn range_conditions_apply_to_every_key() {
     assert!(!holds(&client, unchanged()).await);
     assert!(!holds(&client, each(KeyRange::prefix("/a/")).value().eq("x")).await);
     assert!(holds(&client, each(KeyRange::prefix("/none/")).is_missing()).await);
-    failed(client.txn().when(each(KeyRange::segment("/a")).exists()).await, ErrorKind::InvalidArgument);
+    failed(
+        client
+            .txn()
+            .when(each(KeyRange::segment("/a")).exists())
+            .await,
+        ErrorKind::InvalidArgument,
+    );
 }
 
 #[tokio::test(start_paused = true)]
@@ -78,13 +112,28 @@ async fn transactions_nest() {
     let server = TestServer::start().await;
     let client = server.client();
     client.put("/a", "1").await.unwrap();
-    let inner = nested().when(key("/a").value().eq("1")).then(put("/inner", "yes")).or_else(get("/none"));
+    let inner = nested()
+        .when(key("/a").value().eq("1"))
+        .then(put("/inner", "yes"))
+        .or_else(get("/none"));
     let innermost = nested().when(key("/b").exists()).or_else(get("/a"));
-    let outcome = client.txn().then(inner.then(innermost)).then(get("/inner")).await.unwrap();
-    let [OpResult::Txn(inner), OpResult::Get(Some(pair))] = &outcome.results[..] else { panic!("{outcome:?}") };
-    assert_eq!((pair.value_str(), pair.mod_revision()), (Some("yes"), outcome.revision));
+    let outcome = client
+        .txn()
+        .then(inner.then(innermost))
+        .then(get("/inner"))
+        .await
+        .unwrap();
+    let [OpResult::Txn(inner), OpResult::Get(Some(pair))] = &outcome.results[..] else {
+        panic!("{outcome:?}")
+    };
+    assert_eq!(
+        (pair.value_str(), pair.mod_revision()),
+        (Some("yes"), outcome.revision)
+    );
     assert!(inner.succeeded && inner.revision == outcome.revision);
-    let [OpResult::Put(None), OpResult::Txn(innermost)] = &inner.results[..] else { panic!("{inner:?}") };
+    let [OpResult::Put(None), OpResult::Txn(innermost)] = &inner.results[..] else {
+        panic!("{inner:?}")
+    };
     assert!(!innermost.succeeded);
     assert_eq!(innermost.pair(0).unwrap().value_str(), Some("1"));
 }
@@ -106,13 +155,27 @@ async fn segments_have_a_single_result() {
         .then(get("/t-x"))
         .await
         .unwrap();
-    let keys = |step: usize| outcome.results[step].pairs().iter().filter_map(|p| p.key_str()).collect::<Vec<_>>();
+    let keys = |step: usize| {
+        outcome.results[step]
+            .pairs()
+            .iter()
+            .filter_map(|p| p.key_str())
+            .collect::<Vec<_>>()
+    };
     assert_eq!(keys(0), ["/t", "/t/1", "/t/2"]);
     assert_eq!(keys(1), ["/t", "/t/1"]);
-    let OpResult::List { pairs, more: true } = &outcome.results[1] else { panic!("{outcome:?}") };
+    let OpResult::List { pairs, more: true } = &outcome.results[1] else {
+        panic!("{outcome:?}")
+    };
     assert!(pairs.iter().all(|pair| pair.value().is_empty()));
-    assert!(matches!(outcome.results[2], OpResult::List { more: false, .. }));
-    assert!(matches!(outcome.results[3], OpResult::Delete { count: 3, .. }));
+    assert!(matches!(
+        outcome.results[2],
+        OpResult::List { more: false, .. }
+    ));
+    assert!(matches!(
+        outcome.results[3],
+        OpResult::Delete { count: 3, .. }
+    ));
     assert_eq!(keys(3), ["/t", "/t/1", "/t/2"]);
     assert_eq!(keys(4), ["/t-x"]);
 }
@@ -124,11 +187,26 @@ async fn server_errors_have_kinds() {
     let puts = (0..129).map(|n| put(format!("/{n}"), "x"));
     failed(client.txn().then_all(puts).await, ErrorKind::TooManyOps);
     let conditions = (0..129).map(|n| key(format!("/{n}")).exists());
-    failed(client.txn().when_all(conditions).await, ErrorKind::TooManyOps);
-    failed(client.txn().then_all([put("/a", "1"), put("/a", "2")]).await, ErrorKind::InvalidArgument);
-    failed(client.txn().then(put("", "1")).await, ErrorKind::InvalidArgument);
+    failed(
+        client.txn().when_all(conditions).await,
+        ErrorKind::TooManyOps,
+    );
+    failed(
+        client
+            .txn()
+            .then_all([put("/a", "1"), put("/a", "2")])
+            .await,
+        ErrorKind::InvalidArgument,
+    );
+    failed(
+        client.txn().then(put("", "1")).await,
+        ErrorKind::InvalidArgument,
+    );
     let future = Revision::new(1000).unwrap();
-    failed(client.txn().then(get("/a").at(future)).await, ErrorKind::FutureRevision);
+    failed(
+        client.txn().then(get("/a").at(future)).await,
+        ErrorKind::FutureRevision,
+    );
     assert_eq!(server.revision(), 1, "nothing was written");
 }
 
@@ -147,13 +225,22 @@ async fn only_a_transaction_that_writes_can_be_ambiguous() {
     let error = write.await.unwrap().unwrap_err();
     assert!(error.may_have_applied(), "{error}");
     assert_eq!(error.attempts(), 1);
-    assert_eq!(server.revision(), before.next().get(), "the transaction must not be retried");
+    assert_eq!(
+        server.revision(),
+        before.next().get(),
+        "the transaction must not be retried"
+    );
 
     // A read-only transaction is retried.
     server.network.drop_responses(true);
     let dials = server.network.accepted();
     let read = tokio::spawn(
-        client.txn().when(key("/a").exists()).then(get("/a")).or_else(list(KeyRange::key("/b"))).into_future(),
+        client
+            .txn()
+            .when(key("/a").exists())
+            .then(get("/a"))
+            .or_else(list(KeyRange::key("/b")))
+            .into_future(),
     );
     until(|| server.network.accepted() > dials).await;
     server.network.cut();
@@ -174,14 +261,30 @@ async fn lists_can_be_sorted_by_creation() {
     let names = async |step| {
         let outcome = client.txn().then(step).await.unwrap();
         let pairs = outcome.results[0].pairs().iter();
-        pairs.map(|pair| pair.key_str().unwrap().trim_start_matches("/q/").to_owned()).collect::<Vec<_>>().concat()
+        pairs
+            .map(|pair| pair.key_str().unwrap().trim_start_matches("/q/").to_owned())
+            .collect::<Vec<_>>()
+            .concat()
     };
     let all = || list(KeyRange::prefix("/q/"));
     assert_eq!(names(all()).await, "abc");
     assert_eq!(names(all().oldest_first()).await, "cab");
     assert_eq!(names(all().newest_first().limit(2)).await, "ba");
-    assert_eq!(names(all().created_before(created[2]).newest_first().limit(1)).await, "a");
+    assert_eq!(
+        names(all().created_before(created[2]).newest_first().limit(1)).await,
+        "a"
+    );
     assert_eq!(names(all().created_before(created[0])).await, "");
-    assert_eq!(names(all().created_before(Revision::ZERO)).await, "", "the server would treat 0 as no limit");
-    failed(client.txn().then(list(KeyRange::segment("/q")).oldest_first()).await, ErrorKind::InvalidArgument);
+    assert_eq!(
+        names(all().created_before(Revision::ZERO)).await,
+        "",
+        "the server would treat 0 as no limit"
+    );
+    failed(
+        client
+            .txn()
+            .then(list(KeyRange::segment("/q")).oldest_first())
+            .await,
+        ErrorKind::InvalidArgument,
+    );
 }

@@ -19,7 +19,13 @@ fn is_alive(lease: &Lease) -> bool {
 
 /// Returns whether a key exists, through a separate, reliable connection.
 async fn exists(server: &TestServer, key: &str) -> bool {
-    server.other_network().client().get(key).await.unwrap().is_some()
+    server
+        .other_network()
+        .client()
+        .get(key)
+        .await
+        .unwrap()
+        .is_some()
 }
 
 async fn with_key(client: &Client) -> Lease {
@@ -36,7 +42,11 @@ async fn leases_renew_themselves() {
     for _ in 0..100 {
         pass(Duration::from_secs(7)).await;
         assert!(is_alive(&lease), "{lease:?}");
-        assert!(lease.remaining() > Duration::from_secs(19) && lease.remaining() <= TTL, "{:?}", lease.remaining());
+        assert!(
+            lease.remaining() > Duration::from_secs(19) && lease.remaining() <= TTL,
+            "{:?}",
+            lease.remaining()
+        );
     }
     assert!(exists(&server, "/svc/a").await);
 }
@@ -50,9 +60,15 @@ async fn reported_validity_ends_before_the_server_expires_the_lease() {
     server.network.cut();
     let promised = Instant::now() + lease.remaining();
     pass(lease.remaining() - Duration::from_millis(10)).await;
-    assert!(is_alive(&lease) && exists(&server, "/svc/a").await, "the lease must live as long as reported");
+    assert!(
+        is_alive(&lease) && exists(&server, "/svc/a").await,
+        "the lease must live as long as reported"
+    );
     assert_eq!(lease.doubted().await, LeaseState::Doubtful);
-    assert!(Instant::now() - promised < Duration::from_millis(5), "told when it is due");
+    assert!(
+        Instant::now() - promised < Duration::from_millis(5),
+        "told when it is due"
+    );
     assert_eq!(lease.remaining(), Duration::ZERO);
 
     // The lease expires on the server while the client is disconnected. The client notices this after it has
@@ -77,7 +93,11 @@ async fn leases_survive_short_outages() {
         assert!(is_alive(&lease));
         server.network.refuse_connections(false);
         pass(Duration::from_secs(4)).await;
-        assert!(lease.remaining() > Duration::from_secs(25), "{:?}", lease.remaining());
+        assert!(
+            lease.remaining() > Duration::from_secs(25),
+            "{:?}",
+            lease.remaining()
+        );
     }
     assert!(exists(&server, "/svc/a").await);
 }
@@ -111,12 +131,22 @@ async fn external_revocation_is_noticed_at_the_next_renewal() {
     let client = server.client();
     let lease = with_key(&client).await;
     let mut changes = lease.changes();
-    let Some(LeaseState::Alive { valid_until: first }) = changes.next().await else { panic!("{lease:?}") };
-    let Some(LeaseState::Alive { valid_until: second }) = changes.next().await else { panic!("{lease:?}") };
+    let Some(LeaseState::Alive { valid_until: first }) = changes.next().await else {
+        panic!("{lease:?}")
+    };
+    let Some(LeaseState::Alive {
+        valid_until: second,
+    }) = changes.next().await
+    else {
+        panic!("{lease:?}")
+    };
     assert!(second > first + Duration::from_secs(8));
     client.lease_revoke(&lease).await.unwrap();
     let begun = Instant::now();
-    assert_eq!(changes.next().await, Some(LeaseState::Lost(LeaseLoss::Gone)));
+    assert_eq!(
+        changes.next().await,
+        Some(LeaseState::Lost(LeaseLoss::Gone))
+    );
     assert!(begun.elapsed() <= Duration::from_secs(10));
     assert_eq!(changes.next().await, None);
     assert_eq!(lease.lost().await, LeaseLoss::Gone);
@@ -135,7 +165,10 @@ async fn revoke_waits_until_the_keys_are_deleted() {
     assert_eq!(other.state(), LeaseState::Lost(LeaseLoss::Revoked));
     assert_eq!(lost.await, LeaseLoss::Revoked);
     while let Some(state) = changes.next().await {
-        assert!(!matches!(state, LeaseState::Lost(LeaseLoss::Gone | LeaseLoss::Closed)), "{state:?}");
+        assert!(
+            !matches!(state, LeaseState::Lost(LeaseLoss::Gone | LeaseLoss::Closed)),
+            "{state:?}"
+        );
     }
     other.revoke().await.unwrap();
 }
@@ -201,7 +234,13 @@ async fn renewals_use_a_separate_connection() {
 
 #[test]
 fn leases_end_with_their_runtime() {
-    let runtime = || tokio::runtime::Builder::new_current_thread().enable_all().start_paused(true).build().unwrap();
+    let runtime = || {
+        tokio::runtime::Builder::new_current_thread()
+            .enable_all()
+            .start_paused(true)
+            .build()
+            .unwrap()
+    };
     let first = runtime();
     let lease = first.block_on(async {
         let server = TestServer::start().await;
@@ -212,7 +251,10 @@ fn leases_end_with_their_runtime() {
     assert_eq!(lease.remaining(), Duration::ZERO);
     runtime().block_on(async {
         assert_eq!(lease.lost().await, LeaseLoss::Closed);
-        assert_eq!(lease.changes().next().await, Some(LeaseState::Lost(LeaseLoss::Closed)));
+        assert_eq!(
+            lease.changes().next().await,
+            Some(LeaseState::Lost(LeaseLoss::Closed))
+        );
         failed(lease.revoke().await, ErrorKind::Closed);
     });
 }
@@ -225,9 +267,15 @@ async fn leases_can_be_managed_manually() {
     let granted = client.lease_grant(TTL).id(id).await.unwrap();
     assert_eq!((granted.id, granted.ttl), (id, TTL));
     failed(client.lease_grant(TTL).id(id).await, ErrorKind::Other);
-    failed(client.lease_grant(Duration::from_secs(u64::MAX)).await, ErrorKind::InvalidArgument);
+    failed(
+        client.lease_grant(Duration::from_secs(u64::MAX)).await,
+        ErrorKind::InvalidArgument,
+    );
     let drawn = client.lease_grant(Duration::from_millis(10)).await.unwrap();
-    assert!(drawn.id != id && drawn.ttl >= Duration::from_secs(1), "{drawn:?}");
+    assert!(
+        drawn.id != id && drawn.ttl >= Duration::from_secs(1),
+        "{drawn:?}"
+    );
 
     client.put("/t/b", "1").lease(id).await.unwrap();
     client.put("/u", "1").lease(id).await.unwrap();
@@ -235,9 +283,22 @@ async fn leases_can_be_managed_manually() {
     pass(Duration::from_secs(10)).await;
     let left = client.lease_time_to_live(id).keys().await.unwrap().unwrap();
     assert_eq!((left.id, left.granted, left.keys.len()), (id, TTL, 3));
-    assert!(left.remaining >= Duration::from_secs(19) && left.remaining <= Duration::from_secs(20), "{left:?}");
-    assert_eq!(client.lease_time_to_live(id).await.unwrap().unwrap().keys, [""; 0], "the keys were not requested");
-    let seen = client.namespaced("/t/").lease_time_to_live(id).keys().await.unwrap().unwrap();
+    assert!(
+        left.remaining >= Duration::from_secs(19) && left.remaining <= Duration::from_secs(20),
+        "{left:?}"
+    );
+    assert_eq!(
+        client.lease_time_to_live(id).await.unwrap().unwrap().keys,
+        [""; 0],
+        "the keys were not requested"
+    );
+    let seen = client
+        .namespaced("/t/")
+        .lease_time_to_live(id)
+        .keys()
+        .await
+        .unwrap()
+        .unwrap();
     assert_eq!(seen.keys, ["a", "b"]);
     let pair = client.get("/u").await.unwrap().unwrap();
     assert_eq!(pair.lease(), Some(id));
@@ -245,7 +306,11 @@ async fn leases_can_be_managed_manually() {
     assert_eq!(client.lease_renew(id).await.unwrap(), Some(TTL));
     let left = client.lease_time_to_live(id).await.unwrap().unwrap();
     assert!(left.remaining >= Duration::from_secs(29));
-    assert_eq!(client.lease_list().await.unwrap(), [id], "the short one has expired");
+    assert_eq!(
+        client.lease_list().await.unwrap(),
+        [id],
+        "the short one has expired"
+    );
 
     client.lease_revoke(id).await.unwrap();
     failed(client.lease_revoke(id).await, ErrorKind::LeaseNotFound);
@@ -261,8 +326,14 @@ fn a_separate_runtime_renews_leases() {
     let own = runtime(tokio::runtime::Builder::new_multi_thread().worker_threads(1));
     let programs = runtime(&mut tokio::runtime::Builder::new_current_thread());
     let server = own.block_on(TestServer::start());
-    let client = server.builder().runtime(own.handle().clone()).build().unwrap();
-    let lease = programs.block_on(client.lease(Duration::from_secs(5)).into_future()).unwrap();
+    let client = server
+        .builder()
+        .runtime(own.handle().clone())
+        .build()
+        .unwrap();
+    let lease = programs
+        .block_on(client.lease(Duration::from_secs(5)).into_future())
+        .unwrap();
     let mut changes = lease.changes();
     let renewed = async {
         let mut first = None;
@@ -276,7 +347,8 @@ fn a_separate_runtime_renews_leases() {
         }
     };
     // This test uses the real clock.
-    let renewed = own.block_on(async { tokio::time::timeout(Duration::from_secs(60), renewed).await });
+    let renewed =
+        own.block_on(async { tokio::time::timeout(Duration::from_secs(60), renewed).await });
     renewed.expect("a renewal");
 
     // Without that runtime the lease is not renewed, and reports this.

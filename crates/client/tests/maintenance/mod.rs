@@ -23,7 +23,10 @@ async fn status_describes_the_member() {
     assert!(status.cluster != 0 && !status.is_learner && status.errors.is_empty());
     assert!(status.version.starts_with("3."), "{}", status.version);
     assert!(status.db_size >= status.db_size_in_use && status.downgrading_to.is_none());
-    assert_eq!(client.member("nonsense").unwrap_err().kind(), ErrorKind::InvalidEndpoint);
+    assert_eq!(
+        client.member("nonsense").unwrap_err().kind(),
+        ErrorKind::InvalidEndpoint
+    );
 
     member.defragment().await.unwrap();
     member.move_leader(status.member).await.unwrap();
@@ -39,19 +42,32 @@ async fn hashes_are_computed_at_a_revision() {
     let hash = member.hash_kv(Revision::ZERO).await.unwrap();
     assert_eq!((hash.revision, hash.compacted), (first, None));
     let second = client.put("/a", "2").await.unwrap();
-    assert_eq!(member.hash_kv(first).await.unwrap(), hash, "history does not change");
+    assert_eq!(
+        member.hash_kv(first).await.unwrap(),
+        hash,
+        "history does not change"
+    );
     assert_ne!(member.hash_kv(second).await.unwrap().hash, hash.hash);
     client.compact(second).await.unwrap();
-    assert_eq!(member.hash_kv(second).await.unwrap().compacted, Some(second));
+    assert_eq!(
+        member.hash_kv(second).await.unwrap().compacted,
+        Some(second)
+    );
     failed(member.hash_kv(first).await, ErrorKind::Compacted);
-    failed(member.hash_kv(second.next()).await, ErrorKind::FutureRevision);
+    failed(
+        member.hash_kv(second.next()).await,
+        ErrorKind::FutureRevision,
+    );
 }
 
 #[tokio::test(start_paused = true)]
 async fn incomplete_snapshots_end_with_an_error() {
     let server = TestServer::start().await;
     let client = server.client();
-    client.put_all((0..40).map(|n| (format!("/{n}"), vec![b'x'; 32 << 10]))).await.unwrap();
+    client
+        .put_all((0..40).map(|n| (format!("/{n}"), vec![b'x'; 32 << 10])))
+        .await
+        .unwrap();
     let member = client.member("pipe:1").unwrap();
     let mut snapshot = member.snapshot().await.unwrap();
     let mut bytes = 0;
@@ -85,13 +101,24 @@ async fn snapshots_with_a_wrong_hash_end_with_an_error() {
     let client = scripted::client(move |asked| {
         assert!(asked.path.ends_with("/Snapshot"), "{}", asked.path);
         let blob = sent.lock().unwrap().clone().into();
-        Ok(SnapshotResponse { blob, remaining_bytes: 0, ..SnapshotResponse::default() }.encode_to_vec())
+        Ok(SnapshotResponse {
+            blob,
+            remaining_bytes: 0,
+            ..SnapshotResponse::default()
+        }
+        .encode_to_vec())
     });
     let member = client.build().unwrap().member("a:1").unwrap();
     // Reads a snapshot with a valid checksum.
     let server = TestServer::start().await;
     server.put("/a", "1").await;
-    let mut snapshot = server.client().member("pipe:1").unwrap().snapshot().await.unwrap();
+    let mut snapshot = server
+        .client()
+        .member("pipe:1")
+        .unwrap()
+        .snapshot()
+        .await
+        .unwrap();
     while let Some(chunk) = snapshot.next().await {
         bytes.lock().unwrap().extend_from_slice(&chunk.unwrap());
     }
@@ -133,7 +160,12 @@ enum Endless {
 }
 
 impl Endless {
-    const ALL: [Endless; 4] = [Endless::Snapshot, Endless::Hash, Endless::Defragment, Endless::Compact];
+    const ALL: [Endless; 4] = [
+        Endless::Snapshot,
+        Endless::Hash,
+        Endless::Defragment,
+        Endless::Compact,
+    ];
 
     async fn call(self, client: &Client, member: &Member) -> Result<()> {
         match self {
@@ -147,7 +179,10 @@ impl Endless {
 
 #[tokio::test(start_paused = true)]
 async fn unlimited_calls_fail_if_no_member_is_reachable() {
-    for (call, refused) in Endless::ALL.into_iter().flat_map(|call| [(call, true), (call, false)]) {
+    for (call, refused) in Endless::ALL
+        .into_iter()
+        .flat_map(|call| [(call, true), (call, false)])
+    {
         let server = TestServer::start().await;
         let network = server.network.clone();
         let silent = Arc::new(AtomicBool::new(false));
@@ -155,7 +190,13 @@ async fn unlimited_calls_fail_if_no_member_is_reachable() {
         let client = Client::builder(["a:1"]).connector(move |_| {
             let dialled = network.dial();
             let silent = is_silent.load(Ordering::Relaxed);
-            async move { if silent { std::future::pending().await } else { dialled } }
+            async move {
+                if silent {
+                    std::future::pending().await
+                } else {
+                    dialled
+                }
+            }
         });
         let client = client.build().unwrap();
         let member = client.member("a:1").unwrap();
@@ -171,7 +212,11 @@ async fn unlimited_calls_fail_if_no_member_is_reachable() {
             let error = soon(call.call(&client, &member)).await.unwrap_err();
             assert!(error.is_retryable(), "{call:?}: {error}");
         }
-        assert!(begun.elapsed() <= 2 * Duration::from_secs(5), "{call:?}: {:?}", begun.elapsed());
+        assert!(
+            begun.elapsed() <= 2 * Duration::from_secs(5),
+            "{call:?}: {:?}",
+            begun.elapsed()
+        );
     }
 }
 
@@ -197,10 +242,15 @@ async fn alarms_can_be_listed_and_disarmed() {
             }
         }
     };
-    let error = tokio::time::timeout(Duration::from_secs(60), filled).await.unwrap();
+    let error = tokio::time::timeout(Duration::from_secs(60), filled)
+        .await
+        .unwrap();
     assert_eq!(error.kind(), ErrorKind::NoSpace);
     let alarms = client.alarm_list().await.unwrap();
-    assert_eq!(alarms.iter().map(|alarm| alarm.kind).collect::<Vec<_>>(), [AlarmKind::NoSpace]);
+    assert_eq!(
+        alarms.iter().map(|alarm| alarm.kind).collect::<Vec<_>>(),
+        [AlarmKind::NoSpace]
+    );
     assert_eq!(client.alarm_disarm(alarms[0]).await.unwrap(), alarms);
     assert_eq!(client.alarm_list().await.unwrap(), []);
 }
@@ -211,19 +261,57 @@ async fn members_are_listed() {
     let client = server.client();
     let members = client.member_list().await.unwrap();
     assert_eq!(members, client.member_list().serializable().await.unwrap());
-    let [member] = &members[..] else { panic!("{members:?}") };
+    let [member] = &members[..] else {
+        panic!("{members:?}")
+    };
     assert_eq!((member.name.as_str(), member.is_learner), ("alone", false));
-    assert!(member.client_urls.iter().all(|url| url.starts_with("http://")) && !member.client_urls.is_empty());
-    assert_eq!(member.id, client.member("pipe:1").unwrap().status().await.unwrap().member);
+    assert!(
+        member
+            .client_urls
+            .iter()
+            .all(|url| url.starts_with("http://"))
+            && !member.client_urls.is_empty()
+    );
+    assert_eq!(
+        member.id,
+        client
+            .member("pipe:1")
+            .unwrap()
+            .status()
+            .await
+            .unwrap()
+            .member
+    );
 
     // A learner that never starts doesn't affect the voter.
-    let added = client.member_add(["http://127.0.0.1:3380"]).learner().await.unwrap();
-    assert!(added.member.is_learner && added.members.len() == 2, "{added:?}");
+    let added = client
+        .member_add(["http://127.0.0.1:3380"])
+        .learner()
+        .await
+        .unwrap();
+    assert!(
+        added.member.is_learner && added.members.len() == 2,
+        "{added:?}"
+    );
     let refused = client.member_promote(added.member.id).await.unwrap_err();
-    assert!(refused.to_string().contains("in sync with leader"), "{refused}");
-    let moved = client.member_update(added.member.id, ["http://127.0.0.1:4380"]).await.unwrap();
-    assert!(moved.iter().any(|member| member.peer_urls == ["http://127.0.0.1:4380"]), "{moved:?}");
-    assert_eq!(client.member_remove(added.member.id).await.unwrap(), members);
+    assert!(
+        refused.to_string().contains("in sync with leader"),
+        "{refused}"
+    );
+    let moved = client
+        .member_update(added.member.id, ["http://127.0.0.1:4380"])
+        .await
+        .unwrap();
+    assert!(
+        moved
+            .iter()
+            .any(|member| member.peer_urls == ["http://127.0.0.1:4380"]),
+        "{moved:?}"
+    );
+    assert_eq!(
+        client.member_remove(added.member.id).await.unwrap(),
+        members
+    );
     client.put("k", "v").await.unwrap();
 }
 
@@ -234,10 +322,30 @@ fn futures_are_send() {
     fn check(client: &Client, member: &Member, snapshot: &mut Backup, lease: &Lease) {
         let id = lease.id();
         let leader = MemberId::new(1);
-        is_send((client.lease_list(), client.lease_revoke(id), client.lease_renew(id), client.alarm_list()));
-        is_send((client.member_remove(leader), client.member_promote(leader), client.member_update(leader, [""])));
-        is_send((member.status(), member.hash_kv(Revision::ZERO), member.defragment(), member.move_leader(leader)));
-        is_send((member.snapshot(), snapshot.next(), lease.revoke(), lease.lost(), lease.doubted()));
+        is_send((
+            client.lease_list(),
+            client.lease_revoke(id),
+            client.lease_renew(id),
+            client.alarm_list(),
+        ));
+        is_send((
+            client.member_remove(leader),
+            client.member_promote(leader),
+            client.member_update(leader, [""]),
+        ));
+        is_send((
+            member.status(),
+            member.hash_kv(Revision::ZERO),
+            member.defragment(),
+            member.move_leader(leader),
+        ));
+        is_send((
+            member.snapshot(),
+            snapshot.next(),
+            lease.revoke(),
+            lease.lost(),
+            lease.doubted(),
+        ));
     }
     let _ = check;
 }

@@ -21,35 +21,60 @@ async fn reflector_reads_match_the_store() {
         member.put(key, "1").await;
     }
     let copy = client.reflect(KeyRange::segment("/a")).start();
-    assert_eq!((copy.len(), copy.revision(), copy.is_empty()), (0, Revision::ZERO, true));
+    assert_eq!(
+        (copy.len(), copy.revision(), copy.is_empty()),
+        (0, Revision::ZERO, true)
+    );
     soon(copy.ready()).await.unwrap();
-    assert_eq!(contents(&copy.snapshot()), pairs([("/a", "1"), ("/a/1", "1"), ("/a/2", "1")]));
+    assert_eq!(
+        contents(&copy.snapshot()),
+        pairs([("/a", "1"), ("/a/1", "1"), ("/a/2", "1")])
+    );
     assert_eq!(copy.snapshot().revision(), copy.revision());
     assert!(copy.get("/a-b").is_none());
 
     // A client sees its own writes after waiting for them.
     let written = client.put("/a/1", "2").await.unwrap();
     soon(copy.wait_for(written)).await.unwrap();
-    assert_eq!(copy.get("/a/1").map(|pair| text(&pair).1), Some("2".to_owned()));
+    assert_eq!(
+        copy.get("/a/1").map(|pair| text(&pair).1),
+        Some("2".to_owned())
+    );
     assert_eq!(copy.range("/a/1".."/a/2").len(), 1);
-    assert_eq!(copy.prefix("/a/").iter().map(|pair| text(pair).0).collect::<Vec<_>>(), ["/a/1", "/a/2"]);
+    assert_eq!(
+        copy.prefix("/a/")
+            .iter()
+            .map(|pair| text(pair).0)
+            .collect::<Vec<_>>(),
+        ["/a/1", "/a/2"]
+    );
 
     // This also works for writes outside of the range, which cause no event.
     let begun = tokio::time::Instant::now();
     let beside = client.put("/b", "1").await.unwrap();
     soon(copy.wait_for(beside)).await.unwrap();
     assert!(copy.revision() >= beside);
-    assert!(begun.elapsed() < Duration::from_secs(5), "waited for a notification by the clock: {:?}", begun.elapsed());
+    assert!(
+        begun.elapsed() < Duration::from_secs(5),
+        "waited for a notification by the clock: {:?}",
+        begun.elapsed()
+    );
 
     let status = copy.status();
     assert_eq!((status.len, status.lists, status.ended), (3, 1, false));
-    assert!(status.out_of_sync.is_none() && status.last_error.is_none(), "{status:?}");
+    assert!(
+        status.out_of_sync.is_none() && status.last_error.is_none(),
+        "{status:?}"
+    );
     assert!(format!("{copy:?}").contains("Reflector"));
 }
 
 #[tokio::test(start_paused = true)]
 async fn a_replaced_store_is_merged_as_a_difference() {
-    let (old, new) = (TestServer::of_cluster(1).await, TestServer::of_cluster(2).await);
+    let (old, new) = (
+        TestServer::of_cluster(1).await,
+        TestServer::of_cluster(2).await,
+    );
     let network = old.other_network();
     for n in 0..10 {
         old.put("gone", &n.to_string()).await;
@@ -57,7 +82,13 @@ async fn a_replaced_store_is_merged_as_a_difference() {
     old.put("other", "1").await;
     new.put("other", "2").await;
     let newest = new.put("new", "1").await;
-    let copy = network.builder().accept_replaced_cluster().build().unwrap().reflect(KeyRange::all()).start();
+    let copy = network
+        .builder()
+        .accept_replaced_cluster()
+        .build()
+        .unwrap()
+        .reflect(KeyRange::all())
+        .start();
     soon(copy.ready()).await.unwrap();
     let (_, mut changes) = copy.subscribe();
     network.disconnect();
@@ -65,19 +96,32 @@ async fn a_replaced_store_is_merged_as_a_difference() {
     let difference = next_changes(&mut changes).await;
     assert_eq!(shape(&difference), ["-gone", "+new", "+other"]);
     assert_eq!(copy.revision(), newest);
-    assert_eq!(contents(&copy.snapshot()), pairs([("new", "1"), ("other", "2")]));
-    assert_eq!(copy.status().last_error.unwrap().kind(), ErrorKind::HistoryReset);
+    assert_eq!(
+        contents(&copy.snapshot()),
+        pairs([("new", "1"), ("other", "2")])
+    );
+    assert_eq!(
+        copy.status().last_error.unwrap().kind(),
+        ErrorKind::HistoryReset
+    );
     // Updates continue on the new server.
     let written = new.put("new", "2").await;
     let next = next_changes(&mut changes).await;
-    assert_eq!((shape(&next), copy.revision()), (vec!["+new".to_owned()], written));
+    assert_eq!(
+        (shape(&next), copy.revision()),
+        (vec!["+new".to_owned()], written)
+    );
 }
 
 #[tokio::test(start_paused = true)]
 async fn slow_subscribers_receive_a_difference_and_delay_nobody() {
     let member = TestServer::of_cluster(1).await;
     member.put("old", "1").await;
-    let copy = member.other_network().client().reflect(KeyRange::all()).start();
+    let copy = member
+        .other_network()
+        .client()
+        .reflect(KeyRange::all())
+        .start();
     soon(copy.ready()).await.unwrap();
     let (snapshot, mut slow) = copy.subscribe();
     let (_, mut quick) = copy.subscribe();
@@ -109,7 +153,9 @@ async fn the_reflector_converges_after_random_faults() {
     for seed in 0..12_u64 {
         let mut random = seed;
         let mut below = |bound: u64| {
-            random = random.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1_442_695_040_888_963_407);
+            random = random
+                .wrapping_mul(6_364_136_223_846_793_005)
+                .wrapping_add(1_442_695_040_888_963_407);
             (random >> 33) % bound
         };
         let member = TestServer::of_cluster(1).await;
@@ -151,7 +197,12 @@ async fn the_reflector_converges_after_random_faults() {
         }
         network.join(member.port());
         soon(copy.wait_for(newest)).await.unwrap();
-        let list = member.other_network().client().list(KeyRange::all()).await.unwrap();
+        let list = member
+            .other_network()
+            .client()
+            .list(KeyRange::all())
+            .await
+            .unwrap();
         let now: BTreeMap<_, _> = list.into_iter().map(|pair| text(&pair)).collect();
         assert_eq!(contents(&copy.snapshot()), now, "seed {seed}");
         for (mut has, mut changes) in subscribers {
@@ -175,31 +226,47 @@ async fn invalid_values_are_reported_and_replace_nothing() {
     let member = TestServer::of_cluster(1).await;
     member.put("a", "1").await;
     member.put("b", "nonsense").await;
-    let parse = |pair: &KeyValue| -> Result<u32, ParseIntError> { pair.value_str().unwrap_or_default().parse() };
-    let copy = member.other_network().client().reflect(KeyRange::all()).decode(parse).start();
+    let parse = |pair: &KeyValue| -> Result<u32, ParseIntError> {
+        pair.value_str().unwrap_or_default().parse()
+    };
+    let copy = member
+        .other_network()
+        .client()
+        .reflect(KeyRange::all())
+        .decode(parse)
+        .start();
     soon(copy.ready()).await.unwrap();
     assert_eq!(copy.get("a").map(|entry| **entry), Some(1));
     assert!(copy.get("b").is_none());
     assert_eq!((copy.len(), copy.status().invalid), (1, 1));
     assert_eq!(copy.invalid()[0].pair().key_str(), Some("b"));
-    assert_eq!(copy.invalid()[0].to_string(), "invalid value of b: invalid digit found in string");
+    assert_eq!(
+        copy.invalid()[0].to_string(),
+        "invalid value of b: invalid digit found in string"
+    );
 
     let (snapshot, mut changes) = copy.subscribe();
     assert_eq!((snapshot.len(), snapshot.invalid().len()), (1, 1));
     let mut next = async || {
         let values = soon(changes.changed()).await.unwrap().into_values();
-        values.map(|entry| entry.map(|entry| **entry)).collect::<Vec<_>>()
+        values
+            .map(|entry| entry.map(|entry| **entry))
+            .collect::<Vec<_>>()
     };
     member.put("b", "2").await;
     assert_eq!(next().await, [Some(2)]);
-    soon(copy.wait_for(member.put("b", "nonsense again").await)).await.unwrap();
+    soon(copy.wait_for(member.put("b", "nonsense again").await))
+        .await
+        .unwrap();
     assert_eq!(copy.invalid()[0].pair().value_str(), Some("nonsense again"));
     assert_eq!(copy.get("b").map(|entry| **entry), Some(2));
     assert_eq!((copy.len(), copy.status().invalid), (2, 1));
 
     member.delete("b").await;
     assert_eq!(next().await, [None]);
-    soon(copy.wait_for(member.put("c", "new nonsense").await)).await.unwrap();
+    soon(copy.wait_for(member.put("c", "new nonsense").await))
+        .await
+        .unwrap();
     assert!(copy.get("c").is_none());
     member.delete("c").await;
     member.put("a", "3").await;
@@ -214,18 +281,29 @@ async fn refusals_are_reported_and_retried() {
     member.put("a", "1").await;
     let network = Route::to(denies.port());
     let copy = network.client().reflect(KeyRange::all()).start();
-    for error in [soon(copy.ready()).await, soon(copy.wait_for(Revision::FIRST)).await] {
+    for error in [
+        soon(copy.ready()).await,
+        soon(copy.wait_for(Revision::FIRST)).await,
+    ] {
         assert_eq!(error.unwrap_err().kind(), ErrorKind::PermissionDenied);
     }
     let status = copy.status();
     assert_eq!((status.ended, status.lists), (false, 0));
-    assert_eq!(status.last_error.unwrap().kind(), ErrorKind::PermissionDenied);
+    assert_eq!(
+        status.last_error.unwrap().kind(),
+        ErrorKind::PermissionDenied
+    );
     // During a quiet period the server is asked again with increasing intervals.
     let (_, mut changes) = copy.subscribe();
     let before = calls.load(Ordering::Relaxed);
-    tokio::time::timeout(Duration::from_secs(600), changes.changed()).await.unwrap_err();
+    tokio::time::timeout(Duration::from_secs(600), changes.changed())
+        .await
+        .unwrap_err();
     let asked = calls.load(Ordering::Relaxed) - before;
-    assert!((20..200).contains(&asked), "asked {asked} times in ten minutes");
+    assert!(
+        (20..200).contains(&asked),
+        "asked {asked} times in ten minutes"
+    );
     network.disconnect();
     network.join(member.port());
     until(|| copy.get("a").is_some()).await;
@@ -237,8 +315,21 @@ async fn permanent_errors_end_the_reflector() {
     let (unknown, _) = refusing_server("12", "unknown service");
     let member = TestServer::of_cluster(1).await;
     let copies: [(Reflector, ErrorKind); 2] = [
-        (Route::to(unknown.port()).client().reflect(KeyRange::all()).start(), ErrorKind::Unsupported),
-        (member.other_network().client().reflect(KeyRange::interval("b", "a")).start(), ErrorKind::InvalidArgument),
+        (
+            Route::to(unknown.port())
+                .client()
+                .reflect(KeyRange::all())
+                .start(),
+            ErrorKind::Unsupported,
+        ),
+        (
+            member
+                .other_network()
+                .client()
+                .reflect(KeyRange::interval("b", "a"))
+                .start(),
+            ErrorKind::InvalidArgument,
+        ),
     ];
     for (copy, kind) in copies {
         let (_, mut changes) = copy.subscribe();
@@ -256,8 +347,14 @@ async fn closing_the_client_ends_its_reflectors() {
     until(|| copy.status().out_of_sync.is_none()).await;
     let (_, mut changes) = copy.subscribe();
     client.close().await.unwrap();
-    assert_eq!(soon(changes.changed()).await.unwrap_err().kind(), ErrorKind::Closed);
-    assert_eq!(soon(copy.wait_for(Revision::MAX)).await.unwrap_err().kind(), ErrorKind::Closed);
+    assert_eq!(
+        soon(changes.changed()).await.unwrap_err().kind(),
+        ErrorKind::Closed
+    );
+    assert_eq!(
+        soon(copy.wait_for(Revision::MAX)).await.unwrap_err().kind(),
+        ErrorKind::Closed
+    );
     // The existing data remains readable.
     soon(copy.ready()).await.unwrap();
 }
@@ -277,13 +374,18 @@ async fn an_outage_counts_from_the_last_sign_of_life() {
     let out_of_sync = copy.status().out_of_sync.unwrap();
     // A ping every 10 s is the only sign of life.
     let expected = noticed_after..noticed_after + Duration::from_secs(10);
-    assert!(expected.contains(&out_of_sync), "{out_of_sync:?} is not in {expected:?}");
+    assert!(
+        expected.contains(&out_of_sync),
+        "{out_of_sync:?} is not in {expected:?}"
+    );
 }
 
 #[tokio::test(start_paused = true)]
 async fn the_status_says_why_a_reflector_is_not_ready() {
     let copy = Route::default().client().reflect(KeyRange::all()).start();
-    tokio::time::timeout(Duration::from_secs(30), copy.ready()).await.unwrap_err();
+    tokio::time::timeout(Duration::from_secs(30), copy.ready())
+        .await
+        .unwrap_err();
     let error = copy.status().last_error.unwrap();
     assert!(error.to_string().contains("cannot reach"), "{error}");
 }
@@ -292,21 +394,34 @@ async fn the_status_says_why_a_reflector_is_not_ready() {
 async fn a_followed_key_keeps_its_last_good_value() {
     let member = TestServer::of_cluster(1).await;
     let client = member.other_network().client();
-    let parse = |pair: &KeyValue| -> Result<u32, ParseIntError> { pair.value_str().unwrap_or_default().parse() };
+    let parse = |pair: &KeyValue| -> Result<u32, ParseIntError> {
+        pair.value_str().unwrap_or_default().parse()
+    };
     let follow = client.latest("limit").decode(parse);
     member.put("limit", "1O").await;
-    assert_eq!(follow.clone().await.unwrap_err().kind(), ErrorKind::InvalidValue);
+    assert_eq!(
+        follow.clone().await.unwrap_err().kind(),
+        ErrorKind::InvalidValue
+    );
     let mut limit = follow.clone().allow_invalid().await.unwrap();
     assert!(limit.borrow().is_none());
     member.put("limit", "10").await;
     soon(limit.changed()).await.unwrap();
-    assert_eq!(limit.borrow().as_ref().map(|entry| *entry.value()), Some(10));
+    assert_eq!(
+        limit.borrow().as_ref().map(|entry| *entry.value()),
+        Some(10)
+    );
     member.delete("limit").await;
 
     let mut limit = follow.await.unwrap();
     let mut next = async || {
         soon(limit.changed()).await.ok()?;
-        Some(limit.borrow_and_update().as_ref().map(|entry| *entry.value()))
+        Some(
+            limit
+                .borrow_and_update()
+                .as_ref()
+                .map(|entry| *entry.value()),
+        )
     };
     member.put("limits", "1").await;
     member.put("limit", "1").await;
@@ -344,7 +459,12 @@ async fn the_task_ends_with_the_last_handle() {
     let alive = Arc::new(());
     let watched = Arc::downgrade(&alive);
     let decode = move |_: &KeyValue| -> Result<Arc<()>, ParseIntError> { Ok(alive.clone()) };
-    let copy = member.other_network().client().reflect(KeyRange::all()).decode(decode).start();
+    let copy = member
+        .other_network()
+        .client()
+        .reflect(KeyRange::all())
+        .decode(decode)
+        .start();
     soon(copy.ready()).await.unwrap();
     let (_, mut changes) = copy.subscribe();
     drop(copy);
@@ -357,17 +477,32 @@ async fn the_task_ends_with_the_last_handle() {
 
 #[test]
 fn waiting_ends_when_the_runtime_is_gone() {
-    let runtime = || tokio::runtime::Builder::new_current_thread().enable_all().start_paused(true).build().unwrap();
+    let runtime = || {
+        tokio::runtime::Builder::new_current_thread()
+            .enable_all()
+            .start_paused(true)
+            .build()
+            .unwrap()
+    };
     let first = runtime();
     let (copy, outside) = first.block_on(async {
         let client = Route::default().client();
-        (client.reflect(KeyRange::all()).start(), client.reflect(KeyRange::all()))
+        (
+            client.reflect(KeyRange::all()).start(),
+            client.reflect(KeyRange::all()),
+        )
     });
     drop(first);
     let outside = outside.start();
     runtime().block_on(async {
-        assert_eq!(soon(copy.ready()).await.unwrap_err().kind(), ErrorKind::Closed);
-        assert_eq!(soon(outside.ready()).await.unwrap_err().kind(), ErrorKind::Closed);
+        assert_eq!(
+            soon(copy.ready()).await.unwrap_err().kind(),
+            ErrorKind::Closed
+        );
+        assert_eq!(
+            soon(outside.ready()).await.unwrap_err().kind(),
+            ErrorKind::Closed
+        );
     });
 }
 
@@ -385,13 +520,23 @@ async fn callers_can_wait_for_a_condition() {
         }
     };
     let (met, ()) = soon(async { tokio::join!(waiting, writing) }).await;
-    assert_eq!(contents(&met.unwrap()), pairs([("/a/1", "1"), ("/a/2", "1")]));
+    assert_eq!(
+        contents(&met.unwrap()),
+        pairs([("/a/1", "1"), ("/a/2", "1")])
+    );
     // A condition that already holds.
-    assert_eq!(soon(copy.wait_until(|pairs| pairs.len() == 3)).await.unwrap().len(), 3);
+    assert_eq!(
+        soon(copy.wait_until(|pairs| pairs.len() == 3))
+            .await
+            .unwrap()
+            .len(),
+        3
+    );
 
     let client = member.client();
     let copy = client.reflect(KeyRange::all()).start();
-    let (waited, closed) = soon(async { tokio::join!(copy.wait_until(|_| false), client.close()) }).await;
+    let (waited, closed) =
+        soon(async { tokio::join!(copy.wait_until(|_| false), client.close()) }).await;
     closed.unwrap();
     failed(waited, ErrorKind::Closed);
 }

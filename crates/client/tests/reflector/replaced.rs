@@ -6,7 +6,9 @@ use std::sync::atomic::{AtomicBool, AtomicI64, Ordering};
 use prost::Message as _;
 use stentor_client::{Client, ErrorKind, KeyRange, Result};
 use stentor_proto::EtcdError;
-use stentor_proto::etcdserverpb::{RangeRequest, RangeResponse, ResponseHeader, StatusResponse, WatchResponse};
+use stentor_proto::etcdserverpb::{
+    RangeRequest, RangeResponse, ResponseHeader, StatusResponse, WatchResponse,
+};
 use stentor_proto::mvccpb;
 
 use crate::harness::{soon, until};
@@ -21,8 +23,16 @@ fn client(new_is_behind: bool) -> Client {
     let replaced = Arc::new(AtomicBool::new(false));
     let ids = AtomicI64::new(0);
     let builder = scripted::client(move |asked| {
-        let cluster_id = if replaced.load(Ordering::Relaxed) { NEW } else { OLD };
-        let header = Some(ResponseHeader { cluster_id, revision: 5, ..ResponseHeader::default() });
+        let cluster_id = if replaced.load(Ordering::Relaxed) {
+            NEW
+        } else {
+            OLD
+        };
+        let header = Some(ResponseHeader {
+            cluster_id,
+            revision: 5,
+            ..ResponseHeader::default()
+        });
         match asked.path.rsplit('/').next().unwrap() {
             "Range" => {
                 let request: RangeRequest = asked.message();
@@ -33,19 +43,37 @@ fn client(new_is_behind: bool) -> Client {
                 let mut more = false;
                 if !request.count_only {
                     replaced.store(true, Ordering::Relaxed);
-                    kvs.push(mvccpb::KeyValue { key: cluster_id.to_string().into(), ..mvccpb::KeyValue::default() });
+                    kvs.push(mvccpb::KeyValue {
+                        key: cluster_id.to_string().into(),
+                        ..mvccpb::KeyValue::default()
+                    });
                     more = request.limit == 1;
                 }
-                Ok(RangeResponse { header, kvs, more, ..RangeResponse::default() }.encode_to_vec())
+                Ok(RangeResponse {
+                    header,
+                    kvs,
+                    more,
+                    ..RangeResponse::default()
+                }
+                .encode_to_vec())
             }
             "Watch" => {
                 let watch_id = ids.fetch_add(1, Ordering::Relaxed);
-                let created = WatchResponse { header, watch_id, created: true, ..WatchResponse::default() };
+                let created = WatchResponse {
+                    header,
+                    watch_id,
+                    created: true,
+                    ..WatchResponse::default()
+                };
                 Ok(scripted::frames([created]))
             }
-            _ => {
-                Ok(StatusResponse { header, version: "3.7.0".into(), leader: 1, ..Default::default() }.encode_to_vec())
+            _ => Ok(StatusResponse {
+                header,
+                version: "3.7.0".into(),
+                leader: 1,
+                ..Default::default()
             }
+            .encode_to_vec()),
         }
     });
     builder.accept_replaced_cluster().build().unwrap()
@@ -71,7 +99,10 @@ async fn pages_of_different_clusters_are_not_combined() {
 async fn a_watch_does_not_continue_the_list_of_another_cluster() {
     let client = client(false);
     let list = client.list(KeyRange::all()).await.unwrap();
-    assert_eq!(reset_by(client.watch(KeyRange::all()).after(&list).await), Some(NEW));
+    assert_eq!(
+        reset_by(client.watch(KeyRange::all()).after(&list).await),
+        Some(NEW)
+    );
 }
 
 #[tokio::test(start_paused = true)]

@@ -16,7 +16,11 @@ enum Loses {
 }
 
 /// Adds one to a key.
-fn add_one(server: &TestServer, client: Client, wire_loses: Loses) -> JoinHandle<Result<Committed<u64>>> {
+fn add_one(
+    server: &TestServer,
+    client: Client,
+    wire_loses: Loses,
+) -> JoinHandle<Result<Committed<u64>>> {
     let network = server.network.clone();
     tokio::spawn(async move {
         let runs = AtomicU32::new(0);
@@ -54,7 +58,10 @@ async fn a_commit_with_a_lost_response_is_not_applied_twice() {
     mend(&server);
     // The client can't exclude that another client has written the same value.
     failed(added.await.unwrap(), ErrorKind::Ambiguous);
-    assert_eq!((server.revision(), stored(&server, "n").await), (before + 1, some("6")));
+    assert_eq!(
+        (server.revision(), stored(&server, "n").await),
+        (before + 1, some("6"))
+    );
 }
 
 #[tokio::test(start_paused = true)]
@@ -66,7 +73,10 @@ async fn a_lost_commit_is_retried() {
     tokio::time::sleep(Duration::from_secs(3)).await;
     mend(&server);
     let added = added.await.unwrap().unwrap();
-    assert_eq!((added.value, added.attempts, stored(&server, "n").await), (6, 1, some("6")));
+    assert_eq!(
+        (added.value, added.attempts, stored(&server, "n").await),
+        (6, 1, some("6"))
+    );
 }
 
 #[tokio::test(start_paused = true)]
@@ -77,10 +87,18 @@ async fn a_commit_that_was_certainly_not_applied_is_retried() {
     let added = add_one(&server, client, Loses::Requests);
     tokio::time::sleep(Duration::from_secs(3)).await;
     // The only later write was made by another client.
-    server.other_network().client().put("n", "70").await.unwrap();
+    server
+        .other_network()
+        .client()
+        .put("n", "70")
+        .await
+        .unwrap();
     mend(&server);
     let added = added.await.unwrap().unwrap();
-    assert_eq!((added.value, added.attempts, stored(&server, "n").await), (71, 2, some("71")));
+    assert_eq!(
+        (added.value, added.attempts, stored(&server, "n").await),
+        (71, 2, some("71"))
+    );
 }
 
 #[tokio::test(start_paused = true)]
@@ -92,7 +110,10 @@ async fn a_commit_that_creates_is_not_repeated_when_its_key_is_deleted() {
     server.delete("n").await;
     mend(&server);
     failed(added.await.unwrap(), ErrorKind::Ambiguous);
-    assert_eq!((server.revision(), stored(&server, "n").await), (before + 2, None));
+    assert_eq!(
+        (server.revision(), stored(&server, "n").await),
+        (before + 2, None)
+    );
 }
 
 #[tokio::test(start_paused = true)]
@@ -110,5 +131,8 @@ async fn unconditional_commits_are_sent_once() {
     until(|| server.revision() > before).await;
     mend(&server);
     failed(added.await.unwrap(), ErrorKind::Ambiguous);
-    assert_eq!((server.revision(), stored(&server, "n").await), (before + 1, some("6")));
+    assert_eq!(
+        (server.revision(), stored(&server, "n").await),
+        (before + 1, some("6"))
+    );
 }

@@ -25,9 +25,16 @@ fn some(value: &str) -> Option<String> {
 
 /// Runs a transaction while other clients write between the reads of its first attempt. Returns the value of "b" that
 /// each attempt saw after reading "a", and the number of attempts.
-async fn disturbed(server: &TestServer, others: &[&'static str], writes: &'static str) -> (Vec<u64>, u32) {
+async fn disturbed(
+    server: &TestServer,
+    others: &[&'static str],
+    writes: &'static str,
+) -> (Vec<u64>, u32) {
     let client = server.client();
-    client.put_all([("a", "1"), ("b", "1"), ("w", "1")]).await.unwrap();
+    client
+        .put_all([("a", "1"), ("b", "1"), ("w", "1")])
+        .await
+        .unwrap();
     let runs = AtomicU32::new(0);
     let seen = std::sync::Mutex::new(Vec::new());
     let runs = &runs;
@@ -44,7 +51,10 @@ async fn disturbed(server: &TestServer, others: &[&'static str], writes: &'stati
         Ok(())
     });
     let committed = committed.await.unwrap();
-    assert_eq!((committed.attempts, stored(server, writes).await), (runs.load(Ordering::Relaxed), some("3")));
+    assert_eq!(
+        (committed.attempts, stored(server, writes).await),
+        (runs.load(Ordering::Relaxed), some("3"))
+    );
     let seen = seen.lock().unwrap().clone();
     (seen, committed.attempts)
 }
@@ -75,7 +85,10 @@ async fn deletions_by_others_conflict_only_with_keys_that_were_read() {
             t.put("w", "2");
             Ok(())
         });
-        assert_eq!((committed.await.unwrap().attempts, stored(server, "w").await), (attempts, some("2")));
+        assert_eq!(
+            (committed.await.unwrap().attempts, stored(server, "w").await),
+            (attempts, some("2"))
+        );
     }
 }
 
@@ -83,8 +96,14 @@ async fn deletions_by_others_conflict_only_with_keys_that_were_read() {
 async fn a_run_sees_its_own_writes() {
     let server = TestServer::start().await;
     let client = server.client().namespaced("/ns/");
-    client.put_all([("a", "1"), ("b", "1"), ("c", "1")]).await.unwrap();
-    let lease = client.lease(std::time::Duration::from_secs(30)).await.unwrap();
+    client
+        .put_all([("a", "1"), ("b", "1"), ("c", "1")])
+        .await
+        .unwrap();
+    let lease = client
+        .lease(std::time::Duration::from_secs(30))
+        .await
+        .unwrap();
     let id = lease.id();
     let committed = client.stm(|t| async move {
         t.put("a", "2");
@@ -92,7 +111,10 @@ async fn a_run_sees_its_own_writes() {
         assert_eq!(t.get("a").await?.unwrap(), "1");
         t.put_with_lease("a", "3", id);
         t.delete("b");
-        assert_eq!((t.get("a").await?.unwrap(), t.get("b").await?), ("3".into(), None));
+        assert_eq!(
+            (t.get("a").await?.unwrap(), t.get("b").await?),
+            ("3".into(), None)
+        );
         let before = t.stored("b").await?.unwrap();
         assert_eq!((before.key_str(), before.version()), (Some("b"), 1));
         t.delete("c");
@@ -101,9 +123,21 @@ async fn a_run_sees_its_own_writes() {
     });
     let committed = committed.await.unwrap();
     let pairs = client.list(KeyRange::all()).await.unwrap();
-    let rows: Vec<_> = pairs.into_iter().map(|pair| (pair.lease(), pair.into_parts())).collect();
-    assert_eq!(rows, [(Some(id), ("a".into(), "3".into())), (None, ("c".into(), "4".into()))]);
-    assert_eq!((committed.revision.get(), committed.attempts), (server.revision(), 1));
+    let rows: Vec<_> = pairs
+        .into_iter()
+        .map(|pair| (pair.lease(), pair.into_parts()))
+        .collect();
+    assert_eq!(
+        rows,
+        [
+            (Some(id), ("a".into(), "3".into())),
+            (None, ("c".into(), "4".into()))
+        ]
+    );
+    assert_eq!(
+        (committed.revision.get(), committed.attempts),
+        (server.revision(), 1)
+    );
     // Handles that remain after the end have no effect.
     let late = committed.value;
     failed(late.get("a").await, ErrorKind::Closed);
@@ -141,14 +175,22 @@ impl Metrics for Calls {
 #[tokio::test(start_paused = true)]
 async fn unnecessary_calls_are_avoided() {
     let server = TestServer::start().await;
-    server.client().put_all([("a", "1"), ("b", "2")]).await.unwrap();
+    server
+        .client()
+        .put_all([("a", "1"), ("b", "2")])
+        .await
+        .unwrap();
     let calls = Calls::default();
     let client = server.builder().metrics(calls.clone()).build().unwrap();
     let made = || calls.0.swap(0, Ordering::Relaxed);
     let sum = async |t: Transaction| Ok(number(&t, "a").await? + number(&t, "b").await?);
     let at = Revision::new(server.revision()).unwrap();
     let read = client.stm(sum).await.unwrap();
-    assert_eq!((read.value, read.revision, made()), (3, at, 2), "reads at one revision need no commit");
+    assert_eq!(
+        (read.value, read.revision, made()),
+        (3, at, 2),
+        "reads at one revision need no commit"
+    );
     let read = client.stm(sum).prefetch(["a", "b"]).await.unwrap();
     assert_eq!((read.value, read.revision, made()), (3, at, 1));
 
@@ -183,8 +225,14 @@ async fn transactions_give_up_after_the_maximum_number_of_attempts() {
         Ok(())
     });
     let error: Error = hopeless.attempts(7).await.unwrap_err();
-    assert_eq!((error.kind(), error.attempts(), error.is_retryable()), (ErrorKind::Conflict, 7, true));
-    assert_eq!((runs.load(Ordering::Relaxed), stored(&server, "b").await), (7, None));
+    assert_eq!(
+        (error.kind(), error.attempts(), error.is_retryable()),
+        (ErrorKind::Conflict, 7, true)
+    );
+    assert_eq!(
+        (runs.load(Ordering::Relaxed), stored(&server, "b").await),
+        (7, None)
+    );
 }
 
 #[tokio::test(start_paused = true)]

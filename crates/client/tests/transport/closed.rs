@@ -12,7 +12,9 @@ use crate::harness::TestServer;
 async fn a_write_is_not_sent_on_a_connection_that_the_server_has_closed() {
     let server = TestServer::start().await;
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
-    let client = Client::builder([listener.local_addr().unwrap().to_string()]).build().unwrap();
+    let client = Client::builder([listener.local_addr().unwrap().to_string()])
+        .build()
+        .unwrap();
     let port = server.port();
     let (accepted, mut sockets) = mpsc::unbounded_channel();
     tokio::spawn(async move {
@@ -21,14 +23,20 @@ async fn a_write_is_not_sent_on_a_connection_that_the_server_has_closed() {
             accepted.send(socket.try_clone().unwrap()).unwrap();
             let mut socket = TcpStream::from_std(socket).unwrap();
             let mut member = port.connect().unwrap();
-            tokio::spawn(async move { tokio::io::copy_bidirectional(&mut socket, &mut member).await });
+            tokio::spawn(
+                async move { tokio::io::copy_bidirectional(&mut socket, &mut member).await },
+            );
         }
     });
 
     let mut last = client.put("k", "v").await.unwrap();
     for _ in 0..3 {
         // Nothing is awaited before the write, so the runtime has no chance to notice this.
-        sockets.try_recv().unwrap().shutdown(Shutdown::Both).unwrap();
+        sockets
+            .try_recv()
+            .unwrap()
+            .shutdown(Shutdown::Both)
+            .unwrap();
         let revision = client.put("k", "v").await.unwrap();
         assert_eq!(revision, last.next());
         last = revision;

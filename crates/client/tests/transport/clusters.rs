@@ -22,8 +22,13 @@ async fn require_login(server: &TestServer) {
 
 #[tokio::test(start_paused = true)]
 async fn a_stray_endpoint_is_not_used_even_in_an_outage() {
-    let servers = [TestServer::of_cluster(1).await, TestServer::with_flags(&["--initial-cluster-token=other"]).await];
-    let client = over(servers.each_ref().map(|server| server.network.clone())).build().unwrap();
+    let servers = [
+        TestServer::of_cluster(1).await,
+        TestServer::with_flags(&["--initial-cluster-token=other"]).await,
+    ];
+    let client = over(servers.each_ref().map(|server| server.network.clone()))
+        .build()
+        .unwrap();
     let puts = (0..20).map(|key| client.put(key.to_string(), "").into_future());
     futures_util::future::try_join_all(puts).await.unwrap();
     // An idle client stays with its cluster too.
@@ -31,19 +36,29 @@ async fn a_stray_endpoint_is_not_used_even_in_an_outage() {
     for key in 0..20 {
         assert!(client.get(key.to_string()).await.unwrap().is_some());
     }
-    let other = servers.iter().position(|server| server.revision() == 1).expect("one was never written to");
+    let other = servers
+        .iter()
+        .position(|server| server.revision() == 1)
+        .expect("one was never written to");
     let (problem, _) = client.status().endpoints.remove(other).problem.unwrap();
     assert!(problem.contains("belongs to cluster"), "{problem}");
 
     let own = &servers[1 - other];
-    let mut events = client.watch(KeyRange::key("k")).await.unwrap().into_events();
+    let mut events = client
+        .watch(KeyRange::key("k"))
+        .await
+        .unwrap()
+        .into_events();
     own.network.disconnect();
     for _ in 0..5 {
         failed(client.put("k", "").await, ErrorKind::Unavailable);
     }
     own.network.join(own.port());
     let written = client.put("k", "").await.unwrap();
-    assert_eq!(soon(events.next()).await.unwrap().unwrap().revision(), written);
+    assert_eq!(
+        soon(events.next()).await.unwrap().unwrap().revision(),
+        written
+    );
     assert_eq!(servers[other].revision(), 1);
 }
 
@@ -58,12 +73,23 @@ async fn a_waiting_watch_names_a_cluster_that_appears_at_a_failed_endpoint() {
             report.send(reason.clone()).ok();
         }
     });
-    let _watch = builder.build().unwrap().watch(KeyRange::all()).await.unwrap();
+    let _watch = builder
+        .build()
+        .unwrap()
+        .watch(KeyRange::all())
+        .await
+        .unwrap();
     own.network.disconnect();
     sleep(Duration::from_secs(60)).await;
     other.network.join(other.port());
     sleep(Duration::from_secs(60)).await;
-    assert!(reasons.try_iter().last().unwrap().contains("belongs to cluster"));
+    assert!(
+        reasons
+            .try_iter()
+            .last()
+            .unwrap()
+            .contains("belongs to cluster")
+    );
     sleep(Duration::from_secs(60)).await;
     assert_eq!(reasons.try_iter().next(), None);
 }
@@ -73,14 +99,21 @@ async fn a_copy_that_has_run_beside_the_cluster_is_no_successor() {
     let own = TestServer::start().await;
     let staging = own.restored_as(2).await;
     staging.network.disconnect();
-    let client = over([own.network.clone(), staging.network.clone()]).connect().await.unwrap();
+    let client = over([own.network.clone(), staging.network.clone()])
+        .connect()
+        .await
+        .unwrap();
     staging.network.join(staging.port());
     for _ in 0..10 {
         client.put("k", "").await.unwrap();
         sleep(Duration::from_secs(1)).await;
     }
     own.network.disconnect();
-    let error = client.with_call_timeout(Duration::from_secs(60)).get("k").await.unwrap_err();
+    let error = client
+        .with_call_timeout(Duration::from_secs(60))
+        .get("k")
+        .await
+        .unwrap_err();
     assert!(error.to_string().contains("side by side"), "{error}");
 }
 
@@ -89,11 +122,18 @@ async fn a_stray_endpoint_that_is_slow_to_name_its_cluster_gets_no_write() {
     let own = TestServer::start().await;
     let other = foreign().await;
     let channel = other.channel();
-    let slow = TestListener::of_handler(axum::routing::any(async move |request: axum::extract::Request| {
-        sleep(Duration::from_millis(1500)).await;
-        channel.oneshot(request.map(tonic::body::Body::new)).await.unwrap()
-    }));
-    let client = over([own.network.clone(), Route::to(slow.port())]).build().unwrap();
+    let slow = TestListener::of_handler(axum::routing::any(
+        async move |request: axum::extract::Request| {
+            sleep(Duration::from_millis(1500)).await;
+            channel
+                .oneshot(request.map(tonic::body::Body::new))
+                .await
+                .unwrap()
+        },
+    ));
+    let client = over([own.network.clone(), Route::to(slow.port())])
+        .build()
+        .unwrap();
     client.set_endpoints(["pipe:1"]).unwrap();
     client.put("k", "").await.unwrap();
     client.set_endpoints(["pipe:2"]).unwrap();
@@ -106,10 +146,24 @@ async fn an_unrelated_cluster_at_the_same_address_is_an_error_unless_it_is_accep
     let own = TestServer::start().await;
     let other = foreign().await;
     let (_, like_etcd) = other.proxy(|path| path.starts_with("/stentor."));
-    for (port, why) in [(other.port(), "no record"), (like_etcd.port(), "only Stentor")] {
+    for (port, why) in [
+        (other.port(), "no record"),
+        (like_etcd.port(), "only Stentor"),
+    ] {
         let network = own.other_network();
-        let client = network.builder().call_timeout(None).connect().await.unwrap();
-        let accepting = network.builder().accept_replaced_cluster().call_timeout(None).connect().await.unwrap();
+        let client = network
+            .builder()
+            .call_timeout(None)
+            .connect()
+            .await
+            .unwrap();
+        let accepting = network
+            .builder()
+            .accept_replaced_cluster()
+            .call_timeout(None)
+            .connect()
+            .await
+            .unwrap();
         let mut watch = client.watch(KeyRange::all()).await.unwrap();
         let before = other.revision();
         network.join(port);
@@ -117,7 +171,12 @@ async fn an_unrelated_cluster_at_the_same_address_is_an_error_unless_it_is_accep
         failed(soon(watch.next()).await.unwrap(), ErrorKind::OtherCluster);
         let error = soon(client.put("k", "")).await.unwrap_err();
         assert_eq!(error.kind(), ErrorKind::OtherCluster);
-        assert!([why, "restart", "accept_replaced_cluster"].iter().all(|it| error.to_string().contains(it)), "{error}");
+        assert!(
+            [why, "restart", "accept_replaced_cluster"]
+                .iter()
+                .all(|it| error.to_string().contains(it)),
+            "{error}"
+        );
         soon(accepting.put("k", "")).await.unwrap();
         assert_eq!(other.revision(), before + 1);
 
@@ -131,7 +190,13 @@ async fn an_unrelated_cluster_at_the_same_address_is_an_error_unless_it_is_accep
 async fn a_client_follows_restores_of_its_cluster() {
     let own = TestServer::start().await;
     require_login(&own).await;
-    let client = own.builder().credentials("root", "secret").call_timeout(None).connect().await.unwrap();
+    let client = own
+        .builder()
+        .credentials("root", "secret")
+        .call_timeout(None)
+        .connect()
+        .await
+        .unwrap();
     let grandchild = own.restored_as(2).await.restored_as(3).await;
     // The operator then goes back to the first backup.
     for restored in &[grandchild, own.restored_as(4).await] {
@@ -146,7 +211,10 @@ async fn a_client_follows_restores_of_its_cluster() {
 
 #[tokio::test(start_paused = true)]
 async fn a_cluster_that_refuses_the_token_is_identified_by_a_login() {
-    let servers = [TestServer::of_cluster(1).await, TestServer::with_flags(&["--initial-cluster-token=other"]).await];
+    let servers = [
+        TestServer::of_cluster(1).await,
+        TestServer::with_flags(&["--initial-cluster-token=other"]).await,
+    ];
     for server in &servers {
         require_login(server).await;
     }
@@ -155,6 +223,10 @@ async fn a_cluster_that_refuses_the_token_is_identified_by_a_login() {
     for _ in 0..6 {
         client.put("k", "").await.unwrap();
     }
-    let mut problems = client.status().endpoints.into_iter().filter_map(|endpoint| endpoint.problem);
+    let mut problems = client
+        .status()
+        .endpoints
+        .into_iter()
+        .filter_map(|endpoint| endpoint.problem);
     assert!(problems.any(|(problem, _)| problem.contains("belongs to cluster")));
 }

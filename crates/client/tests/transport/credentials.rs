@@ -11,7 +11,8 @@ use prost::Message as _;
 use stentor_client::{Client, ClientBuilder, ErrorKind, KeyRange, Secret};
 use stentor_proto::EtcdError;
 use stentor_proto::etcdserverpb::{
-    AuthenticateRequest, AuthenticateResponse, RangeResponse, ResponseHeader, StatusResponse, WatchResponse,
+    AuthenticateRequest, AuthenticateResponse, RangeResponse, ResponseHeader, StatusResponse,
+    WatchResponse,
 };
 use tokio::task::JoinSet;
 use tokio::time::Instant;
@@ -29,7 +30,11 @@ struct Gate {
 
 impl Gate {
     fn new(password: &str, token: &str) -> Arc<Gate> {
-        Arc::new(Gate { password: Mutex::new(password.into()), token: Mutex::new(token.into()), ..Gate::default() })
+        Arc::new(Gate {
+            password: Mutex::new(password.into()),
+            token: Mutex::new(token.into()),
+            ..Gate::default()
+        })
     }
 
     fn respond(&self, asked: &Asked) -> Response {
@@ -40,7 +45,11 @@ impl Gate {
                 return Err(EtcdError::AuthFailed.into());
             }
             let token = self.token.lock().unwrap().clone();
-            return Ok(AuthenticateResponse { header: None, token }.encode_to_vec());
+            return Ok(AuthenticateResponse {
+                header: None,
+                token,
+            }
+            .encode_to_vec());
         }
         if asked.token.as_ref() == Some(&*self.token.lock().unwrap()) {
             // Empty response, which means a range without pairs.
@@ -80,14 +89,23 @@ fn with_vault(builder: ClientBuilder, vault: &Vault) -> Client {
             if vault.silent.load(Ordering::Relaxed) {
                 std::future::pending::<()>().await;
             }
-            vault.secret.lock().unwrap().clone().ok_or_else(|| "the vault is sealed".into())
+            vault
+                .secret
+                .lock()
+                .unwrap()
+                .clone()
+                .ok_or_else(|| "the vault is sealed".into())
         }
     };
     builder.credentials_from(secret).build().unwrap()
 }
 
 async fn get(client: &Client) -> Result<(), ErrorKind> {
-    client.get("k").await.map(|_| ()).map_err(|error| error.kind())
+    client
+        .get("k")
+        .await
+        .map(|_| ())
+        .map_err(|error| error.kind())
 }
 
 #[tokio::test(start_paused = true)]
@@ -130,13 +148,24 @@ enum Refuses {
 /// Returns a client of a server that refuses all tokens except the gate's, with the given error.
 fn refused(gate: &Arc<Gate>, refuses: Refuses) -> stentor_client::ClientBuilder {
     let gate = gate.clone();
-    let header = Some(ResponseHeader { revision: 5, ..ResponseHeader::default() });
+    let header = Some(ResponseHeader {
+        revision: 5,
+        ..ResponseHeader::default()
+    });
     scripted::client(move |asked| match gate.respond(&asked) {
         Err(refusal) if refuses == Refuses::Calls => Err(refusal),
-        _ if asked.path.ends_with("/Range") => Ok(RangeResponse { header, ..RangeResponse::default() }.encode_to_vec()),
+        _ if asked.path.ends_with("/Range") => Ok(RangeResponse {
+            header,
+            ..RangeResponse::default()
+        }
+        .encode_to_vec()),
         Err(refusal) if refuses == Refuses::Streams => Err(refusal),
         checked if asked.path.ends_with("/Watch") => {
-            let mut response = WatchResponse { header, created: true, ..WatchResponse::default() };
+            let mut response = WatchResponse {
+                header,
+                created: true,
+                ..WatchResponse::default()
+            };
             if let (Err(_), Refuses::Watchers(error)) = (checked, refuses) {
                 (response.canceled, response.watch_id) = (true, -1);
                 response.cancel_reason = error.text().to_owned();
@@ -150,17 +179,33 @@ fn refused(gate: &Arc<Gate>, refuses: Refuses) -> stentor_client::ClientBuilder 
 /// The source returns an expired token for a while.
 #[tokio::test(start_paused = true)]
 async fn watches_and_reflectors_wait_for_a_new_token() {
-    for refuses in [Refuses::Calls, Refuses::Streams, Refuses::Watchers(EtcdError::InvalidAuthToken)] {
+    for refuses in [
+        Refuses::Calls,
+        Refuses::Streams,
+        Refuses::Watchers(EtcdError::InvalidAuthToken),
+    ] {
         let gate = Gate::new("", "jwt-2");
         let vault = Vault::default();
         vault.put(Secret::token("jwt-1"));
         let client = with_vault(refused(&gate, refuses), &vault);
         let copy = client.reflect(KeyRange::key("k")).start();
-        let watch = tokio::spawn(client.watch(KeyRange::key("k")).ready_timeout(None).into_future());
+        let watch = tokio::spawn(
+            client
+                .watch(KeyRange::key("k"))
+                .ready_timeout(None)
+                .into_future(),
+        );
         tokio::time::sleep(Duration::from_secs(60)).await;
-        assert!(!watch.is_finished() && !copy.status().ended, "{refuses:?}: {:?}", copy.status());
+        assert!(
+            !watch.is_finished() && !copy.status().ended,
+            "{refuses:?}: {:?}",
+            copy.status()
+        );
         let asked = vault.asked.load(Ordering::Relaxed);
-        assert!((10..300).contains(&asked), "{refuses:?}: asked {asked} times in a minute");
+        assert!(
+            (10..300).contains(&asked),
+            "{refuses:?}: asked {asked} times in a minute"
+        );
         vault.put(Secret::token("jwt-2"));
         drop(soon(watch).await.unwrap().unwrap());
         until(|| copy.status().out_of_sync.is_none()).await;
@@ -172,8 +217,14 @@ async fn a_denied_permission_does_not_refresh_the_token() {
     let gate = Gate::new("", "another");
     let vault = Vault::default();
     vault.put(Secret::token("jwt-1"));
-    let client = with_vault(refused(&gate, Refuses::Watchers(EtcdError::PermissionDenied)), &vault);
-    failed(client.watch(KeyRange::key("k")).await, ErrorKind::PermissionDenied);
+    let client = with_vault(
+        refused(&gate, Refuses::Watchers(EtcdError::PermissionDenied)),
+        &vault,
+    );
+    failed(
+        client.watch(KeyRange::key("k")).await,
+        ErrorKind::PermissionDenied,
+    );
 }
 
 #[tokio::test(start_paused = true)]
@@ -198,7 +249,12 @@ async fn watches_wait_for_the_new_password_after_a_change() {
     let client = with_vault(refused(&gate, Refuses::Calls), &vault);
     assert_eq!(get(&client).await, Ok(()));
     (*gate.password.lock().unwrap(), *gate.token.lock().unwrap()) = ("new".into(), "t-2".into());
-    let watch = tokio::spawn(client.watch(KeyRange::key("k")).ready_timeout(None).into_future());
+    let watch = tokio::spawn(
+        client
+            .watch(KeyRange::key("k"))
+            .ready_timeout(None)
+            .into_future(),
+    );
     assert_eq!(get(&client).await, Err(ErrorKind::Unauthenticated));
     tokio::time::sleep(Duration::from_secs(60)).await;
     assert!(!watch.is_finished());
@@ -211,8 +267,14 @@ async fn watches_wait_for_the_new_password_after_a_change() {
 
 /// Returns a JWT that expires after this time.
 fn jwt(lifetime: Duration) -> String {
-    let expiry = (SystemTime::now() + lifetime).duration_since(SystemTime::UNIX_EPOCH).unwrap().as_secs();
-    format!("e30.{}.signature", URL_SAFE_NO_PAD.encode(format!("{{\"exp\":{expiry}}}")))
+    let expiry = (SystemTime::now() + lifetime)
+        .duration_since(SystemTime::UNIX_EPOCH)
+        .unwrap()
+        .as_secs();
+    format!(
+        "e30.{}.signature",
+        URL_SAFE_NO_PAD.encode(format!("{{\"exp\":{expiry}}}"))
+    )
 }
 
 #[tokio::test(start_paused = true)]
@@ -251,7 +313,11 @@ async fn an_idle_client_logs_in_before_its_next_call() {
         assert_eq!(get(&client).await, Ok(()));
         tokio::time::sleep(Duration::from_secs(200)).await;
     }
-    assert_eq!(gate.logins.load(Ordering::Relaxed), 1, "the token is in use");
+    assert_eq!(
+        gate.logins.load(Ordering::Relaxed),
+        1,
+        "the token is in use"
+    );
     tokio::time::sleep(Duration::from_secs(200)).await;
     *gate.token.lock().unwrap() = "t-2".into();
     let mut calls = JoinSet::new();
@@ -260,7 +326,13 @@ async fn an_idle_client_logs_in_before_its_next_call() {
         calls.spawn(async move { get(&client).await });
     }
     assert_eq!(calls.join_all().await, vec![Ok(()); 10]);
-    assert_eq!((gate.logins.load(Ordering::Relaxed), refusals.load(Ordering::Relaxed)), (2, 0));
+    assert_eq!(
+        (
+            gate.logins.load(Ordering::Relaxed),
+            refusals.load(Ordering::Relaxed)
+        ),
+        (2, 0)
+    );
 }
 
 #[tokio::test(start_paused = true)]
@@ -270,7 +342,10 @@ async fn failing_credential_sources_are_retried_until_the_deadline() {
     let client = with_vault(client(&gate), &vault);
     let error = client.get("k").await.unwrap_err();
     assert_eq!(error.kind(), ErrorKind::Unavailable, "{error}");
-    assert!(format!("{error:#}").contains("the vault is sealed"), "{error}");
+    assert!(
+        format!("{error:#}").contains("the vault is sealed"),
+        "{error}"
+    );
     assert_eq!(error.source().unwrap().to_string(), "the vault is sealed");
     assert!(vault.asked.load(Ordering::Relaxed) > 3);
     let waiting = tokio::spawn(async move { get(&client).await });
@@ -322,7 +397,12 @@ async fn credential_sources_have_a_timeout() {
     vault.put(Secret::token("jwt-1"));
     vault.silent.store(true, Ordering::Relaxed);
     let client = with_vault(client(&gate), &vault);
-    let watch = tokio::spawn(client.watch(KeyRange::key("k")).ready_timeout(None).into_future());
+    let watch = tokio::spawn(
+        client
+            .watch(KeyRange::key("k"))
+            .ready_timeout(None)
+            .into_future(),
+    );
     until(|| vault.asked.load(Ordering::Relaxed) == 1).await;
     vault.silent.store(false, Ordering::Relaxed);
     let error = client.get("k").await.unwrap_err();
@@ -345,10 +425,20 @@ async fn waiting_calls_share_the_failure_of_a_source() {
         calls.join_all().await
     };
     let mistaken = client(&gate).credentials("me", "bad").build().unwrap();
-    assert_eq!(all(mistaken).await, vec![ErrorKind::Unauthenticated; CALLS as usize]);
-    assert_eq!(gate.logins.load(Ordering::Relaxed), 1, "further logins could lock the account");
+    assert_eq!(
+        all(mistaken).await,
+        vec![ErrorKind::Unauthenticated; CALLS as usize]
+    );
+    assert_eq!(
+        gate.logins.load(Ordering::Relaxed),
+        1,
+        "further logins could lock the account"
+    );
     let sealed = with_vault(client(&gate), &vault);
-    assert_eq!(all(sealed).await, vec![ErrorKind::Unavailable; CALLS as usize]);
+    assert_eq!(
+        all(sealed).await,
+        vec![ErrorKind::Unavailable; CALLS as usize]
+    );
     let asked = vault.asked.load(Ordering::Relaxed);
     assert!(asked < 50, "asked {asked} times in 5 s");
 }
@@ -361,22 +451,39 @@ async fn calls_refused_as_outdated_are_retried_after_a_pause() {
     let server = move |asked: Asked| {
         if asked.path.ends_with("/Authenticate") {
             let token = counted.fetch_add(1, Ordering::Relaxed).to_string();
-            return Ok(AuthenticateResponse { header: None, token }.encode_to_vec());
+            return Ok(AuthenticateResponse {
+                header: None,
+                token,
+            }
+            .encode_to_vec());
         }
-        match left.fetch_update(Ordering::Relaxed, Ordering::Relaxed, |left| left.checked_sub(1)) {
+        match left.fetch_update(Ordering::Relaxed, Ordering::Relaxed, |left| {
+            left.checked_sub(1)
+        }) {
             Ok(_) => Err(EtcdError::AuthOldRevision.into()),
             Err(_) => Ok(Vec::new()),
         }
     };
     // A client that is authenticated by its certificate has no token.
     let certified = scripted::client(server.clone()).build().unwrap();
-    let named = scripted::client(server.clone()).credentials("me", "secret").build().unwrap();
+    let named = scripted::client(server.clone())
+        .credentials("me", "secret")
+        .build()
+        .unwrap();
     for (client, due) in [(certified, 0), (named, 4)] {
         refusals.store(3, Ordering::Relaxed);
         let begun = Instant::now();
         client.put("k", "v").await.unwrap();
-        assert!(begun.elapsed() >= Duration::from_millis(150), "{:?}", begun.elapsed());
-        assert_eq!(logins.load(Ordering::Relaxed), due, "each time with a fresh token");
+        assert!(
+            begun.elapsed() >= Duration::from_millis(150),
+            "{:?}",
+            begun.elapsed()
+        );
+        assert_eq!(
+            logins.load(Ordering::Relaxed),
+            due,
+            "each time with a fresh token"
+        );
     }
     // A token can also expire without being used.
     refusals.store(1, Ordering::Relaxed);
@@ -390,13 +497,21 @@ async fn learners_accept_the_tokens_of_other_members() {
     let server = gate.clone();
     let client = scripted::client(move |asked| {
         let by_learner = asked.endpoint == "b:1" && asked.path.ends_with("/Authenticate");
-        if by_learner { Err(EtcdError::NotSupportedForLearner.into()) } else { server.respond(&asked) }
+        if by_learner {
+            Err(EtcdError::NotSupportedForLearner.into())
+        } else {
+            server.respond(&asked)
+        }
     });
     let client = client.credentials("me", "secret").build().unwrap();
     let learner = client.member("b:1").unwrap();
     learner.status().await.unwrap();
     assert_eq!(get(&client).await, Ok(()));
-    assert_eq!(gate.logins.load(Ordering::Relaxed), 1, "it is the same token");
+    assert_eq!(
+        gate.logins.load(Ordering::Relaxed),
+        1,
+        "it is the same token"
+    );
     // Both clients notice that the token has expired.
     *gate.token.lock().unwrap() = "t-2".into();
     learner.status().await.unwrap();
@@ -409,12 +524,23 @@ async fn status_requests_are_authenticated() {
     let reads = Arc::new(AtomicU64::new(0));
     let counted = reads.clone();
     let client = scripted::client(move |asked| match asked.path.rsplit('/').next().unwrap() {
-        "Authenticate" => Ok(AuthenticateResponse { header: None, token: "t-1".into() }.encode_to_vec()),
+        "Authenticate" => Ok(AuthenticateResponse {
+            header: None,
+            token: "t-1".into(),
+        }
+        .encode_to_vec()),
         "Status" if asked.token.is_none() => Err(EtcdError::UserEmpty.into()),
         // The member has no leader.
         "Status" => {
-            let header = Some(ResponseHeader { member_id: 1, ..ResponseHeader::default() });
-            Ok(StatusResponse { header, ..StatusResponse::default() }.encode_to_vec())
+            let header = Some(ResponseHeader {
+                member_id: 1,
+                ..ResponseHeader::default()
+            });
+            Ok(StatusResponse {
+                header,
+                ..StatusResponse::default()
+            }
+            .encode_to_vec())
         }
         _ => {
             counted.fetch_add(1, Ordering::Relaxed);
@@ -423,6 +549,10 @@ async fn status_requests_are_authenticated() {
     });
     let client = client.credentials("me", "secret").build().unwrap();
     assert_eq!(get(&client).await, Err(ErrorKind::Unavailable));
-    assert_eq!(reads.load(Ordering::Relaxed), 1, "the status showed that the server has no leader");
+    assert_eq!(
+        reads.load(Ordering::Relaxed),
+        1,
+        "the status showed that the server has no leader"
+    );
     assert!(client.status().endpoints[0].problem.is_some());
 }

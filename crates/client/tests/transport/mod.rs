@@ -12,7 +12,12 @@ mod pings;
 pub(crate) mod scripted;
 mod silent;
 mod slow;
-#[cfg(all(feature = "tls-ring", feature = "tls-native-roots", feature = "rustls-0_23", feature = "dangerous"))]
+#[cfg(all(
+    feature = "tls-ring",
+    feature = "tls-native-roots",
+    feature = "rustls-0_23",
+    feature = "dangerous"
+))]
 mod tls;
 mod topologies;
 mod user_agent;

@@ -24,16 +24,30 @@ struct Store {
 
 impl Store {
     fn at(behind: i64, newest: i64) -> Arc<Store> {
-        Arc::new(Store { behind: behind.into(), newest: newest.into(), reads: 0.into() })
+        Arc::new(Store {
+            behind: behind.into(),
+            newest: newest.into(),
+            reads: 0.into(),
+        })
     }
 
     fn client(self: &Arc<Store>, monotonic: bool) -> Client {
         let store = self.clone();
         let builder = scripted::client(move |asked| {
-            let header = |revision| Some(ResponseHeader { cluster_id: 7, revision, ..ResponseHeader::default() });
+            let header = |revision| {
+                Some(ResponseHeader {
+                    cluster_id: 7,
+                    revision,
+                    ..ResponseHeader::default()
+                })
+            };
             if asked.path.ends_with("/Put") {
                 let revision = store.newest.fetch_add(1, Ordering::Relaxed) + 1;
-                return Ok(PutResponse { header: header(revision), prev_kv: None }.encode_to_vec());
+                return Ok(PutResponse {
+                    header: header(revision),
+                    prev_kv: None,
+                }
+                .encode_to_vec());
             }
             if asked.path.ends_with("/Watch") {
                 return Ok(scripted::frames([store.confirmation(), store.event()]));
@@ -43,28 +57,68 @@ impl Store {
             }
             store.reads.fetch_add(1, Ordering::Relaxed);
             let request: RangeRequest = asked.message();
-            let at = if request.serializable { &store.behind } else { &store.newest }.load(Ordering::Relaxed);
-            let kv = mvccpb::KeyValue { key: request.key, value: at.to_string().into(), ..mvccpb::KeyValue::default() };
-            Ok(RangeResponse { header: header(at), kvs: vec![kv], ..RangeResponse::default() }.encode_to_vec())
+            let at = if request.serializable {
+                &store.behind
+            } else {
+                &store.newest
+            }
+            .load(Ordering::Relaxed);
+            let kv = mvccpb::KeyValue {
+                key: request.key,
+                value: at.to_string().into(),
+                ..mvccpb::KeyValue::default()
+            };
+            Ok(RangeResponse {
+                header: header(at),
+                kvs: vec![kv],
+                ..RangeResponse::default()
+            }
+            .encode_to_vec())
         });
-        if monotonic { builder.monotonic_reads() } else { builder }.build().unwrap()
+        if monotonic {
+            builder.monotonic_reads()
+        } else {
+            builder
+        }
+        .build()
+        .unwrap()
     }
 
     fn confirmation(&self) -> WatchResponse {
-        WatchResponse { created: true, ..self.response() }
+        WatchResponse {
+            created: true,
+            ..self.response()
+        }
     }
 
     /// Returns the event of the latest revision.
     fn event(&self) -> WatchResponse {
         let newest = self.newest.load(Ordering::Relaxed);
-        let kv = mvccpb::KeyValue { key: "k".into(), mod_revision: newest, ..mvccpb::KeyValue::default() };
-        WatchResponse { events: vec![mvccpb::Event { kv: Some(kv), ..mvccpb::Event::default() }], ..self.response() }
+        let kv = mvccpb::KeyValue {
+            key: "k".into(),
+            mod_revision: newest,
+            ..mvccpb::KeyValue::default()
+        };
+        WatchResponse {
+            events: vec![mvccpb::Event {
+                kv: Some(kv),
+                ..mvccpb::Event::default()
+            }],
+            ..self.response()
+        }
     }
 
     fn response(&self) -> WatchResponse {
         // The revision in the header is low on purpose: only events count.
-        let header = ResponseHeader { cluster_id: 7, revision: 1, ..ResponseHeader::default() };
-        WatchResponse { header: Some(header), ..WatchResponse::default() }
+        let header = ResponseHeader {
+            cluster_id: 7,
+            revision: 1,
+            ..ResponseHeader::default()
+        };
+        WatchResponse {
+            header: Some(header),
+            ..WatchResponse::default()
+        }
     }
 
     fn reads(&self) -> u64 {
@@ -86,7 +140,11 @@ async fn stale_reads_are_retried() {
     assert_eq!((read(&careless).await, store.reads()), (3, 2));
 
     let client = store.client(true);
-    assert_eq!((read(&client).await, store.reads()), (3, 1), "nothing newer was seen");
+    assert_eq!(
+        (read(&client).await, store.reads()),
+        (3, 1),
+        "nothing newer was seen"
+    );
     // A write by a clone also counts as seen.
     client.namespaced("/n/").put("k", "1").await.unwrap();
     assert_eq!((read(&client).await, store.reads()), (8, 2));
@@ -94,7 +152,10 @@ async fn stale_reads_are_retried() {
     store.behind.store(8, Ordering::Relaxed);
     assert_eq!((read(&client).await, store.reads()), (8, 1));
     store.newest.store(12, Ordering::Relaxed);
-    assert_eq!(client.list(KeyRange::key("k")).await.unwrap().revision(), Revision::new(12).unwrap());
+    assert_eq!(
+        client.list(KeyRange::key("k")).await.unwrap().revision(),
+        Revision::new(12).unwrap()
+    );
     assert_eq!((read(&client).await, store.reads()), (12, 3));
 }
 
@@ -103,7 +164,12 @@ async fn reads_include_delivered_watch_events() {
     let store = Store::at(3, 9);
     let client = store.client(true);
     assert_eq!((read(&client).await, store.reads()), (3, 1));
-    let mut watch = client.watch(KeyRange::key("k")).after(Revision::new(3).unwrap()).await.unwrap().into_events();
+    let mut watch = client
+        .watch(KeyRange::key("k"))
+        .after(Revision::new(3).unwrap())
+        .await
+        .unwrap()
+        .into_events();
     let event = soon(watch.next()).await.unwrap().unwrap();
     assert_eq!(event.revision(), Revision::new(9).unwrap());
     store.reads();
@@ -118,8 +184,16 @@ async fn a_store_that_lost_history_is_reported_once() {
     store.behind.store(4, Ordering::Relaxed);
     store.newest.store(5, Ordering::Relaxed);
     let error = client.get("k").serializable().await.unwrap_err();
-    assert_eq!((error.kind(), error.cluster_id()), (ErrorKind::HistoryReset, Some(7)), "{error}");
-    assert_eq!(read(&client).await, 5, "later reads continue at the lower revision");
+    assert_eq!(
+        (error.kind(), error.cluster_id()),
+        (ErrorKind::HistoryReset, Some(7)),
+        "{error}"
+    );
+    assert_eq!(
+        read(&client).await,
+        5,
+        "later reads continue at the lower revision"
+    );
     let careless = store.client(false);
     assert!(careless.get("k").await.is_ok());
 }

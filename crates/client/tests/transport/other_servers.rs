@@ -31,24 +31,30 @@ async fn a_silent_endpoint_hardly_delays_the_first_call() {
     for seed in 0..4 {
         let network = server.network.clone();
         let kept = Arc::new(Mutex::new(Vec::new()));
-        let builder = Client::builder(["silent:1", "b:1"]).seed(seed).connector(move |endpoint| {
-            let connected = match endpoint.authority() {
-                "silent:1" => {
-                    let (client, server) = tokio::io::duplex(1 << 10);
-                    kept.lock().unwrap().push(server);
-                    Ok(client)
-                }
-                _ => network.dial(),
-            };
-            async { connected }
-        });
+        let builder = Client::builder(["silent:1", "b:1"])
+            .seed(seed)
+            .connector(move |endpoint| {
+                let connected = match endpoint.authority() {
+                    "silent:1" => {
+                        let (client, server) = tokio::io::duplex(1 << 10);
+                        kept.lock().unwrap().push(server);
+                        Ok(client)
+                    }
+                    _ => network.dial(),
+                };
+                async { connected }
+            });
         let begun = Instant::now();
         let client = builder.build().unwrap();
         client.put("k", "v").await.unwrap();
         let _watch = client.watch(KeyRange::key("k")).await.unwrap();
         client.list(KeyRange::key("k")).await.unwrap();
         let _lease = client.lease(Duration::from_secs(10)).await.unwrap();
-        assert!(begun.elapsed() < Duration::from_secs(2), "seed {seed}: {:?}", begun.elapsed());
+        assert!(
+            begun.elapsed() < Duration::from_secs(2),
+            "seed {seed}: {:?}",
+            begun.elapsed()
+        );
     }
 }
 
@@ -56,15 +62,42 @@ async fn a_silent_endpoint_hardly_delays_the_first_call() {
 async fn connect_errors_identify_other_servers() {
     let refusing = |end: End| scripted::client(move |_| Err(end));
     for (builder, kind, says) in [
-        (that_sends(&[21, 3, 3, 0, 2, 2, 50]), ErrorKind::Tls, "the server expects TLS: use https://"),
-        (that_sends(b""), ErrorKind::Unavailable, "without a response; if it expects TLS, use https://"),
-        (that_sends(b"HTTP/1.1 400 Bad Request\r\n\r\n"), ErrorKind::Unavailable, "not an etcd server"),
-        (that_is_silent(), ErrorKind::Unavailable, "accepts connections, but does not respond"),
-        (refusing(End::Status(12, "unknown service")), ErrorKind::Unavailable, "a:1 does not serve clients of etcd"),
-        (refusing(End::Http(404)), ErrorKind::Unavailable, "a:1 does not serve clients of etcd"),
+        (
+            that_sends(&[21, 3, 3, 0, 2, 2, 50]),
+            ErrorKind::Tls,
+            "the server expects TLS: use https://",
+        ),
+        (
+            that_sends(b""),
+            ErrorKind::Unavailable,
+            "without a response; if it expects TLS, use https://",
+        ),
+        (
+            that_sends(b"HTTP/1.1 400 Bad Request\r\n\r\n"),
+            ErrorKind::Unavailable,
+            "not an etcd server",
+        ),
+        (
+            that_is_silent(),
+            ErrorKind::Unavailable,
+            "accepts connections, but does not respond",
+        ),
+        (
+            refusing(End::Status(12, "unknown service")),
+            ErrorKind::Unavailable,
+            "a:1 does not serve clients of etcd",
+        ),
+        (
+            refusing(End::Http(404)),
+            ErrorKind::Unavailable,
+            "a:1 does not serve clients of etcd",
+        ),
     ] {
         let error = soon(builder.connect()).await.unwrap_err();
-        assert!(error.kind() == kind && error.to_string().contains(says), "{says}: {error}");
+        assert!(
+            error.kind() == kind && error.to_string().contains(says),
+            "{says}: {error}"
+        );
     }
 }
 
@@ -73,15 +106,26 @@ async fn connecting_to_the_peer_port_explains_the_mistake() {
     let server = TestServer::start().await;
     let network = server.peer_network();
     let error = network.builder().connect().await.unwrap_err();
-    assert!(error.to_string().contains("this port is for members of the cluster"), "{error}");
+    assert!(
+        error
+            .to_string()
+            .contains("this port is for members of the cluster"),
+        "{error}"
+    );
     let error = network.client().get("k").await.unwrap_err();
-    assert!(error.kind() == ErrorKind::Unsupported && error.to_string().contains("for members"), "{error}");
+    assert!(
+        error.kind() == ErrorKind::Unsupported && error.to_string().contains("for members"),
+        "{error}"
+    );
 }
 
 #[tokio::test(start_paused = true)]
 async fn connect_accepts_an_error_specific_to_etcd() {
-    let refusing = |error: stentor_proto::EtcdError| scripted::client(move |_| Err(error.into())).connect();
-    refusing(stentor_proto::EtcdError::PermissionDenied).await.unwrap();
+    let refusing =
+        |error: stentor_proto::EtcdError| scripted::client(move |_| Err(error.into())).connect();
+    refusing(stentor_proto::EtcdError::PermissionDenied)
+        .await
+        .unwrap();
     refusing(stentor_proto::EtcdError::UserEmpty).await.unwrap();
 }
 
@@ -93,5 +137,8 @@ async fn connect_waits_for_an_endpoint_that_is_still_starting() {
     server.open("b:1");
     soon(connecting).await.unwrap().unwrap();
     let error = server.by_address(&["a:1"]).connect().await.unwrap_err();
-    assert!(error.kind() == ErrorKind::Unavailable && format!("{error:#}").contains("refused"), "{error}");
+    assert!(
+        error.kind() == ErrorKind::Unavailable && format!("{error:#}").contains("refused"),
+        "{error}"
+    );
 }

@@ -18,7 +18,12 @@ impl Clumsy {
     }
 
     fn step(&self) -> u64 {
-        let left = self.0.fetch_update(Ordering::Relaxed, Ordering::Relaxed, |left| left.checked_sub(1)).unwrap_or(0);
+        let left = self
+            .0
+            .fetch_update(Ordering::Relaxed, Ordering::Relaxed, |left| {
+                left.checked_sub(1)
+            })
+            .unwrap_or(0);
         assert!(left.is_multiple_of(2), "simulated panic");
         left
     }
@@ -54,9 +59,15 @@ async fn a_watch_starts_once_the_connector_stops_panicking() {
     let member = TestServer::start().await;
     let named = with_credentials(&member, Clumsy::new(4));
     for client in [named, connected(member.other_network(), Clumsy::new(4))] {
-        let mut watch = soon(client.watch(KeyRange::key("k")).ready_timeout(None)).await.unwrap().into_events();
+        let mut watch = soon(client.watch(KeyRange::key("k")).ready_timeout(None))
+            .await
+            .unwrap()
+            .into_events();
         let written = member.put("k", "v").await;
-        assert_eq!(soon(watch.next()).await.unwrap().unwrap().revision(), written);
+        assert_eq!(
+            soon(watch.next()).await.unwrap().unwrap().revision(),
+            written
+        );
     }
 }
 
@@ -66,21 +77,43 @@ async fn a_panic_of_a_decoder_is_an_invalid_value() {
     member.put("a", "1").await;
     member.put("b", "1,2").await;
     let second = |pair: &KeyValue| -> Result<String, Infallible> {
-        Ok(pair.value_str().unwrap().split(',').nth(1).expect("a second number").to_owned())
+        Ok(pair
+            .value_str()
+            .unwrap()
+            .split(',')
+            .nth(1)
+            .expect("a second number")
+            .to_owned())
     };
-    let copy = member.client().reflect(KeyRange::all()).decode(second).start();
+    let copy = member
+        .client()
+        .reflect(KeyRange::all())
+        .decode(second)
+        .start();
     soon(copy.ready()).await.unwrap();
-    assert_eq!(copy.get("b").map(|entry| entry.value().clone()), Some("2".to_owned()));
-    assert_eq!(copy.invalid()[0].to_string(), "invalid value of a: the decoder panicked: a second number");
+    assert_eq!(
+        copy.get("b").map(|entry| entry.value().clone()),
+        Some("2".to_owned())
+    );
+    assert_eq!(
+        copy.invalid()[0].to_string(),
+        "invalid value of a: the decoder panicked: a second number"
+    );
 }
 
 #[tokio::test(start_paused = true)]
 async fn calls_report_a_panic_of_the_connector() {
     let member = TestServer::start().await;
     let named = with_credentials(&member, Clumsy::new(u64::MAX));
-    for client in [named, connected(member.other_network(), Clumsy::new(u64::MAX))] {
+    for client in [
+        named,
+        connected(member.other_network(), Clumsy::new(u64::MAX)),
+    ] {
         let error = client.get("k").await.unwrap_err();
         assert_eq!(error.kind(), ErrorKind::Unavailable, "{error}");
-        assert!(format!("{error:#}").contains("panicked: simulated panic"), "{error}");
+        assert!(
+            format!("{error:#}").contains("panicked: simulated panic"),
+            "{error}"
+        );
     }
 }

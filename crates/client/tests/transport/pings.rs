@@ -18,7 +18,10 @@ const ENHANCE_YOUR_CALM: u32 = 11;
 
 /// Acknowledges only pings, and closes the connection at the second one. Records the time of each ping since the connection
 /// was opened.
-async fn serve(mut pipe: DuplexStream, pings: Arc<Mutex<Vec<Vec<Duration>>>>) -> std::io::Result<()> {
+async fn serve(
+    mut pipe: DuplexStream,
+    pings: Arc<Mutex<Vec<Vec<Duration>>>>,
+) -> std::io::Result<()> {
     let began = Instant::now();
     let number = {
         let mut pings = pings.lock().unwrap();
@@ -66,11 +69,18 @@ async fn the_ping_rate_is_halved_on_request_of_the_server() {
     let pings: Arc<Mutex<Vec<Vec<Duration>>>> = Arc::default();
     let seen = pings.clone();
     let client = scripted::connected(move |pipe| drop(tokio::spawn(serve(pipe, seen.clone()))));
-    let client = client.call_timeout(None).try_timeout(Duration::from_secs(3600)).build().unwrap();
+    let client = client
+        .call_timeout(None)
+        .try_timeout(Duration::from_secs(3600))
+        .build()
+        .unwrap();
     let call = tokio::spawn(async move { client.get("k").await });
     let gaps = || -> Vec<_> {
         let pings = pings.lock().unwrap();
-        pings.iter().filter_map(|pings| Some((*pings.get(1)? - *pings.first()?).as_secs())).collect()
+        pings
+            .iter()
+            .filter_map(|pings| Some((*pings.get(1)? - *pings.first()?).as_secs()))
+            .collect()
     };
     until_within(TIMEOUT, || gaps().len() >= 2).await;
     call.abort();

@@ -47,7 +47,10 @@ impl From<EtcdError> for End {
 
 /// Encodes messages for a stream.
 pub(crate) fn frames(messages: impl IntoIterator<Item = impl Message>) -> Vec<u8> {
-    messages.into_iter().flat_map(|message| frame(&message.encode_to_vec())).collect()
+    messages
+        .into_iter()
+        .flat_map(|message| frame(&message.encode_to_vec()))
+        .collect()
 }
 
 /// Adds the prefix of a gRPC message: flag and length.
@@ -71,7 +74,10 @@ pub(crate) fn client(script: impl Fn(Asked) -> Response + Send + Sync + 'static)
 }
 
 /// Like [`client`], but the server processes one request after the other, and each one takes this time.
-pub(crate) fn busy_client(time: Duration, script: impl Fn(Asked) -> Response + Send + Sync + 'static) -> ClientBuilder {
+pub(crate) fn busy_client(
+    time: Duration,
+    script: impl Fn(Asked) -> Response + Send + Sync + 'static,
+) -> ClientBuilder {
     let script = Arc::new(script);
     let turn = Arc::new(Mutex::new(time));
     connected(move |pipe| drop(tokio::spawn(serve(pipe, turn.clone(), script.clone()))))
@@ -87,7 +93,11 @@ pub(crate) fn connected(accept: impl Fn(DuplexStream) + Send + Sync + 'static) -
 }
 
 /// Serves a connection. `turn` contains the time per request, and is locked by the current one.
-async fn serve(pipe: DuplexStream, turn: Arc<Mutex<Duration>>, script: Arc<dyn Fn(Asked) -> Response + Send + Sync>) {
+async fn serve(
+    pipe: DuplexStream,
+    turn: Arc<Mutex<Duration>>,
+    script: Arc<dyn Fn(Asked) -> Response + Send + Sync>,
+) {
     let mut connection = h2::server::handshake(pipe).await.unwrap();
     while let Some(Ok((request, respond))) = connection.accept().await {
         let script = script.clone();
@@ -101,11 +111,22 @@ async fn serve(pipe: DuplexStream, turn: Arc<Mutex<Duration>>, script: Arc<dyn F
                 script(asked)
             };
             let (head, mut stream) = request.into_parts();
-            let mut reply = Reply { respond, begun: None };
-            let token = head.headers.get("token").map(|token| token.to_str().unwrap().to_owned());
+            let mut reply = Reply {
+                respond,
+                begun: None,
+            };
+            let token = head
+                .headers
+                .get("token")
+                .map(|token| token.to_str().unwrap().to_owned());
             let endpoint = head.uri.authority().unwrap().to_string();
             let path = head.uri.path().to_owned();
-            let asked = |body| Asked { endpoint: endpoint.clone(), path: path.clone(), token: token.clone(), body };
+            let asked = |body| Asked {
+                endpoint: endpoint.clone(),
+                path: path.clone(),
+                token: token.clone(),
+                body,
+            };
             let is_watch = head.uri.path().ends_with("/Watch");
             let mut body = BytesMut::new();
             while let Some(Ok(part)) = stream.data().await {
@@ -142,7 +163,10 @@ impl Reply {
     fn stream(&mut self) -> &mut SendStream<Bytes> {
         let respond = &mut self.respond;
         self.begun.get_or_insert_with(|| {
-            let head = http::Response::builder().header("content-type", "application/grpc").body(()).unwrap();
+            let head = http::Response::builder()
+                .header("content-type", "application/grpc")
+                .body(())
+                .unwrap();
             respond.send_response(head, false).unwrap()
         })
     }
@@ -155,9 +179,15 @@ impl Reply {
     fn end(mut self, how: End) {
         match how {
             End::Status(code, text) => {
-                let status = [("grpc-status", code.to_string()), ("grpc-message", text.to_owned())];
-                let trailers = status.map(|(name, value)| (name.parse().unwrap(), value.parse().unwrap()));
-                self.stream().send_trailers(HeaderMap::from_iter(trailers)).ok();
+                let status = [
+                    ("grpc-status", code.to_string()),
+                    ("grpc-message", text.to_owned()),
+                ];
+                let trailers =
+                    status.map(|(name, value)| (name.parse().unwrap(), value.parse().unwrap()));
+                self.stream()
+                    .send_trailers(HeaderMap::from_iter(trailers))
+                    .ok();
             }
             End::NoStatus => drop(self.stream().send_data(Bytes::new(), true)),
             End::Http(status) => {

@@ -10,11 +10,18 @@ use tokio::time::{Instant, timeout};
 use crate::harness::{TestServer, failed, soon, until};
 
 /// Returns a client of three endpoints. Connecting to `a:1` takes `delay`.
-fn client(server: &TestServer, delay: impl Fn() -> Duration + Send + Sync + 'static) -> ClientBuilder {
+fn client(
+    server: &TestServer,
+    delay: impl Fn() -> Duration + Send + Sync + 'static,
+) -> ClientBuilder {
     let network = server.network.clone();
     Client::builder(["a:1", "b:1", "c:1"]).connector(move |endpoint| {
         let network = network.clone();
-        let delay = if endpoint.authority() == "a:1" { delay() } else { Duration::ZERO };
+        let delay = if endpoint.authority() == "a:1" {
+            delay()
+        } else {
+            Duration::ZERO
+        };
         async move {
             tokio::time::sleep(delay).await;
             network.dial()
@@ -33,12 +40,20 @@ const SHORT: Duration = Duration::from_millis(100);
 async fn calls_that_time_out_move_to_another_endpoint() {
     let server = TestServer::start().await;
     for seed in 0..3 {
-        let client = client(&server, forever).seed(seed).call_timeout(SHORT).build().unwrap();
+        let client = client(&server, forever)
+            .seed(seed)
+            .call_timeout(SHORT)
+            .build()
+            .unwrap();
         let mut lost = 0;
         for _ in 0..100 {
             lost += u32::from(client.get("k").await.is_err());
             // The program gives up, instead of the client.
-            lost += u32::from(timeout(SHORT / 2, client.get("k").into_future()).await.is_err());
+            lost += u32::from(
+                timeout(SHORT / 2, client.get("k").into_future())
+                    .await
+                    .is_err(),
+            );
         }
         assert!(lost <= 1, "{lost} calls waited for it");
         until(|| client.status().endpoints[0].problem.is_some()).await;
@@ -58,16 +73,31 @@ async fn a_single_call_can_have_its_own_timeout() {
     assert_eq!(begun.elapsed(), SHORT * 2);
     server.network.drop_responses(false);
     server.network.cut();
-    assert!(client.get("n/k").await.unwrap().is_some(), "it has the same keys, and was written");
+    assert!(
+        client.get("n/k").await.unwrap().is_some(),
+        "it has the same keys, and was written"
+    );
     // The short timeout has no effect on running watches and leases.
-    let mut watch = hurried.watch(KeyRange::key("k")).await.unwrap().into_events();
+    let mut watch = hurried
+        .watch(KeyRange::key("k"))
+        .await
+        .unwrap()
+        .into_events();
     let lease = hurried.lease(Duration::from_secs(10)).await.unwrap();
     server.network.refuse_connections(true);
     server.network.cut();
     tokio::time::sleep(SHORT * 10).await;
     server.network.refuse_connections(false);
-    hurried.with_call_timeout(None).put("k", "new").lease(&lease).await.unwrap();
-    assert_eq!(soon(watch.next()).await.unwrap().unwrap().kv().value(), "new");
+    hurried
+        .with_call_timeout(None)
+        .put("k", "new")
+        .lease(&lease)
+        .await
+        .unwrap();
+    assert_eq!(
+        soon(watch.next()).await.unwrap().unwrap().kv().value(),
+        "new"
+    );
 }
 
 #[tokio::test(start_paused = true)]
@@ -75,7 +105,13 @@ async fn writes_are_not_sent_on_closed_connections() {
     let server = TestServer::start().await;
     let is_silent = Arc::new(AtomicBool::new(false));
     let silent = is_silent.clone();
-    let client = client(&server, move || if silent.load(Ordering::Relaxed) { forever() } else { Duration::ZERO });
+    let client = client(&server, move || {
+        if silent.load(Ordering::Relaxed) {
+            forever()
+        } else {
+            Duration::ZERO
+        }
+    });
     let client = client.call_timeout(SHORT).build().unwrap();
     for _ in 0..3 {
         client.put("k", "v").await.unwrap();
@@ -102,14 +138,21 @@ async fn slow_attempts_are_retried_on_another_endpoint() {
         client.put("k", "v").await.unwrap();
         let _watch = client.watch(KeyRange::key("k")).await.unwrap();
         client.list(KeyRange::key("k")).await.unwrap();
-        assert!(begun.elapsed() < Duration::from_secs(1), "{:?}", begun.elapsed());
+        assert!(
+            begun.elapsed() < Duration::from_secs(1),
+            "{:?}",
+            begun.elapsed()
+        );
     }
 }
 
 #[tokio::test(start_paused = true)]
 async fn connecting_may_take_longer_than_a_call() {
     let server = TestServer::start().await;
-    let client = client(&server, || SHORT * 5).call_timeout(SHORT).build().unwrap();
+    let client = client(&server, || SHORT * 5)
+        .call_timeout(SHORT)
+        .build()
+        .unwrap();
     client.set_endpoints(["a:1"]).unwrap();
     let served = async { while client.get("k").await.is_err() {} };
     soon(served).await;
@@ -130,5 +173,7 @@ async fn short_leases_survive_a_silent_host() {
 
 #[tokio::test(start_paused = true)]
 async fn clients_leave_half_open_connections() {
-    crate::common::ends::half_open(crate::harness::fixture(&[]).await).await.unwrap();
+    crate::common::ends::half_open(crate::harness::fixture(&[]).await)
+        .await
+        .unwrap();
 }

@@ -62,20 +62,30 @@ impl Front {
     }
 
     fn next(&self) -> usize {
-        self.turn.fetch_add(usize::from(self.topology != Topology::OneName), Ordering::Relaxed) % 3
+        self.turn.fetch_add(
+            usize::from(self.topology != Topology::OneName),
+            Ordering::Relaxed,
+        ) % 3
     }
 
     fn builder(self: Arc<Front>) -> ClientBuilder {
         let endpoints = ["a:1", "b:1", "c:1"];
-        let count = if self.topology == Topology::ThreeEndpoints { 3 } else { 1 };
+        let count = if self.topology == Topology::ThreeEndpoints {
+            3
+        } else {
+            1
+        };
         let proxy = self.clone().proxy();
         let slow = Route::default();
         slow.set(Mode::Slow(Duration::from_millis(100)));
         Client::builder(&endpoints[..count]).connector(move |endpoint| {
             std::future::ready(match self.topology {
-                Topology::ThreeEndpoints => {
-                    self.dial(endpoints.iter().position(|it| *it == endpoint.as_str()).unwrap())
-                }
+                Topology::ThreeEndpoints => self.dial(
+                    endpoints
+                        .iter()
+                        .position(|it| *it == endpoint.as_str())
+                        .unwrap(),
+                ),
                 Topology::OneName | Topology::TcpBalancer => self.dial(self.next()),
                 Topology::Http2Proxy => proxy.port().connect(),
                 Topology::SlowLink => slow.connect(|| self.dial(self.next())),
@@ -86,15 +96,20 @@ impl Front {
     fn proxy(self: Arc<Front>) -> TestListener {
         let upstreams = [0, 1, 2].map(|index| {
             let front = self.clone();
-            let connect = tower::service_fn(move |_| std::future::ready(front.dial(index).map(TokioIo::new)));
+            let connect =
+                tower::service_fn(move |_| std::future::ready(front.dial(index).map(TokioIo::new)));
             Channel::from_static("http://member").connect_with_connector_lazy(connect)
         });
-        TestListener::of_handler(axum::routing::any(async move |request: axum::extract::Request| {
-            match upstreams[self.next()].clone().oneshot(request.map(tonic::body::Body::new)).await {
+        TestListener::of_handler(axum::routing::any(
+            async move |request: axum::extract::Request| match upstreams[self.next()]
+                .clone()
+                .oneshot(request.map(tonic::body::Body::new))
+                .await
+            {
                 Ok(response) => response.into_response(),
                 Err(_) => http::StatusCode::BAD_GATEWAY.into_response(),
-            }
-        }))
+            },
+        ))
     }
 
     async fn inject(&self, cluster: &mut TestCluster, member: usize, fault: Fault) {
@@ -107,8 +122,14 @@ impl Front {
                 route.disconnect();
                 cluster.kill(member).await;
             }
-            Fault::Freeze | Fault::CutOff => cluster.network.set_reachable(member, &cluster.others(member), false),
-            Fault::SilentLoss => self.routes.lock().unwrap()[member - 1] = Route::to(cluster.port(member)),
+            Fault::Freeze | Fault::CutOff => {
+                cluster
+                    .network
+                    .set_reachable(member, &cluster.others(member), false)
+            }
+            Fault::SilentLoss => {
+                self.routes.lock().unwrap()[member - 1] = Route::to(cluster.port(member))
+            }
         }
     }
 }
@@ -125,9 +146,14 @@ async fn failed_puts(client: &Client) -> usize {
 /// Runs one cell. Returns whether the fault has hit the watch.
 async fn cell(topology: Topology, fault: Fault, writes: Option<Duration>, victim: usize) -> bool {
     println!("{topology:?}, {fault:?} of member {victim}, writes every {writes:?}");
-    let mut cluster = TestCluster::start(3, &["--heartbeat-interval=100", "--election-timeout=1000"]).await;
+    let mut cluster =
+        TestCluster::start(3, &["--heartbeat-interval=100", "--election-timeout=1000"]).await;
     let routes = Mutex::new([1, 2, 3].map(|member| Route::to(cluster.port(member))));
-    let front = Arc::new(Front { topology, routes, turn: AtomicUsize::new(0) });
+    let front = Arc::new(Front {
+        topology,
+        routes,
+        turn: AtomicUsize::new(0),
+    });
     let client = front.clone().builder().seed(1).build().unwrap();
     let lock = client.lock("lock").ttl(TTL).await.unwrap();
     let mut watch = client.watch(KeyRange::key("k")).notices().await.unwrap();
@@ -154,7 +180,11 @@ async fn cell(topology: Topology, fault: Fault, writes: Option<Duration>, victim
         }
     };
     let get = async {
-        client.with_call_timeout(GET_RECOVERS).get("k").await.unwrap();
+        client
+            .with_call_timeout(GET_RECOVERS)
+            .get("k")
+            .await
+            .unwrap();
         println!("  get: {:?}", begun.elapsed());
     };
     let watched = async {
@@ -162,11 +192,22 @@ async fn cell(topology: Topology, fault: Fault, writes: Option<Duration>, victim
         while !matches!(watch.next().await.unwrap().unwrap(), WatchItem::Events(_)) {
             was_hit = true;
         }
-        copy.wait_until(|pairs| pairs.contains_key("k")).await.unwrap();
+        copy.wait_until(|pairs| pairs.contains_key("k"))
+            .await
+            .unwrap();
         println!("  watch and reflector: {:?}", begun.elapsed());
     };
-    let limit = if topology == Topology::Http2Proxy { WATCH_RECOVERS_BEHIND_PROXY } else { WATCH_RECOVERS };
-    let ((), (), watched, lost) = tokio::join!(dns, get, timeout(limit, watched), timeout(2 * TTL, lock.lost()));
+    let limit = if topology == Topology::Http2Proxy {
+        WATCH_RECOVERS_BEHIND_PROXY
+    } else {
+        WATCH_RECOVERS
+    };
+    let ((), (), watched, lost) = tokio::join!(
+        dns,
+        get,
+        timeout(limit, watched),
+        timeout(2 * TTL, lock.lost())
+    );
     watched.expect("the watch and the reflector recover");
     lost.expect_err("the lock survives");
 
@@ -179,28 +220,54 @@ async fn cell(topology: Topology, fault: Fault, writes: Option<Duration>, victim
 
     // No healthy member is left.
     writer.abort();
-    let rest = if fault == Fault::Kill { cluster.others(victim) } else { cluster.members() };
+    let rest = if fault == Fault::Kill {
+        cluster.others(victim)
+    } else {
+        cluster.members()
+    };
     for member in rest {
-        front.inject(&mut cluster, member, if fault == Fault::SilentLoss { Fault::Freeze } else { fault }).await;
+        front
+            .inject(
+                &mut cluster,
+                member,
+                if fault == Fault::SilentLoss {
+                    Fault::Freeze
+                } else {
+                    fault
+                },
+            )
+            .await;
     }
     let reported = async {
         assert!(client.get("k").await.unwrap_err().is_retryable());
         lock.lost().await;
-        while !matches!(watch.next().await.unwrap().unwrap(), WatchItem::Interrupted(_)) {}
+        while !matches!(
+            watch.next().await.unwrap().unwrap(),
+            WatchItem::Interrupted(_)
+        ) {}
         crate::harness::until(|| copy.status().out_of_sync.is_some()).await;
     };
-    timeout(OUTAGE_IS_REPORTED, reported).await.expect("the outage is reported");
+    timeout(OUTAGE_IS_REPORTED, reported)
+        .await
+        .expect("the outage is reported");
     was_hit
 }
 
 #[test]
 fn clients_reach_a_healthy_member_or_report_that_there_is_none() {
     use Topology::{Http2Proxy, OneName, SlowLink, TcpBalancer, ThreeEndpoints};
-    let runtime = || tokio::runtime::Builder::new_current_thread().enable_all().start_paused(true).build().unwrap();
+    let runtime = || {
+        tokio::runtime::Builder::new_current_thread()
+            .enable_all()
+            .start_paused(true)
+            .build()
+            .unwrap()
+    };
     for topology in [ThreeEndpoints, OneName, TcpBalancer, SlowLink, Http2Proxy] {
         for fault in [Fault::Kill, Fault::Freeze, Fault::CutOff, Fault::SilentLoss] {
             for writes in quick_or_ci(vec![None], vec![None, Some(Duration::from_millis(250))]) {
-                let mut hits = (1..=3).map(|victim| runtime().block_on(cell(topology, fault, writes, victim)));
+                let mut hits =
+                    (1..=3).map(|victim| runtime().block_on(cell(topology, fault, writes, victim)));
                 assert!(hits.any(|was_hit| was_hit), "no fault has hit the watch");
                 if stentor_harness::settings::count("STENTOR_TEST_FULL", 0) > 0 {
                     hits.for_each(drop);
@@ -216,9 +283,16 @@ async fn writes_leave_a_proxy_whose_member_is_silent() {
     let upstreams = [server.other_network(), server.other_network()];
     let proxies = upstreams.clone().map(|route| {
         let routes = Mutex::new([route.clone(), route.clone(), route]);
-        Arc::new(Front { topology: Topology::Http2Proxy, routes, turn: AtomicUsize::new(0) }).proxy()
+        Arc::new(Front {
+            topology: Topology::Http2Proxy,
+            routes,
+            turn: AtomicUsize::new(0),
+        })
+        .proxy()
     });
-    let client = over(proxies.each_ref().map(|proxy| Route::to(proxy.port()))).build().unwrap();
+    let client = over(proxies.each_ref().map(|proxy| Route::to(proxy.port())))
+        .build()
+        .unwrap();
     client.put("k", "").await.unwrap();
     let mut failures = 0;
     for upstream in upstreams {

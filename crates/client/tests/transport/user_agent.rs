@@ -21,11 +21,25 @@ async fn members_report_the_user_agent_of_watches() {
         let dialled = network.dial();
         async { dialled.map(TokioIo::new) }
     });
-    let channel = Endpoint::from_static("http://member").connect_with_connector(connector).await.unwrap();
-    let response = IntrospectionClient::new(channel).watchers(WatchersRequest::default()).await.unwrap().into_inner();
-    let mut agents: Vec<_> = response.streams.iter().map(|stream| stream.user_agent.as_str()).collect();
+    let channel = Endpoint::from_static("http://member")
+        .connect_with_connector(connector)
+        .await
+        .unwrap();
+    let response = IntrospectionClient::new(channel)
+        .watchers(WatchersRequest::default())
+        .await
+        .unwrap()
+        .into_inner();
+    let mut agents: Vec<_> = response
+        .streams
+        .iter()
+        .map(|stream| stream.user_agent.as_str())
+        .collect();
     agents.sort_unstable();
     let client = concat!("stentor-client/", env!("CARGO_PKG_VERSION"));
-    assert!(agents[0].starts_with(&format!("billing/1.4 {client} ")), "{agents:?}");
+    assert!(
+        agents[0].starts_with(&format!("billing/1.4 {client} ")),
+        "{agents:?}"
+    );
     assert!(agents[1].starts_with(client), "{agents:?}");
 }

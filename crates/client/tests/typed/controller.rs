@@ -21,9 +21,19 @@ impl Proxy {
     fn new(server: &TestServer, refused: &'static [&'static str]) -> Proxy {
         let refused = Arc::new(Mutex::new(refused));
         let methods = refused.clone();
-        let refuses = move |path: &str| methods.lock().unwrap().iter().any(|method| path.ends_with(method));
+        let refuses = move |path: &str| {
+            methods
+                .lock()
+                .unwrap()
+                .iter()
+                .any(|method| path.ends_with(method))
+        };
         let (network, listener) = server.proxy(refuses);
-        Proxy { client: network.client(), refused, _listener: listener }
+        Proxy {
+            client: network.client(),
+            refused,
+            _listener: listener,
+        }
     }
 
     fn refuse(&self, refused: &'static [&'static str]) {
@@ -58,7 +68,14 @@ async fn controllers_start_without_progress_notifications() {
     // The client doesn't rely on the progress notifications of a server of unknown version.
     let proxy = Proxy::new(&server, &["/Status"]);
     let election = proxy.client.election("/leader");
-    first_run(proxy.client.json("/jobs/").controller().while_leading(&election)).await;
+    first_run(
+        proxy
+            .client
+            .json("/jobs/")
+            .controller()
+            .while_leading(&election),
+    )
+    .await;
 }
 
 #[tokio::test(start_paused = true)]
@@ -78,7 +95,11 @@ async fn controllers_start_although_a_comparison_fails() {
         tokio::time::sleep(Duration::from_secs(1)).await;
         proxy.refuse(&[]);
     };
-    let controller = proxy.client.json("/jobs/").controller().while_leading(&election);
+    let controller = proxy
+        .client
+        .json("/jobs/")
+        .controller()
+        .while_leading(&election);
     tokio::join!(first_run(controller), outage);
 }
 
@@ -107,7 +128,9 @@ async fn the_example_repairs_its_routes_and_is_fenced() {
     let routes = hand.json::<String>("/routes/").reflect().start();
     let is = async |url: &str, after: Revision| {
         let met = routes.wait_until(|routes| {
-            let is_new = |route: &Arc<Entry<String>>| route.value() == url && route.pair().mod_revision() > after;
+            let is_new = |route: &Arc<Entry<String>>| {
+                route.value() == url && route.pair().mod_revision() > after
+            };
             routes.len() == 1 && routes.get("blog").is_some_and(is_new)
         });
         soon(met).await.unwrap();
@@ -154,10 +177,15 @@ async fn related_keys_run_the_keys_that_they_belong_to() {
         .json::<u32>("/jobs/")
         .controller()
         .owns(&client.json::<u32>("/parts/"))
-        .watches(&client.json::<String>("/reports/"), |report, _| [report.value().clone()]);
+        .watches(&client.json::<String>("/reports/"), |report, _| {
+            [report.value().clone()]
+        });
     // The closure owns a client and a sender.
     let handler = async move |job: Arc<Entry<u32>>, context: Context| -> RunResult {
-        assert!(context.fenced(&client.json::<u32>("/parts/")).is_err(), "there is no election");
+        assert!(
+            context.fenced(&client.json::<u32>("/parts/")).is_err(),
+            "there is no election"
+        );
         ran.send(job.key_str().unwrap().to_owned())?;
         Ok(Next::on_change())
     };
@@ -193,7 +221,10 @@ async fn runs_of(
     server.put("/jobs/a", "1").await;
     let client = server.client();
     let runs = Mutex::new(Vec::new());
-    let controller = client.json::<u32>("/jobs/").controller().owns(&client.json::<u32>("/parts/"));
+    let controller = client
+        .json::<u32>("/jobs/")
+        .controller()
+        .owns(&client.json::<u32>("/parts/"));
     let controller = controller.run(|job, _| {
         runs.lock().unwrap().push(**job);
         // A loop would keep the paused clock from advancing.
@@ -216,13 +247,30 @@ async fn a_key_is_not_run_again_for_its_own_writes() {
     let server = TestServer::start().await;
     let handler = async |client: Client, job: u32| -> RunResult {
         // Equal sets have different encodings.
-        client.json::<HashSet<u32>>("/parts/").put("a", &(0..50).collect()).await?;
-        client.txn().then(txn::nested().then(txn::put("/parts/a/job", job.to_string()))).await?;
+        client
+            .json::<HashSet<u32>>("/parts/")
+            .put("a", &(0..50).collect())
+            .await?;
+        client
+            .txn()
+            .then(txn::nested().then(txn::put("/parts/a/job", job.to_string())))
+            .await?;
         client.delete("/parts/a/job").await?;
-        client.json::<u32>("/jobs/").update("a", |job| *job += 1).await?;
+        client
+            .json::<u32>("/jobs/")
+            .update("a", |job| *job += 1)
+            .await?;
         Ok(Next::on_change())
     };
-    assert_eq!(runs_of(&server, |client, job| Box::pin(handler(client, job)), server.delete("/parts/a")).await, [1, 2]);
+    assert_eq!(
+        runs_of(
+            &server,
+            |client, job| Box::pin(handler(client, job)),
+            server.delete("/parts/a")
+        )
+        .await,
+        [1, 2]
+    );
 }
 
 #[tokio::test(start_paused = true)]
@@ -230,17 +278,23 @@ async fn own_writes_do_not_hide_those_of_others() {
     for key in ["/jobs/a", "/parts/a"] {
         let server = TestServer::start().await;
         let other = server.client();
-        let handler = async |client: Client, other: Client, key: &'static str, job: u32| -> RunResult {
-            if job == 1 {
-                other.put(key, "2").await?;
-                // These change nothing, so their responses have the revision of the other's write.
-                client.delete("/parts/none").await?;
-                client.create(key, "0").await?;
-                client.put("/jobs/a", "3").await?;
-            }
-            Ok(Next::on_change())
-        };
-        let runs = runs_of(&server, |client, job| Box::pin(handler(client, other.clone(), key, job)), async {}).await;
+        let handler =
+            async |client: Client, other: Client, key: &'static str, job: u32| -> RunResult {
+                if job == 1 {
+                    other.put(key, "2").await?;
+                    // These change nothing, so their responses have the revision of the other's write.
+                    client.delete("/parts/none").await?;
+                    client.create(key, "0").await?;
+                    client.put("/jobs/a", "3").await?;
+                }
+                Ok(Next::on_change())
+            };
+        let runs = runs_of(
+            &server,
+            |client, job| Box::pin(handler(client, other.clone(), key, job)),
+            async {},
+        )
+        .await;
         assert_eq!(runs, [1, 3], "{key}");
     }
 }
@@ -250,7 +304,19 @@ async fn the_next_run_gets_the_value_that_the_last_one_wrote() {
     let server = TestServer::start().await;
     let handler = async |client: Client, job: u32| -> RunResult {
         client.put("/jobs/a", (job + 1).to_string()).await?;
-        Ok(if job < 3 { Next::after(Duration::ZERO) } else { Next::on_change() })
+        Ok(if job < 3 {
+            Next::after(Duration::ZERO)
+        } else {
+            Next::on_change()
+        })
     };
-    assert_eq!(runs_of(&server, |client, job| Box::pin(handler(client, job)), async {}).await, [1, 2, 3]);
+    assert_eq!(
+        runs_of(
+            &server,
+            |client, job| Box::pin(handler(client, job)),
+            async {}
+        )
+        .await,
+        [1, 2, 3]
+    );
 }

@@ -21,7 +21,10 @@ struct Job {
 }
 
 fn job(command: &str, runs: u32) -> Job {
-    Job { command: command.to_owned(), runs }
+    Job {
+        command: command.to_owned(),
+        runs,
+    }
 }
 
 fn jobs(server: &TestServer) -> Collection<Job> {
@@ -36,17 +39,35 @@ async fn values_are_written_and_read_below_the_prefix() {
     let created = jobs.create("a", &job("tar", 1)).await.unwrap().unwrap();
     assert_eq!(jobs.create("a", &job("other", 1)).await.unwrap(), None);
     let read = jobs.get("a").await.unwrap().unwrap();
-    assert_eq!((read.pair().key_str(), read.pair().mod_revision()), (Some("a"), created));
-    assert_eq!((read.command.as_str(), read.value()), ("tar", &job("tar", 1)));
-    let raw = server.other_network().client().get("/jobs/a").await.unwrap().unwrap();
+    assert_eq!(
+        (read.pair().key_str(), read.pair().mod_revision()),
+        (Some("a"), created)
+    );
+    assert_eq!(
+        (read.command.as_str(), read.value()),
+        ("tar", &job("tar", 1))
+    );
+    let raw = server
+        .other_network()
+        .client()
+        .get("/jobs/a")
+        .await
+        .unwrap()
+        .unwrap();
     assert_eq!(raw.value_str(), Some(r#"{"command":"tar","runs":1}"#));
 
     server.put("/jobs", "not below the prefix").await;
     server.put("/jobs0", "not below the prefix").await;
     let last = jobs.put("b", &job("cp", 0)).await.unwrap();
     let list = jobs.list().await.unwrap();
-    let names: Vec<_> = list.iter().map(|job| job.pair().key_str().unwrap()).collect();
-    assert_eq!((names, list.revision(), list.invalid().len()), (vec!["a", "b"], last, 0));
+    let names: Vec<_> = list
+        .iter()
+        .map(|job| job.pair().key_str().unwrap())
+        .collect();
+    assert_eq!(
+        (names, list.revision(), list.invalid().len()),
+        (vec!["a", "b"], last, 0)
+    );
 
     // `a` has changed since it was read.
     jobs.put("a", &job("tar", 2)).await.unwrap();
@@ -63,9 +84,15 @@ async fn concurrent_updates_are_not_lost() {
     let server = TestServer::start().await;
     let all = jobs(&server);
     let missing = all.update("a", |job| job.runs += 1).await.err().unwrap();
-    assert_eq!((missing.kind(), &*missing.to_string()), (ErrorKind::KeyNotFound, "key not found: a"));
+    assert_eq!(
+        (missing.kind(), &*missing.to_string()),
+        (ErrorKind::KeyNotFound, "key not found: a")
+    );
     let lease = lease(&server).await;
-    all.with_lease(lease).put("a", &job("tar", 0)).await.unwrap();
+    all.with_lease(lease)
+        .put("a", &job("tar", 0))
+        .await
+        .unwrap();
     let clients: Vec<_> = (0..8)
         .map(|_| {
             let jobs = jobs(&server);
@@ -80,13 +107,23 @@ async fn concurrent_updates_are_not_lost() {
         soon(client).await.unwrap();
     }
     let updated = all.get("a").await.unwrap().unwrap();
-    assert_eq!((updated.runs, updated.pair().version(), updated.pair().lease()), (80, 81, Some(lease)));
+    assert_eq!(
+        (
+            updated.runs,
+            updated.pair().version(),
+            updated.pair().lease()
+        ),
+        (80, 81, Some(lease))
+    );
 
     // The result is the written pair. Without a change, nothing is written.
     let changed = all.update("a", |job| job.runs = 0).await.unwrap();
     let same = all.update("a", |job| job.runs = 0).await.unwrap();
     let stored = all.get("a").await.unwrap().unwrap();
-    assert_eq!((changed.pair(), same.pair()), (stored.pair(), stored.pair()));
+    assert_eq!(
+        (changed.pair(), same.pair()),
+        (stored.pair(), stored.pair())
+    );
     assert_eq!(changed.into_value(), job("tar", 0));
 }
 
@@ -96,22 +133,37 @@ async fn values_are_updated_or_inserted() {
     let count = async |times| {
         let counters = server.other_network().client().json::<u32>("/count/");
         for _ in 0..times {
-            counters.update_or_insert("a", |count| count.unwrap_or(0) + 1).await.unwrap();
+            counters
+                .update_or_insert("a", |count| count.unwrap_or(0) + 1)
+                .await
+                .unwrap();
         }
         counters.get("a").await.unwrap().unwrap()
     };
     let lease = lease(&server).await;
     let counters = server.client().json::<u32>("/count/").with_lease(lease);
-    let inserted = counters.update_or_insert("b", |count| count.unwrap_or(7)).await.unwrap();
-    let same = counters.update_or_insert("b", |count| count.unwrap_or(8)).await.unwrap();
+    let inserted = counters
+        .update_or_insert("b", |count| count.unwrap_or(7))
+        .await
+        .unwrap();
+    let same = counters
+        .update_or_insert("b", |count| count.unwrap_or(8))
+        .await
+        .unwrap();
     let stored = counters.get("b").await.unwrap().unwrap();
-    assert_eq!((inserted.pair(), same.pair(), stored.pair().lease()), (stored.pair(), stored.pair(), Some(lease)));
+    assert_eq!(
+        (inserted.pair(), same.pair(), stored.pair().lease()),
+        (stored.pair(), stored.pair(), Some(lease))
+    );
 
     // An unchanged value is written for another lease, since the key would otherwise disappear with the old one.
     let next = self::lease(&server).await;
     let moved = counters.with_lease(next).update("b", |_| {}).await.unwrap();
     let stored = counters.get("b").await.unwrap().unwrap();
-    assert_eq!((moved.pair(), *moved.value(), stored.pair().lease()), (stored.pair(), 7, Some(next)));
+    assert_eq!(
+        (moved.pair(), *moved.value(), stored.pair().lease()),
+        (stored.pair(), 7, Some(next))
+    );
 
     // Of two concurrent inserts, the second one is an update.
     soon(async { tokio::join!(count(5), count(5)) }).await;
@@ -119,7 +171,13 @@ async fn values_are_updated_or_inserted() {
 }
 
 async fn lease(server: &TestServer) -> LeaseId {
-    server.other_network().client().lease_grant(Duration::from_secs(600)).await.unwrap().id
+    server
+        .other_network()
+        .client()
+        .lease_grant(Duration::from_secs(600))
+        .await
+        .unwrap()
+        .id
 }
 
 #[tokio::test(start_paused = true)]
@@ -172,20 +230,34 @@ async fn invalid_values_are_errors_and_not_deletions() {
     assert!(matches!(next().await, Update::Put(Err(error)) if error.pair().key() == "a"));
     assert!(matches!(next().await, Update::Synced(position) if position.revision() == bad));
     soon(copy.wait_for(bad)).await.unwrap();
-    assert_eq!((copy.get("a").map(|job| job.runs), copy.invalid().len()), (Some(1), 1));
+    assert_eq!(
+        (copy.get("a").map(|job| job.runs), copy.invalid().len()),
+        (Some(1), 1)
+    );
 
     failed(jobs.get("a").await, ErrorKind::InvalidValue);
-    failed(jobs.update("a", |job| job.runs += 1).await, ErrorKind::InvalidValue);
+    failed(
+        jobs.update("a", |job| job.runs += 1).await,
+        ErrorKind::InvalidValue,
+    );
     let list = jobs.list().await.unwrap();
-    assert_eq!((list.len(), list.invalid()[0].pair().mod_revision()), (0, bad));
+    assert_eq!(
+        (list.len(), list.invalid()[0].pair().mod_revision()),
+        (0, bad)
+    );
 }
 
 #[tokio::test(start_paused = true)]
 async fn values_that_cannot_be_encoded_are_refused() {
     let server = TestServer::start().await;
     // JSON has no keys that are lists.
-    let maps = server.client().json::<std::collections::BTreeMap<Vec<u8>, u8>>("/maps/");
-    failed(maps.put("a", &[(vec![1], 1)].into()).await, ErrorKind::InvalidArgument);
+    let maps = server
+        .client()
+        .json::<std::collections::BTreeMap<Vec<u8>, u8>>("/maps/");
+    failed(
+        maps.put("a", &[(vec![1], 1)].into()).await,
+        ErrorKind::InvalidArgument,
+    );
     assert_eq!(server.revision(), Revision::FIRST.get());
 }
 
@@ -194,7 +266,11 @@ async fn a_replacement_keeps_the_lease_and_needs_the_current_entry() {
     let server = TestServer::start().await;
     let jobs = jobs(&server);
     let lease = lease(&server).await;
-    let read = jobs.with_lease(lease).update_or_insert("a", |_| job("tar", 3)).await.unwrap();
+    let read = jobs
+        .with_lease(lease)
+        .update_or_insert("a", |_| job("tar", 3))
+        .await
+        .unwrap();
     assert!(jobs.replace(&read, &job("tar", 4)).await.unwrap().is_some());
     assert_eq!(jobs.replace(&read, &job("tar", 5)).await.unwrap(), None);
     let stored = jobs.get("a").await.unwrap().unwrap();
@@ -224,7 +300,13 @@ async fn a_put_repairs_an_invalid_value() {
 #[tokio::test(start_paused = true)]
 async fn fenced_writes_end_with_the_leadership() {
     let server = TestServer::start().await;
-    let leadership = server.client().namespaced("/other/").election("leader").campaign("").await.unwrap();
+    let leadership = server
+        .client()
+        .namespaced("/other/")
+        .election("leader")
+        .campaign("")
+        .await
+        .unwrap();
     let jobs = jobs(&server).fenced(&leadership);
     jobs.put("a", &job("tar", 0)).await.unwrap();
     assert!(jobs.delete("a").await.unwrap() && !jobs.delete("a").await.unwrap());
@@ -233,16 +315,30 @@ async fn fenced_writes_end_with_the_leadership() {
     assert_eq!(jobs.create("a", &job("tar", 0)).await.unwrap(), None);
     let read = jobs.update("a", |job| job.runs += 1).await.unwrap();
 
-    let lost = server.delete(&format!("/other/{}", leadership.key().escape_ascii())).await;
+    let lost = server
+        .delete(&format!("/other/{}", leadership.key().escape_ascii()))
+        .await;
     let new = job("late", 2);
     failed(jobs.put("a", &new).await, ErrorKind::LeaseLost);
     failed(jobs.create("b", &new).await, ErrorKind::LeaseLost);
     failed(jobs.replace(&read, &new).await, ErrorKind::LeaseLost);
-    failed(jobs.update("a", |job| job.runs += 1).await, ErrorKind::LeaseLost);
-    failed(jobs.update_or_insert("b", |_| new.clone()).await, ErrorKind::LeaseLost);
+    failed(
+        jobs.update("a", |job| job.runs += 1).await,
+        ErrorKind::LeaseLost,
+    );
+    failed(
+        jobs.update_or_insert("b", |_| new.clone()).await,
+        ErrorKind::LeaseLost,
+    );
     failed(jobs.delete("a").await, ErrorKind::LeaseLost);
     failed(jobs.delete_unchanged(&read).await, ErrorKind::LeaseLost);
-    assert_eq!((server.revision(), jobs.get("a").await.unwrap().unwrap().runs), (lost.get(), 1));
+    assert_eq!(
+        (
+            server.revision(),
+            jobs.get("a").await.unwrap().unwrap().runs
+        ),
+        (lost.get(), 1)
+    );
 }
 
 #[tokio::test(start_paused = true)]

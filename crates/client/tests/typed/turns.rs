@@ -15,7 +15,11 @@ use crate::harness::{TestServer, soon};
 const CALL_TIMEOUT: Duration = Duration::from_secs(5);
 
 async fn increment(client: &Client, key: &str) -> Result<u32> {
-    Ok(client.json::<u32>("/").update_or_insert(key, |count| count.unwrap_or(0) + 1).await?.into_value())
+    Ok(client
+        .json::<u32>("/")
+        .update_or_insert(key, |count| count.unwrap_or(0) + 1)
+        .await?
+        .into_value())
 }
 
 #[tokio::test(start_paused = true)]
@@ -30,8 +34,18 @@ async fn each_update_of_a_key_runs_once() {
         runs.fetch_add(1, Ordering::Relaxed);
         *count += 1;
     };
-    let ways = [(client.json::<u32>("/a/"), "n"), (client.namespaced("/").json("a"), "/n")];
-    try_join_all(ways.iter().cycle().take(200).map(|(counters, key)| counters.update(*key, count))).await.unwrap();
+    let ways = [
+        (client.json::<u32>("/a/"), "n"),
+        (client.namespaced("/").json("a"), "/n"),
+    ];
+    try_join_all(
+        ways.iter()
+            .cycle()
+            .take(200)
+            .map(|(counters, key)| counters.update(*key, count)),
+    )
+    .await
+    .unwrap();
     assert_eq!(runs.into_inner(), 200);
     assert_eq!(client.get("/a/n").await.unwrap().unwrap().value(), "200");
 }
@@ -43,7 +57,11 @@ async fn timeouts_do_not_add_up_in_an_outage() {
     server.network.disconnect();
     let begun = Instant::now();
     let updates = join_all((0..200).map(|_| increment(&client, "n"))).await;
-    assert!(updates.into_iter().all(|update| update.unwrap_err().is_retryable()));
+    assert!(
+        updates
+            .into_iter()
+            .all(|update| update.unwrap_err().is_retryable())
+    );
     assert!(begun.elapsed() <= 2 * CALL_TIMEOUT, "{:?}", begun.elapsed());
 }
 

@@ -19,12 +19,24 @@ const ALICE: &str = r#"{"kind":"Person","user":"alice","active":true,"admin":tru
 async fn an_unknown_field_is_neither_inherited_nor_dropped_unasked() {
     let server = TestServer::start().await;
     let owners = server.client().json::<Owner>("/");
-    for new in [Owner::Person { user: "eve".into(), active: true }, Owner::Robot { active: true }] {
+    for new in [
+        Owner::Person {
+            user: "eve".into(),
+            active: true,
+        },
+        Owner::Robot { active: true },
+    ] {
         let written = server.put("/o", ALICE).await;
         let read = owners.get("o").await.unwrap().unwrap();
         for error in [
-            owners.update("o", |owner| *owner = new.clone()).await.unwrap_err(),
-            owners.update_or_insert("o", |_| new.clone()).await.unwrap_err(),
+            owners
+                .update("o", |owner| *owner = new.clone())
+                .await
+                .unwrap_err(),
+            owners
+                .update_or_insert("o", |_| new.clone())
+                .await
+                .unwrap_err(),
             owners.replace(&read, &new).await.unwrap_err(),
         ] {
             assert_eq!(error.kind(), ErrorKind::UnknownField);
@@ -34,7 +46,11 @@ async fn an_unknown_field_is_neither_inherited_nor_dropped_unasked() {
         }
         assert_eq!(server.revision(), written.get());
 
-        owners.dropping_unknown_fields().update("o", |owner| *owner = new.clone()).await.unwrap();
+        owners
+            .dropping_unknown_fields()
+            .update("o", |owner| *owner = new.clone())
+            .await
+            .unwrap();
         let stored = owners.get("o").await.unwrap().unwrap();
         assert_eq!(stored.pair().value(), &serde_json::to_vec(&new).unwrap());
     }
@@ -45,11 +61,22 @@ async fn an_unchanged_value_keeps_its_text() {
     let server = TestServer::start().await;
     let owners = server.client().json::<Owner>("/");
     let written = server.put("/o", ALICE).await;
-    assert_eq!(owners.update("o", |_| {}).await.unwrap().pair().mod_revision(), written);
+    assert_eq!(
+        owners
+            .update("o", |_| {})
+            .await
+            .unwrap()
+            .pair()
+            .mod_revision(),
+        written
+    );
     let lease = super::lease(&server).await;
     owners.with_lease(lease).update("o", |_| {}).await.unwrap();
     let stored = owners.get("o").await.unwrap().unwrap();
-    assert_eq!((stored.pair().value_str(), stored.pair().lease()), (Some(ALICE), Some(lease)));
+    assert_eq!(
+        (stored.pair().value_str(), stored.pair().lease()),
+        (Some(ALICE), Some(lease))
+    );
 }
 
 #[tokio::test(start_paused = true)]
@@ -63,6 +90,9 @@ async fn a_flattened_map_keeps_the_fields_of_a_changed_element() {
     let server = TestServer::start().await;
     server.put("/pod", r#"[{"cpu": 2, "image": "v1"}]"#).await;
     let pods = server.client().json::<Vec<Container>>("/");
-    let updated = pods.update("pod", |containers| containers[0].image = "v2".into()).await.unwrap();
+    let updated = pods
+        .update("pod", |containers| containers[0].image = "v2".into())
+        .await
+        .unwrap();
     assert_eq!(updated.pair().value(), r#"[{"image":"v2","cpu":2}]"#);
 }

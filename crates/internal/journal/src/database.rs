@@ -35,7 +35,11 @@ pub trait Database: Send + Sync {
 
     /// Stores the `outgoing` messages, by receiver, and removes and returns those for `member`. Messages for a receiver
     /// without a heartbeat are dropped. Unlike all other writes, this needn't be durable.
-    fn send_and_receive(&self, member: u64, outgoing: BTreeMap<u64, Vec<u8>>) -> Call<'_, Vec<Bytes>>;
+    fn send_and_receive(
+        &self,
+        member: u64,
+        outgoing: BTreeMap<u64, Vec<u8>>,
+    ) -> Call<'_, Vec<Bytes>>;
 
     /// Returns a signal that messages wait for the member that makes the exchanges. It usually fires at once, and at
     /// the latest with the next exchange that lists the members.
@@ -103,8 +107,12 @@ impl Place {
     /// Returns the place of the next row: `position + 1`, and `(checksum * 3 + digest) % MODULUS`.
     #[must_use]
     pub fn next(self, digest: u64) -> Place {
-        let checksum = (self.checksum % Place::MODULUS * 3 + digest % Place::MODULUS) % Place::MODULUS;
-        Place { position: self.position.saturating_add(1), checksum }
+        let checksum =
+            (self.checksum % Place::MODULUS * 3 + digest % Place::MODULUS) % Place::MODULUS;
+        Place {
+            position: self.position.saturating_add(1),
+            checksum,
+        }
     }
 }
 
@@ -233,7 +241,10 @@ pub struct DatabaseError {
 impl DatabaseError {
     /// Creates an error from a message or another error.
     pub fn new(kind: ErrorKind, cause: impl Into<Box<dyn Error + Send + Sync>>) -> DatabaseError {
-        DatabaseError { kind, cause: cause.into().into() }
+        DatabaseError {
+            kind,
+            cause: cause.into().into(),
+        }
     }
 }
 

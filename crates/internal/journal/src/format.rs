@@ -50,7 +50,10 @@ impl Label {
     /// # Errors
     /// Returns [`Fault::DamagedHead`] if the bytes aren't a label.
     pub fn from_bytes(bytes: &[u8]) -> Result<Label, Fault> {
-        Label::decode(bytes).ok().filter(|label| label.generation != 0).ok_or(Fault::DamagedHead)
+        Label::decode(bytes)
+            .ok()
+            .filter(|label| label.generation != 0)
+            .ok_or(Fault::DamagedHead)
     }
 }
 
@@ -126,7 +129,10 @@ impl Content {
         self.encode_raw(&mut data);
         let crc = crc32c::crc32c(&data);
         data.put_u32(crc);
-        Batch { digest: digest(nonce, crc), data: data.into() }
+        Batch {
+            digest: digest(nonce, crc),
+            data: data.into(),
+        }
     }
 
     /// Decodes a row that has passed [`digest_of`].
@@ -135,7 +141,8 @@ impl Content {
         let end = row.data.len().saturating_sub(CRC_BYTES);
         match row.data.first() {
             Some(&VERSION) if end >= HEADER_BYTES => {
-                Content::decode(row.data.slice(HEADER_BYTES..end)).map_err(|_| Fault::DamagedRow { position })
+                Content::decode(row.data.slice(HEADER_BYTES..end))
+                    .map_err(|_| Fault::DamagedRow { position })
             }
             Some(&version) if version > VERSION => Err(Fault::TooNew { position }),
             _ => Err(Fault::DamagedRow { position }),
@@ -146,12 +153,20 @@ impl Content {
 impl Batch {
     /// Returns the batch that a row with this data was made of, or `None` if the data is damaged.
     pub fn from_data(data: Bytes) -> Option<Batch> {
-        Some(Batch { digest: digest_of(&data)?, data })
+        Some(Batch {
+            digest: digest_of(&data)?,
+            data,
+        })
     }
 
     /// Returns a batch with one entry, for [`Database::reopen`](crate::Database::reopen). `author` is a random id.
     pub fn of_entry(author: u64, entry: Bytes) -> Batch {
-        Content { author, entries: vec![entry], ..Content::default() }.to_batch()
+        Content {
+            author,
+            entries: vec![entry],
+            ..Content::default()
+        }
+        .to_batch()
     }
 }
 

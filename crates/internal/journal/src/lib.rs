@@ -44,7 +44,8 @@ mod prefix;
 mod protocol;
 
 pub use database::{
-    Append, Batch, Call, Database, DatabaseError, ErrorKind, Exchange, Head, Heartbeat, Place, Response, Row, Snapshot,
+    Append, Batch, Call, Database, DatabaseError, ErrorKind, Exchange, Head, Heartbeat, Place,
+    Response, Row, Snapshot,
 };
 pub use format::{Label, PeerMessage, Summary};
 pub use prefix::{Fault, verify};

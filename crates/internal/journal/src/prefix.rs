@@ -10,7 +10,9 @@ pub enum Fault {
     #[error("the journal was replaced by another one")]
     Replaced(Label),
     /// The journal lacks rows that were confirmed. The member must [mark](crate::Database::mark_lost) it.
-    #[error("this member has applied row {known}, which the database doesn't have: its journal ends with row {end}")]
+    #[error(
+        "this member has applied row {known}, which the database doesn't have: its journal ends with row {end}"
+    )]
     Lost {
         /// Label of the journal.
         label: Label,
@@ -21,7 +23,9 @@ pub enum Fault {
     },
     /// The journal lacks rows, but only [bookkeeping](crate::Options::is_bookkeeping). The member must rebuild its
     /// cache.
-    #[error("the journal lacks rows that this member has applied, but none that clients could observe")]
+    #[error(
+        "the journal lacks rows that this member has applied, but none that clients could observe"
+    )]
     Diverged,
     /// The journal is marked as lost.
     #[error("a member has found that rows are missing")]
@@ -62,7 +66,11 @@ pub fn verify(label: Label, place: Place, response: &Response) -> Result<bool, F
         None => None,
     };
     match has_place {
-        Some(false) => Err(Fault::Lost { label: found, known: place.position, end: head.end.position }),
+        Some(false) => Err(Fault::Lost {
+            label: found,
+            known: place.position,
+            end: head.end.position,
+        }),
         _ if head.is_lost => Err(Fault::MarkedLost),
         _ => Ok(has_place.is_some()),
     }

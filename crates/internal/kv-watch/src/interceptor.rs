@@ -9,7 +9,8 @@ use http::{Extensions, HeaderMap, HeaderName};
 use parking_lot::Mutex;
 use stentor_mvcc::check;
 use stentor_node::{
-    Accounts, FAILOVER_TIME, Integrity, LeaderWatch, LocalState, Node, ProposeError, Reads, TokenError,
+    Accounts, FAILOVER_TIME, Integrity, LeaderWatch, LocalState, Node, ProposeError, Reads,
+    TokenError,
 };
 use stentor_proto::EtcdError;
 use stentor_proto::grpc::{Access, Learner, MethodKind, methods};
@@ -55,10 +56,18 @@ pub(crate) enum LeaderTimeout {
 impl LeaderTimeout {
     pub(crate) fn of(local: &LocalState, path: &str, headers: &HeaderMap) -> LeaderTimeout {
         // Our own client resumes its watches, so it loses nothing by trying another member early.
-        let agent = || headers.get(http::header::USER_AGENT).and_then(|agent| agent.to_str().ok()).unwrap_or_default();
+        let agent = || {
+            headers
+                .get(http::header::USER_AGENT)
+                .and_then(|agent| agent.to_str().ok())
+                .unwrap_or_default()
+        };
         if !asks_for_leader(headers) {
             LeaderTimeout::Unlimited
-        } else if local.is_on_journal() && path == "/etcdserverpb.Watch/Watch" && !agent().contains("stentor-client/") {
+        } else if local.is_on_journal()
+            && path == "/etcdserverpb.Watch/Watch"
+            && !agent().contains("stentor-client/")
+        {
             LeaderTimeout::Failover
         } else {
             LeaderTimeout::Election
@@ -68,7 +77,12 @@ impl LeaderTimeout {
 
 /// Returns the interceptor for all client calls. If `node` is a learner, it serves watches and serializable reads only
 /// with `learner_serves`. Large transactions beyond `max_txn_ops` aren't decoded.
-pub fn interceptor(node: &Node, learner_serves: bool, max_txn_ops: usize, metrics: Arc<ClientMetrics>) -> Interceptor {
+pub fn interceptor(
+    node: &Node,
+    learner_serves: bool,
+    max_txn_ops: usize,
+    metrics: Arc<ClientMetrics>,
+) -> Interceptor {
     let gate = Gate {
         reads: node.reads.clone(),
         accounts: node.accounts.clone(),
@@ -100,13 +114,22 @@ pub fn interceptor(node: &Node, learner_serves: bool, max_txn_ops: usize, metric
 ///
 /// # Errors
 /// Returns `TooManyOps` for a transaction that isn't worth decoding.
-fn decoded_bytes(CallInfo { path, message, .. }: CallInfo<'_>, max_ops: usize) -> Result<usize, EtcdError> {
+fn decoded_bytes(
+    CallInfo { path, message, .. }: CallInfo<'_>,
+    max_ops: usize,
+) -> Result<usize, EtcdError> {
     Ok(match path {
         "/etcdserverpb.KV/Txn" => {
-            let max_ops = if message.len() > ANONYMOUS_BYTES { max_ops } else { usize::MAX };
+            let max_ops = if message.len() > ANONYMOUS_BYTES {
+                max_ops
+            } else {
+                usize::MAX
+            };
             check::encoded_txn(message, max_ops)? * OPERATION_BYTES
         }
-        "/etcdserverpb.Cluster/MemberAdd" | "/etcdserverpb.Cluster/MemberUpdate" => message.len() * size_of::<String>(),
+        "/etcdserverpb.Cluster/MemberAdd" | "/etcdserverpb.Cluster/MemberUpdate" => {
+            message.len() * size_of::<String>()
+        }
         "/stentor.introspection.v1.Introspection/Watchers" => message.len() * size_of::<i32>(),
         _ => 0,
     })
@@ -122,8 +145,12 @@ pub fn caller(extensions: &Extensions) -> Caller {
 /// # Errors
 /// Returns an error if the version is not text.
 fn client_version(headers: &HeaderMap) -> Result<Option<&str>, EtcdError> {
-    let version = headers.get(CLIENT_VERSION).map(|version| std::str::from_utf8(version.as_bytes()));
-    version.transpose().map_err(|_| EtcdError::InvalidClientAPIVersion)
+    let version = headers
+        .get(CLIENT_VERSION)
+        .map(|version| std::str::from_utf8(version.as_bytes()));
+    version
+        .transpose()
+        .map_err(|_| EtcdError::InvalidClientAPIVersion)
 }
 
 /// Determines which methods the member can serve at the moment, and who may call them.
@@ -145,7 +172,9 @@ impl Gate {
     /// A member that lags behind may not know a new user, token or role yet. It then catches up and checks again.
     fn caller(&self, call: CallInfo<'_>) -> Result<Option<Caller>, Refusal> {
         let access = methods::find(call.path).map(|method| method.access);
-        let Some(access) = access.filter(|access| *access != Access::Public) else { return Ok(None) };
+        let Some(access) = access.filter(|access| *access != Access::Public) else {
+            return Ok(None);
+        };
         let view = self.local.view();
         if !view.auth().is_enabled() {
             return Ok(None);
@@ -163,7 +192,9 @@ impl Gate {
         };
         match view.authorize(&caller, &request) {
             Ok(()) => Ok(Some(caller)),
-            Err(refusal) if caller.user().is_none() && access != Access::ByService => Err(Status::from(refusal).into()),
+            Err(refusal) if caller.user().is_none() && access != Access::ByService => {
+                Err(Status::from(refusal).into())
+            }
             Err(refusal) => Err(self.retry(refusal)),
         }
     }
@@ -171,7 +202,10 @@ impl Gate {
     fn retry(&self, refusal: EtcdError) -> Refusal {
         let reads = self.reads.clone();
         // If this fails, the call is refused.
-        Refusal::Retry(refusal.into(), async move { drop(reads.catch_up().await) }.boxed())
+        Refusal::Retry(
+            refusal.into(),
+            async move { drop(reads.catch_up().await) }.boxed(),
+        )
     }
 
     /// # Errors
@@ -183,7 +217,9 @@ impl Gate {
             let (code, message) = Integrity::DISPUTE;
             return Err(Status::new(code, message));
         }
-        if !self.leader.has_current_lineage() || (asks_for_leader(headers) && !self.leader.has_leader()) {
+        if !self.leader.has_current_lineage()
+            || (asks_for_leader(headers) && !self.leader.has_leader())
+        {
             return Err(EtcdError::NoLeader.into());
         }
         if self.local.is_learner() && !learner_serves(path, self.learner_serves) {
@@ -198,9 +234,14 @@ impl Gate {
     fn lost(&self, CallInfo { path, headers, .. }: CallInfo<'_>) -> Interruption {
         let leader_timeout = LeaderTimeout::of(&self.local, path, headers);
         let survives_dispute = is_served_in_dispute(path);
-        let known = &mut self.interruptions.lock()[leader_timeout as usize][usize::from(survives_dispute)];
-        let pending = known.as_ref().and_then(WeakShared::upgrade).filter(|shared| shared.peek().is_none());
-        let shared = pending.unwrap_or_else(|| self.interruption(leader_timeout, survives_dispute).shared());
+        let known =
+            &mut self.interruptions.lock()[leader_timeout as usize][usize::from(survives_dispute)];
+        let pending = known
+            .as_ref()
+            .and_then(WeakShared::upgrade)
+            .filter(|shared| shared.peek().is_none());
+        let shared =
+            pending.unwrap_or_else(|| self.interruption(leader_timeout, survives_dispute).shared());
         *known = shared.downgrade();
         shared.boxed()
     }
@@ -279,14 +320,18 @@ pub fn user(accounts: &Accounts, call: CallInfo<'_>) -> Option<Arc<str>> {
 
 /// Returns the token of a call: the metadata `token`, or `authorization`, which the JSON gateway of etcd uses.
 fn token(headers: &HeaderMap) -> Option<&str> {
-    let token = headers.get("token").or_else(|| headers.get(http::header::AUTHORIZATION))?;
+    let token = headers
+        .get("token")
+        .or_else(|| headers.get(http::header::AUTHORIZATION))?;
     // A token that isn't text is invalid, rather than missing.
     let token = token.to_str().unwrap_or_default();
     Some(token.strip_prefix("Bearer ").unwrap_or(token))
 }
 
 fn asks_for_leader(headers: &HeaderMap) -> bool {
-    headers.get(HAS_LEADER).is_some_and(|value| value.as_bytes() == b"true")
+    headers
+        .get(HAS_LEADER)
+        .is_some_and(|value| value.as_bytes() == b"true")
 }
 
 #[cfg(test)]
@@ -298,11 +343,15 @@ mod tests {
     #[test]
     fn non_ascii_client_versions_are_refused() {
         let version = |bytes: &[u8]| {
-            let headers = HeaderMap::from_iter([(CLIENT_VERSION, HeaderValue::from_bytes(bytes).unwrap())]);
+            let headers =
+                HeaderMap::from_iter([(CLIENT_VERSION, HeaderValue::from_bytes(bytes).unwrap())]);
             client_version(&headers).map(|version| version.map(str::to_owned))
         };
         assert_eq!(version(b"3.\xff"), Err(EtcdError::InvalidClientAPIVersion));
-        assert_eq!(version("3.7 – or so".as_bytes()), Ok(Some("3.7 – or so".to_owned())));
+        assert_eq!(
+            version("3.7 – or so".as_bytes()),
+            Ok(Some("3.7 – or so".to_owned()))
+        );
         assert_eq!(client_version(&HeaderMap::new()), Ok(None));
     }
 
@@ -318,6 +367,12 @@ mod tests {
     #[test]
     fn a_lost_leader_has_etcds_error() {
         let (code, text) = NO_LEADER;
-        assert_eq!((code, text), (Status::from(EtcdError::NoLeader).code(), EtcdError::NoLeader.text()));
+        assert_eq!(
+            (code, text),
+            (
+                Status::from(EtcdError::NoLeader).code(),
+                EtcdError::NoLeader.text()
+            )
+        );
     }
 }

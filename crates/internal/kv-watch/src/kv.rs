@@ -8,7 +8,10 @@ use futures::{StreamExt as _, TryStreamExt as _};
 use prost::Message;
 use stentor_mvcc::internal::{Encoder, txn};
 use stentor_mvcc::{Error, check};
-use stentor_node::{Compactor, Consistency, Growth, LocalState, Reads, RequestKind, SMALL_BYTES, Writes, store_status};
+use stentor_node::{
+    Compactor, Consistency, Growth, LocalState, Reads, RequestKind, SMALL_BYTES, Writes,
+    store_status,
+};
 use stentor_proto::EtcdError;
 use stentor_proto::etcdserverpb::{
     CompactionRequest, CompactionResponse, DeleteRangeRequest, PutRequest, RangeRequest, TxnRequest,
@@ -35,8 +38,18 @@ pub struct KvService {
 
 impl KvService {
     /// Creates the service.
-    pub fn new(local: Arc<LocalState>, reads: Arc<Reads>, writes: Arc<Writes>, compactor: Arc<Compactor>) -> KvService {
-        KvService { local, reads, writes, compactor }
+    pub fn new(
+        local: Arc<LocalState>,
+        reads: Arc<Reads>,
+        writes: Arc<Writes>,
+        compactor: Arc<Compactor>,
+    ) -> KvService {
+        KvService {
+            local,
+            reads,
+            writes,
+            compactor,
+        }
     }
 
     /// Returns the routes of the methods.
@@ -46,7 +59,10 @@ impl KvService {
             ($name:ident) => {{
                 let kv = kv.clone();
                 post(async move |request| {
-                    raw::serve(request, async |caller, account, message| kv.$name(caller, account, message).await).await
+                    raw::serve(request, async |caller, account, message| {
+                        kv.$name(caller, account, message).await
+                    })
+                    .await
                 })
             }};
         }
@@ -59,11 +75,19 @@ impl KvService {
             .route("/etcdserverpb.KV/Compact", method!(compact))
     }
 
-    async fn range(&self, caller: Caller, account: MemoryAccount, request: RangeRequest) -> Result<Slices, Status> {
+    async fn range(
+        &self,
+        caller: Caller,
+        account: MemoryAccount,
+        request: RangeRequest,
+    ) -> Result<Slices, Status> {
         check::range(&request)?;
         self.local.metrics.mvcc.range.inc();
         let asked = Instant::now();
-        let view = self.reads.read(Consistency::from_serializable(request.serializable)).await?;
+        let view = self
+            .reads
+            .read(Consistency::from_serializable(request.serializable))
+            .await?;
         let begun = Instant::now();
         let evaluate = move |local: &LocalState, view: &View| {
             view.authorize(&caller, &Access::Range(&request))?;
@@ -71,8 +95,14 @@ impl KvService {
         };
         let response = self.read(account, view, evaluate).await;
         let ended = Instant::now();
-        self.local.metrics.requests.range_read(response.is_ok(), ended - begun);
-        self.local.metrics.requests.completed(RequestKind::Range, response.is_ok(), ended - asked);
+        self.local
+            .metrics
+            .requests
+            .range_read(response.is_ok(), ended - begun);
+        self.local
+            .metrics
+            .requests
+            .completed(RequestKind::Range, response.is_ok(), ended - asked);
         response
     }
 
@@ -85,12 +115,20 @@ impl KvService {
         check::range(&request)?;
         range_stream::check(&request)?;
         self.local.metrics.mvcc.range.inc();
-        let view = self.reads.read(Consistency::from_serializable(request.serializable)).await?;
+        let view = self
+            .reads
+            .read(Consistency::from_serializable(request.serializable))
+            .await?;
         view.authorize(&caller, &Access::Range(&request))?;
         range_stream::chunks(&self.local, self.responder(account), request, view).await
     }
 
-    async fn put(&self, caller: Caller, account: MemoryAccount, request: PutRequest) -> Result<Slices, Status> {
+    async fn put(
+        &self,
+        caller: Caller,
+        account: MemoryAccount,
+        request: PutRequest,
+    ) -> Result<Slices, Status> {
         self.write(&caller, account, Op::Put(request)).await
     }
 
@@ -104,10 +142,19 @@ impl KvService {
         self.write(&caller, account, Op::DeleteRange(request)).await
     }
 
-    async fn txn(&self, caller: Caller, account: MemoryAccount, request: TxnRequest) -> Result<Slices, Status> {
+    async fn txn(
+        &self,
+        caller: Caller,
+        account: MemoryAccount,
+        request: TxnRequest,
+    ) -> Result<Slices, Status> {
         self.writes.check_space(Growth::Txn(&request)).await?;
-        self.reads.inline(|| check::txn(&request, self.local.settings.max_txn_ops)).await?;
-        self.reads.authorize(&caller, &Access::Txn(&request)).await?;
+        self.reads
+            .inline(|| check::txn(&request, self.local.settings.max_txn_ops))
+            .await?;
+        self.reads
+            .authorize(&caller, &Access::Txn(&request))
+            .await?;
         if !txn::is_read_only(&request) {
             return self.write(&caller, account, Op::Txn(request)).await;
         }
@@ -117,16 +164,34 @@ impl KvService {
             view.authorize(&caller, &Access::Txn(&request))?;
             let response = view.txn_deferred(&request)?;
             local.metrics.count_txn(response.known());
-            Ok(Encoder::deferred(response, &local.header_without_revision()))
+            Ok(Encoder::deferred(
+                response,
+                &local.header_without_revision(),
+            ))
         };
-        let response = async { self.read(account, self.reads.read(consistency).await?, evaluate).await }.await;
-        self.local.metrics.requests.completed(RequestKind::ReadonlyTxn, response.is_ok(), begun.elapsed());
+        let response = async {
+            self.read(account, self.reads.read(consistency).await?, evaluate)
+                .await
+        }
+        .await;
+        self.local.metrics.requests.completed(
+            RequestKind::ReadonlyTxn,
+            response.is_ok(),
+            begun.elapsed(),
+        );
         response
     }
 
-    async fn compact(&self, caller: Caller, _: MemoryAccount, request: CompactionRequest) -> Result<Slices, Status> {
+    async fn compact(
+        &self,
+        caller: Caller,
+        _: MemoryAccount,
+        request: CompactionRequest,
+    ) -> Result<Slices, Status> {
         let revision = self.compactor.compact(&caller, request).await?;
-        let response = CompactionResponse { header: Some(self.local.header(revision)) };
+        let response = CompactionResponse {
+            header: Some(self.local.header(revision)),
+        };
         let mut framed = Vec::new();
         // A vector takes all data.
         let _ = framing::append(&mut framed, |to| response.encode(to));
@@ -134,7 +199,11 @@ impl KvService {
     }
 
     fn responder(&self, account: MemoryAccount) -> Responder {
-        Responder { store: self.local.store.clone(), reads: self.reads.clone(), account }
+        Responder {
+            store: self.local.store.clone(),
+            reads: self.reads.clone(),
+            account,
+        }
     }
 
     /// Evaluates a read, on a thread if that takes long, and responds.
@@ -152,22 +221,35 @@ impl KvService {
             None => {
                 let local = self.local.clone();
                 let evaluate = move || evaluate(&local, &local.view());
-                Box::pin(self.reads.admission().run(SMALL_BYTES, evaluate)).await?.map_err(store_status)?
+                Box::pin(self.reads.admission().run(SMALL_BYTES, evaluate))
+                    .await?
+                    .map_err(store_status)?
             }
         };
         self.responder(account).respond(encoder).await
     }
 
     /// Proposes a write, and responds.
-    async fn write(&self, caller: &Caller, account: MemoryAccount, op: Op) -> Result<Slices, Status> {
+    async fn write(
+        &self,
+        caller: &Caller,
+        account: MemoryAccount,
+        op: Op,
+    ) -> Result<Slices, Status> {
         let applied = self.writes.write(caller, op).await?;
-        let encoder = applied.encode(&self.local.header_without_revision()).map_err(store_status)?;
+        let encoder = applied
+            .encode(&self.local.header_without_revision())
+            .map_err(store_status)?;
         let after_write = |status: Status| match status.code() {
             // The client has stalled, or gRPC can't carry the response. This code would imply that nothing was written.
             Code::ResourceExhausted => EtcdError::Timeout.into(),
             _ => status,
         };
-        let slices = self.responder(account).respond(encoder).await.map_err(after_write)?;
+        let slices = self
+            .responder(account)
+            .respond(encoder)
+            .await
+            .map_err(after_write)?;
         Ok(slices.map_err(after_write).boxed())
     }
 }

@@ -26,4 +26,6 @@ pub mod failpoints;
 pub use interceptor::{caller, interceptor, user};
 pub use kv::KvService;
 pub use metrics::ClientMetrics;
-pub use watch::{ClientAuthority, StreamLabel, WatchAudit, WatchService, WatchSettings, wake_streams};
+pub use watch::{
+    ClientAuthority, StreamLabel, WatchAudit, WatchService, WatchSettings, wake_streams,
+};

@@ -30,13 +30,22 @@ struct Client {
 impl ClientMetrics {
     /// Creates and registers the metric.
     pub fn new(registry: &mut Registry) -> ClientMetrics {
-        let family = registry.add("etcd_server_client_requests", "Number of requests by API version of the client");
-        ClientMetrics { family, known: RwLock::default() }
+        let family = registry.add(
+            "etcd_server_client_requests",
+            "Number of requests by API version of the client",
+        );
+        ClientMetrics {
+            family,
+            known: RwLock::default(),
+        }
     }
 
     /// Counts a request. `version` is the version that the client has sent.
     pub fn received(&self, kind: MethodKind, version: Option<&str>) {
-        let version = version.map_or("unknown", |version| if is_version(version) { version } else { OTHER });
+        let version = version.map_or(
+            "unknown",
+            |version| if is_version(version) { version } else { OTHER },
+        );
         {
             let known = self.known.read();
             let is_full = known.len() >= MAX_CLIENT_VERSIONS;
@@ -45,14 +54,25 @@ impl ClientMetrics {
             }
         }
         let mut known = self.known.write();
-        let version = if known.len() < MAX_CLIENT_VERSIONS { version } else { OTHER };
+        let version = if known.len() < MAX_CLIENT_VERSIONS {
+            version
+        } else {
+            OTHER
+        };
         // The version may have been added by another request in the meantime.
         if !count_known(&known, kind, version) {
             let counter = |kind: &str| {
-                let labels = [("type", kind.to_owned()), ("client_api_version", version.to_owned())];
+                let labels = [
+                    ("type", kind.to_owned()),
+                    ("client_api_version", version.to_owned()),
+                ];
                 self.family.get_or_create_owned(&labels)
             };
-            known.push(Client { version: version.to_owned(), unary: counter("unary"), streams: counter("stream") });
+            known.push(Client {
+                version: version.to_owned(),
+                unary: counter("unary"),
+                streams: counter("stream"),
+            });
             count_known(&known, kind, version);
         }
     }
@@ -60,13 +80,22 @@ impl ClientMetrics {
 
 /// Returns whether the text is a version like "3.7.0".
 fn is_version(text: &str) -> bool {
-    text.len() <= 32 && text.bytes().all(|byte| byte.is_ascii_alphanumeric() || b".+-".contains(&byte))
+    text.len() <= 32
+        && text
+            .bytes()
+            .all(|byte| byte.is_ascii_alphanumeric() || b".+-".contains(&byte))
 }
 
 /// Counts a request if the version of its client is known already. Returns whether it is.
 fn count_known(known: &[Client], kind: MethodKind, version: &str) -> bool {
-    let Some(client) = known.iter().find(|client| client.version == version) else { return false };
-    let counter = if kind == MethodKind::Unary { &client.unary } else { &client.streams };
+    let Some(client) = known.iter().find(|client| client.version == version) else {
+        return false;
+    };
+    let counter = if kind == MethodKind::Unary {
+        &client.unary
+    } else {
+        &client.streams
+    };
     counter.inc();
     true
 }
@@ -89,9 +118,18 @@ mod tests {
         let mut text = String::new();
         encode(&mut text, &registry).unwrap();
         let has = |line: &str| text.lines().any(|found| found == line);
-        assert!(has(r#"etcd_server_client_requests_total{type="stream",client_api_version="3.7"} 1"#), "{text}");
-        assert!(has(r#"etcd_server_client_requests_total{type="unary",client_api_version="other"} 81"#), "{text}");
-        let series = text.lines().filter(|line| line.starts_with("etcd_server_client_requests_total{")).count();
+        assert!(
+            has(r#"etcd_server_client_requests_total{type="stream",client_api_version="3.7"} 1"#),
+            "{text}"
+        );
+        assert!(
+            has(r#"etcd_server_client_requests_total{type="unary",client_api_version="other"} 81"#),
+            "{text}"
+        );
+        let series = text
+            .lines()
+            .filter(|line| line.starts_with("etcd_server_client_requests_total{"))
+            .count();
         assert_eq!(series, 2 * (MAX_CLIENT_VERSIONS + 1));
     }
 }

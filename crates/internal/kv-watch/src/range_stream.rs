@@ -24,7 +24,11 @@ const RESPONSE_FIELD: u32 = 1;
 
 /// Refuses ranges that can't be streamed in key order.
 pub(super) fn check(request: &RangeRequest) -> Result<(), Status> {
-    let refuse = |what| Err(Status::unimplemented(format!("RangeStream does not support {what}")));
+    let refuse = |what| {
+        Err(Status::unimplemented(format!(
+            "RangeStream does not support {what}"
+        )))
+    };
     // A target without an order means ascending.
     if request.sort_order() == SortOrder::Descend || request.sort_target() != SortTarget::Key {
         refuse("custom sort orders")
@@ -50,9 +54,16 @@ pub(super) async fn chunks(
     if rest.revision <= 0 {
         rest.revision = view.revision().get();
     }
-    let counted = RangeRequest { count_only: true, ..rest.clone() };
+    let counted = RangeRequest {
+        count_only: true,
+        ..rest.clone()
+    };
     // This also checks whether the revision can be read. At an old one, it may have to visit every key.
-    let counted = responder.reads.admission().run(SMALL_BYTES, move || view.range(&counted)).await?;
+    let counted = responder
+        .reads
+        .admission()
+        .run(SMALL_BYTES, move || view.range(&counted))
+        .await?;
     let count = counted.map_err(store_status)?.count;
     let max_bytes = local.settings.max_request_bytes;
     let mut left = if rest.limit > 0 { rest.limit } else { i64::MAX };

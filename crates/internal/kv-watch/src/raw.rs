@@ -50,7 +50,10 @@ pub(crate) fn respond(
         Ok(body) => {
             let mut response = Response::new(Body::new(body));
             let headers = response.headers_mut();
-            headers.insert(http::header::CONTENT_TYPE, HeaderValue::from_static("application/grpc"));
+            headers.insert(
+                http::header::CONTENT_TYPE,
+                HeaderValue::from_static("application/grpc"),
+            );
             response
         }
         Err(status) => status.into_http(),
@@ -61,15 +64,20 @@ pub(crate) fn respond(
 async fn read_message<M: Message + Default>(mut body: Body) -> Result<M, Status> {
     let mut framed = Bytes::new();
     while let Some(frame) = body.frame().await {
-        framed = frame.map_err(|error| interrupted(error.into()))?.into_data().unwrap_or(framed);
+        framed = frame
+            .map_err(|error| interrupted(error.into()))?
+            .into_data()
+            .unwrap_or(framed);
     }
     take_message(&mut framed)
 }
 
 /// Removes the first of some framed messages, and decodes it.
 pub(crate) fn take_message<M: Message + Default>(messages: &mut Bytes) -> Result<M, Status> {
-    let framed = framing::split_first(messages).ok_or_else(|| Status::internal("the request has no message"))?;
-    M::decode(framing::unframe(framed)).map_err(|e| Status::internal(format!("the request can't be read: {e}")))
+    let framed = framing::split_first(messages)
+        .ok_or_else(|| Status::internal("the request has no message"))?;
+    M::decode(framing::unframe(framed))
+        .map_err(|e| Status::internal(format!("the request can't be read: {e}")))
 }
 
 /// Returns the frame that ends a call, with an error or successfully.
@@ -77,7 +85,10 @@ pub(crate) fn trailers(status: Option<Status>) -> Frame<Bytes> {
     let mut trailers = HeaderMap::new();
     match status {
         None => {
-            trailers.insert(const { HeaderName::from_static("grpc-status") }, HeaderValue::from_static("0"));
+            trailers.insert(
+                const { HeaderName::from_static("grpc-status") },
+                HeaderValue::from_static("0"),
+            );
         }
         // This can't fail, since all statuses of the server are valid headers.
         Some(status) => drop(status.add_header(&mut trailers)),

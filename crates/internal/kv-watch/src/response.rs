@@ -49,8 +49,15 @@ pub(crate) fn unless_too_long<T>(read: Result<T, Error>) -> Result<Option<T>, St
 
 /// Returns the prefix of a message, which stores its length in 32 bits.
 fn prefix(length: u64) -> Result<[u8; PREFIX_BYTES], Status> {
-    let too_large = || format!("grpc: the response exceeds the maximum message size ({} bytes)", u32::MAX);
-    u32::try_from(length).map(Prefix::encode).map_err(|_| Status::resource_exhausted(too_large()))
+    let too_large = || {
+        format!(
+            "grpc: the response exceeds the maximum message size ({} bytes)",
+            u32::MAX
+        )
+    };
+    u32::try_from(length)
+        .map(Prefix::encode)
+        .map_err(|_| Status::resource_exhausted(too_large()))
 }
 
 impl Responder {
@@ -59,11 +66,16 @@ impl Responder {
         let mut estimate = 0;
         let try_small = || {
             estimate = encoder.estimate();
-            if estimate <= SMALL_BYTES { encoder.measure(SMALL_BYTES as usize) } else { Ok(()) }
+            if estimate <= SMALL_BYTES {
+                encoder.measure(SMALL_BYTES as usize)
+            } else {
+                Ok(())
+            }
         };
         unless_too_long(self.reads.inline(try_small).await)?;
         let length = encoder.remaining();
-        if encoder.is_measured() && (length <= TINY_BYTES as u64 || length <= SMALL_BYTES && !self.account.must_wait())
+        if encoder.is_measured()
+            && (length <= TINY_BYTES as u64 || length <= SMALL_BYTES && !self.account.must_wait())
         {
             // Send a small response as one frame, since the transport charges only the frames that it has been given.
             let mut whole = Vec::with_capacity(PREFIX_BYTES + length as usize);
@@ -80,14 +92,21 @@ impl Responder {
     pub(crate) async fn respond_with(self, held: Held, estimate: u64) -> Result<Slices, Status> {
         let large = Large::new(held, self);
         loop {
-            let (is_measured, length) = large.with(|held| (held.encoder.is_measured(), held.encoder.remaining()))?;
+            let (is_measured, length) =
+                large.with(|held| (held.encoder.is_measured(), held.encoder.remaining()))?;
             let prefix = prefix(length)?;
             if is_measured {
                 return Ok(large.send(prefix));
             }
             let cost = estimate.max(length).max(SMALL_BYTES);
-            let step_bytes = if cost < MEDIUM_BYTES { MEDIUM_BYTES as usize } else { usize::MAX };
-            large.read(cost, move |held| held.measure(step_bytes)).await?;
+            let step_bytes = if cost < MEDIUM_BYTES {
+                MEDIUM_BYTES as usize
+            } else {
+                usize::MAX
+            };
+            large
+                .read(cost, move |held| held.measure(step_bytes))
+                .await?;
         }
     }
 }
@@ -102,14 +121,21 @@ pub(crate) struct Held {
 
 impl Held {
     pub(crate) fn new(encoder: Encoder, reads: &Reads) -> Held {
-        let mut held = Held { encoder, share: reads.admission().share(), is_queued: false };
+        let mut held = Held {
+            encoder,
+            share: reads.admission().share(),
+            is_queued: false,
+        };
         held.shrink_to(held.limit());
         held
     }
 
     /// Returns the size up to which the response may stay in memory as a whole, and is therefore read only once.
     fn limit(&self) -> usize {
-        self.share.whole_bytes().max(self.share.piece_bytes()).max(TINY_BYTES)
+        self.share
+            .whole_bytes()
+            .max(self.share.piece_bytes())
+            .max(TINY_BYTES)
     }
 
     fn shrink_to(&mut self, bytes: usize) {
@@ -120,7 +146,9 @@ impl Held {
 
     fn measure(&mut self, step_bytes: usize) -> Result<(), Error> {
         let limit = self.limit();
-        let room = limit.saturating_sub(self.encoder.memory_bytes()).clamp(SMALL_BYTES as usize, step_bytes);
+        let room = limit
+            .saturating_sub(self.encoder.memory_bytes())
+            .clamp(SMALL_BYTES as usize, step_bytes);
         self.share.set(self.encoder.memory_bytes() + room);
         self.encoder.measure(room)?;
         self.shrink_to(limit);
@@ -129,7 +157,10 @@ impl Held {
 
     /// Returns the number of bytes to read in one step of the second pass.
     fn piece_bytes(&self) -> usize {
-        self.share.piece_bytes().max(SLICE_BYTES).min(2 * self.encoder.remaining() as usize)
+        self.share
+            .piece_bytes()
+            .max(SLICE_BYTES)
+            .min(2 * self.encoder.remaining() as usize)
     }
 
     fn read_ahead(&mut self) -> Result<(), Error> {
@@ -167,12 +198,25 @@ impl Large {
     fn new(held: Held, responder: Responder) -> Large {
         let held = Arc::new(Mutex::new(Ok(held)));
         let progress = WorkAccount::progress();
-        let watchdog = tokio::spawn(watchdog(Arc::downgrade(&held), responder.store.clone(), progress.clone()));
-        Large { held, responder, progress, _watchdog: AbortOnDropHandle::new(watchdog) }
+        let watchdog = tokio::spawn(watchdog(
+            Arc::downgrade(&held),
+            responder.store.clone(),
+            progress.clone(),
+        ));
+        Large {
+            held,
+            responder,
+            progress,
+            _watchdog: AbortOnDropHandle::new(watchdog),
+        }
     }
 
     fn with<T>(&self, call: impl FnOnce(&mut Held) -> T) -> Result<T, Status> {
-        self.held.lock().as_mut().map(call).map_err(|reason| Status::resource_exhausted(*reason))
+        self.held
+            .lock()
+            .as_mut()
+            .map(call)
+            .map_err(|reason| Status::resource_exhausted(*reason))
     }
 
     /// Runs a step on a thread, in its turn.
@@ -185,14 +229,21 @@ impl Large {
         let held = self.held.clone();
         let store = self.responder.store.clone();
         let read = move || {
-            let Ok(held) = &mut *held.lock() else { return Ok(()) };
+            let Ok(held) = &mut *held.lock() else {
+                return Ok(());
+            };
             held.is_queued = false;
             step(held)?;
             // The watchdog may never find a busy response unlocked.
             held.encoder.follow(&store.view());
             Ok(())
         };
-        self.responder.reads.admission().run(cost, read).await?.map_err(store_status)
+        self.responder
+            .reads
+            .admission()
+            .run(cost, read)
+            .await?
+            .map_err(store_status)
     }
 
     fn send(self, prefix: [u8; PREFIX_BYTES]) -> Slices {
@@ -214,7 +265,11 @@ impl Large {
 }
 
 /// Keeps a response from holding an old state of the store, and drops it if its client has stalled.
-async fn watchdog(held: Weak<Mutex<Result<Held, &'static str>>>, store: Arc<Store>, progress: Arc<AtomicUsize>) {
+async fn watchdog(
+    held: Weak<Mutex<Result<Held, &'static str>>>,
+    store: Arc<Store>,
+    progress: Arc<AtomicUsize>,
+) {
     // Counts checks instead of time, so that a pause of the server doesn't count as a stall of its clients.
     let mut stalled = 0;
     let mut outdated = 0;
@@ -226,9 +281,18 @@ async fn watchdog(held: Weak<Mutex<Result<Held, &'static str>>>, store: Arc<Stor
             progress.fetch_add(1, Relaxed);
             continue;
         };
-        let Ok(Held { encoder, is_queued, .. }) = &mut *state else { return };
+        let Ok(Held {
+            encoder, is_queued, ..
+        }) = &mut *state
+        else {
+            return;
+        };
         progress.fetch_add(usize::from(*is_queued), Relaxed);
-        stalled = if progress.load(Relaxed) == before { stalled + 1 } else { 0 };
+        stalled = if progress.load(Relaxed) == before {
+            stalled + 1
+        } else {
+            0
+        };
         outdated += u64::from(!encoder.follow(&store.view()));
         if stalled >= STALL_TIME.as_secs() {
             *state = Err("stentor: the client has stopped reading the response");
@@ -245,6 +309,9 @@ mod tests {
     #[test]
     fn responses_above_the_message_limit_are_refused() {
         assert_eq!(prefix(u32::MAX.into()).unwrap(), [0, 255, 255, 255, 255]);
-        assert_eq!(prefix(1 << 32).unwrap_err().code(), tonic::Code::ResourceExhausted);
+        assert_eq!(
+            prefix(1 << 32).unwrap_err().code(),
+            tonic::Code::ResourceExhausted
+        );
     }
 }

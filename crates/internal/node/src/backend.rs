@@ -13,7 +13,8 @@ use stentor_proto::EtcdError;
 use stentor_proto::peerpb::peer_call::Request;
 use stentor_proto::peerpb::peer_reply::Response;
 use stentor_proto::peerpb::{
-    Clocks, Empty, HashKvRequest, HashKvResponse, LeaseIds, MembersRequest, MembersResponse, ProgressResponse,
+    Clocks, Empty, HashKvRequest, HashKvResponse, LeaseIds, MembersRequest, MembersResponse,
+    ProgressResponse,
 };
 use tokio::time::Instant;
 use tonic::Status;
@@ -102,16 +103,27 @@ impl dyn Backend {
 
     /// Asks the leader to renew leases. Returns the full TTL of each in seconds, or 0 if it doesn't exist.
     pub(crate) async fn renew_leases(&self, leader: u64, ids: &[i64]) -> Result<Vec<i64>, Status> {
-        match self.call(leader, Request::RenewLeases(LeaseIds { ids: ids.to_vec() })).await? {
-            Response::RenewLeases(response) if response.ttls.len() == ids.len() => Ok(response.ttls),
+        match self
+            .call(leader, Request::RenewLeases(LeaseIds { ids: ids.to_vec() }))
+            .await?
+        {
+            Response::RenewLeases(response) if response.ttls.len() == ids.len() => {
+                Ok(response.ttls)
+            }
             _ => Err(unexpected_response()),
         }
     }
 
     /// Asks the leader how long a lease has left; `None` if it doesn't exist.
-    pub(crate) async fn lease_time_left(&self, of: u64, id: i64) -> Result<Option<Duration>, Status> {
+    pub(crate) async fn lease_time_left(
+        &self,
+        of: u64,
+        id: i64,
+    ) -> Result<Option<Duration>, Status> {
         match self.call(of, Request::LeaseTimeLeft(id)).await? {
-            Response::LeaseTimeLeft(milliseconds) => Ok(u64::try_from(milliseconds).ok().map(Duration::from_millis)),
+            Response::LeaseTimeLeft(milliseconds) => {
+                Ok(u64::try_from(milliseconds).ok().map(Duration::from_millis))
+            }
             _ => Err(unexpected_response()),
         }
     }
@@ -126,8 +138,16 @@ impl dyn Backend {
 
     /// Asks another member to hash its data up to `revision`, after it has applied the given entry. Revision 0 stands
     /// for all acknowledged writes.
-    pub(crate) async fn hash_report(&self, of: u64, revision: i64, applied: u64) -> Result<HashKvResponse, Status> {
-        match self.call(of, Request::HashKv(HashKvRequest { revision, applied })).await? {
+    pub(crate) async fn hash_report(
+        &self,
+        of: u64,
+        revision: i64,
+        applied: u64,
+    ) -> Result<HashKvResponse, Status> {
+        match self
+            .call(of, Request::HashKv(HashKvRequest { revision, applied }))
+            .await?
+        {
             Response::HashKv(response) => Ok(response),
             _ => Err(unexpected_response()),
         }
@@ -135,7 +155,9 @@ impl dyn Backend {
 
     /// Tells another member that its hash differs from that of the majority.
     pub(crate) async fn suspect(&self, member: u64) -> Result<(), Status> {
-        self.call(member, Request::Suspect(Empty {})).await.map(drop)
+        self.call(member, Request::Suspect(Empty {}))
+            .await
+            .map(drop)
     }
 
     /// Asks another member for its running checksum after a log entry.

@@ -33,9 +33,14 @@ impl Effect<'_> {
     /// Returns the effect of an operation that has succeeded. Writes of keys have none: watchers observe the store.
     pub(crate) fn of(op: &Op) -> Option<Effect<'_>> {
         match op {
-            Op::LeaseGrant(grant) => Some(Effect::LeaseGranted { id: grant.id, ttl_seconds: grant.ttl }),
+            Op::LeaseGrant(grant) => Some(Effect::LeaseGranted {
+                id: grant.id,
+                ttl_seconds: grant.ttl,
+            }),
             Op::LeaseRevoke(revoke) => Some(Effect::LeaseRevoked { id: revoke.id }),
-            Op::Auth(AuthChange { change: Some(Change::Login(login)) }) => Some(Effect::LoggedIn(login)),
+            Op::Auth(AuthChange {
+                change: Some(Change::Login(login)),
+            }) => Some(Effect::LoggedIn(login)),
             Op::Auth(_) => Some(Effect::AccountsChanged),
             Op::Member(_) => Some(Effect::MembersChanged),
             Op::Compact(_) => Some(Effect::Compacted),
@@ -66,7 +71,10 @@ pub(crate) struct Signal {
 
 impl Signal {
     pub(crate) fn new(is_relevant: fn(Effect<'_>) -> bool) -> Signal {
-        Signal { is_relevant, changed: watch::Sender::default() }
+        Signal {
+            is_relevant,
+            changed: watch::Sender::default(),
+        }
     }
 
     /// Returns a receiver that is notified of later effects. It is closed when the signal is dropped.

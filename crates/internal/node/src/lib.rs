@@ -65,15 +65,16 @@ pub mod journal {
 }
 
 pub use admission::{
-    Backpressure, Delivery, FADE, FairThreads, Growth, Lateness, MAX_BACKLOG_BYTES, MEDIUM_BYTES, ReadAdmission,
-    SMALL_BYTES, Share, TICK,
+    Backpressure, Delivery, FADE, FairThreads, Growth, Lateness, MAX_BACKLOG_BYTES, MEDIUM_BYTES,
+    ReadAdmission, SMALL_BYTES, Share, TICK,
 };
 pub use auth::{Accounts, Attempt, KeyError, LoginClient, LoginThrottle, Outcome, TokenError};
 #[cfg(feature = "jwt")]
 pub use auth::{Jwt, JwtError};
 pub use cluster::{
-    BEFORE_FIRST, JoinError, Joined, KeptLog, Rejoin, RejoinError, Remembered, RestoredError, begin_restored,
-    create_or_join, ensure_cluster, ensure_new, ensure_no_majority, join, without_data,
+    BEFORE_FIRST, JoinError, Joined, KeptLog, Rejoin, RejoinError, Remembered, RestoredError,
+    begin_restored, create_or_join, ensure_cluster, ensure_new, ensure_no_majority, join,
+    without_data,
 };
 pub use environment::{DialFuture, Dialer, Environment, PeerIo, Stopping, Target, Worker, Workers};
 pub use error::{Damage, Halt, ProposeError};
@@ -85,8 +86,9 @@ pub use local::{LocalState, SourceStatus};
 pub use maintenance::{Maintenance, Snapshot};
 pub use membership::{MAX_ASK_BYTES, MemberProgress, Membership, QueryHandler};
 pub use metrics::{
-    CorruptionMetrics, DiskMetrics, FollowerMetrics, Handles, LeaseMetrics, LoginMetrics, Metrics, MvccMetrics,
-    NetworkMetrics, PeerLabel, PeersLabels, RequestKind, RequestMetrics, ServerMetrics,
+    CorruptionMetrics, DiskMetrics, FollowerMetrics, Handles, LeaseMetrics, LoginMetrics, Metrics,
+    MvccMetrics, NetworkMetrics, PeerLabel, PeersLabels, RequestKind, RequestMetrics,
+    ServerMetrics,
 };
 pub use node::Node;
 pub use open::{StartError, diagnose};

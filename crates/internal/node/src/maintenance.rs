@@ -48,7 +48,10 @@ impl Snapshot {
     ///
     /// # Errors
     /// Returns an error if the store can't be read, and `Stopped` if the member is stopping.
-    pub fn next_chunk(self, max_bytes: usize) -> BoxFuture<'static, Result<(Snapshot, Option<Bytes>), Error>> {
+    pub fn next_chunk(
+        self,
+        max_bytes: usize,
+    ) -> BoxFuture<'static, Result<(Snapshot, Option<Bytes>), Error>> {
         Box::pin(async move {
             let threads = self.threads.clone();
             let workers = self.local.environment.workers;
@@ -59,8 +62,12 @@ impl Snapshot {
     }
 
     fn read(&mut self, max_bytes: usize) -> Result<Option<Bytes>, Error> {
-        let (Some(chunk), Some(trailer)) = (self.reader.next_chunk(max_bytes)?, &mut self.trailer) else {
-            return Ok(self.trailer.take().map(|trailer| Bytes::copy_from_slice(&trailer.finish())));
+        let (Some(chunk), Some(trailer)) = (self.reader.next_chunk(max_bytes)?, &mut self.trailer)
+        else {
+            return Ok(self
+                .trailer
+                .take()
+                .map(|trailer| Bytes::copy_from_slice(&trailer.finish())));
         };
         for piece in chunk.chunks(HASHED_AT_ONCE) {
             // Writers may be waiting for this CPU.
@@ -72,7 +79,11 @@ impl Snapshot {
 
     /// Records that the snapshot was sent completely.
     pub fn sent(self) {
-        self.local.metrics.disk.backend_snapshot_duration.observe(self.begun.elapsed().as_secs_f64());
+        self.local
+            .metrics
+            .disk
+            .backend_snapshot_duration
+            .observe(self.begun.elapsed().as_secs_f64());
     }
 }
 
@@ -120,11 +131,18 @@ impl Maintenance {
     /// Returns an error if the store can't be read, and `Stopped` if the member is stopping.
     pub(crate) async fn hash_report(&self, at: i64) -> Result<HashKvResponse, Error> {
         let (hash, compacted) = match self.hash(Hashed::History(Revision::new(at))).await {
-            Ok(KvHash { hash, compacted, .. }) => (Some(hash), compacted),
-            Err(Error::Refused(EtcdError::Compacted | EtcdError::FutureRev)) => (None, self.local.view().compacted()),
+            Ok(KvHash {
+                hash, compacted, ..
+            }) => (Some(hash), compacted),
+            Err(Error::Refused(EtcdError::Compacted | EtcdError::FutureRev)) => {
+                (None, self.local.view().compacted())
+            }
             Err(error) => return Err(error),
         };
-        Ok(HashKvResponse { hash, compact_revision: compacted.map_or(-1, Revision::get) })
+        Ok(HashKvResponse {
+            hash,
+            compact_revision: compacted.map_or(-1, Revision::get),
+        })
     }
 
     /// Computes a hash, unless the future is dropped. A client that gives up and tries again would otherwise occupy all
@@ -132,7 +150,11 @@ impl Maintenance {
     async fn hash(&self, hashed: Hashed) -> Result<KvHash, Error> {
         let store = self.local.store.clone();
         let metrics = &self.local.metrics.mvcc;
-        let histogram = if hashed == Hashed::Engine { &metrics.hash_duration } else { &metrics.hash_rev_duration };
+        let histogram = if hashed == Hashed::Engine {
+            &metrics.hash_duration
+        } else {
+            &metrics.hash_rev_duration
+        };
         let histogram = histogram.clone();
         let caller = Arc::new(());
         let waiting = Arc::downgrade(&caller);
@@ -143,7 +165,9 @@ impl Maintenance {
             hash_while(&view, hashed, &|| waiting.strong_count() > 0)
                 .inspect(|_| histogram.observe(begun.elapsed().as_secs_f64()))
         };
-        self.hashes.run(self.local.environment.workers, hash).await?
+        self.hashes
+            .run(self.local.environment.workers, hash)
+            .await?
     }
 
     /// Starts a snapshot of the store, which records `version` as its origin.
@@ -155,8 +179,17 @@ impl Maintenance {
             let begun = Instant::now();
             let local = self.local.clone();
             let store = local.store.clone();
-            let reader = self.snapshots.run(local.environment.workers, move || store.snapshot(version)).await??;
-            Ok(Snapshot { reader, trailer: Some(Trailer::default()), threads: self.snapshots.clone(), local, begun })
+            let reader = self
+                .snapshots
+                .run(local.environment.workers, move || store.snapshot(version))
+                .await??;
+            Ok(Snapshot {
+                reader,
+                trailer: Some(Trailer::default()),
+                threads: self.snapshots.clone(),
+                local,
+                begun,
+            })
         })
     }
 
@@ -174,10 +207,16 @@ impl Maintenance {
                 info!("defragmentation started");
                 local.store.defragment()?;
                 info!("defragmentation finished");
-                local.metrics.disk.backend_defrag_duration.observe(begun.elapsed().as_secs_f64());
+                local
+                    .metrics
+                    .disk
+                    .backend_defrag_duration
+                    .observe(begun.elapsed().as_secs_f64());
                 Ok(())
             };
-            self.defragmentations.run(self.local.environment.workers, defragment).await?
+            self.defragmentations
+                .run(self.local.environment.workers, defragment)
+                .await?
         })
     }
 }
@@ -195,13 +234,30 @@ mod tests {
 
     fn maintenance(stop: &CancellationToken) -> Arc<Maintenance> {
         let storage = Disks::new().storage().unwrap();
-        let environment = Environment { workers: Workers::Tasks, ..Environment::system() };
-        Node::start(storage, &Settings::default(), environment, metrics().1, None, stop).unwrap().0.maintenance.clone()
+        let environment = Environment {
+            workers: Workers::Tasks,
+            ..Environment::system()
+        };
+        Node::start(
+            storage,
+            &Settings::default(),
+            environment,
+            metrics().1,
+            None,
+            stop,
+        )
+        .unwrap()
+        .0
+        .maintenance
+        .clone()
     }
 
     /// Returns whether a call still waits after a minute. Otherwise it must succeed.
     async fn waits<T>(call: impl Future<Output = Result<T, Error>>) -> bool {
-        tokio::time::timeout(std::time::Duration::from_secs(60), call).await.map(Result::unwrap).is_err()
+        tokio::time::timeout(std::time::Duration::from_secs(60), call)
+            .await
+            .map(Result::unwrap)
+            .is_err()
     }
 
     #[tokio::test(start_paused = true)]
@@ -223,7 +279,10 @@ mod tests {
         let hashing = maintenance.hashes.occupy().await;
         assert!(waits(maintenance.hash_kv(0)).await);
         assert!(waits(maintenance.hash_engine()).await);
-        assert!(!waits(maintenance.snapshot("test")).await, "snapshots have their own limit");
+        assert!(
+            !waits(maintenance.snapshot("test")).await,
+            "snapshots have their own limit"
+        );
         drop(hashing);
         assert!(!waits(maintenance.hash_kv(0)).await);
 

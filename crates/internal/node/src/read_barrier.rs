@@ -44,7 +44,10 @@ impl Barrier {
         if self.is_alone() {
             return Ok(());
         }
-        let passed = timeout(self.time_limit, self.pass_eventually()).await.map_err(|_| EtcdError::Timeout).flatten();
+        let passed = timeout(self.time_limit, self.pass_eventually())
+            .await
+            .map_err(|_| EtcdError::Timeout)
+            .flatten();
         if let Err(error) = passed {
             match error {
                 EtcdError::Timeout => self.metrics.server.slow_read_indexes.inc(),
@@ -63,7 +66,10 @@ impl Barrier {
             return Ok(());
         }
         let (waiter, passed) = oneshot::channel();
-        self.queue.send(waiter).await.map_err(|_| EtcdError::Stopped)?;
+        self.queue
+            .send(waiter)
+            .await
+            .map_err(|_| EtcdError::Stopped)?;
         passed.await.map_err(|_| EtcdError::Stopped)
     }
 
@@ -102,8 +108,20 @@ impl Reads {
 pub(crate) fn channel(time_limit: Duration, metrics: Metrics) -> (Reads, Barrier) {
     let (sender, queue) = mpsc::channel(QUEUE);
     let alone = Arc::new(AtomicBool::new(false));
-    let barrier = Barrier { alone: alone.clone(), queue: sender, time_limit, metrics };
-    (Reads { alone, queue, rounds: Rounds::new() }, barrier)
+    let barrier = Barrier {
+        alone: alone.clone(),
+        queue: sender,
+        time_limit,
+        metrics,
+    };
+    (
+        Reads {
+            alone,
+            queue,
+            rounds: Rounds::new(),
+        },
+        barrier,
+    )
 }
 
 /// Groups linearizable reads into rounds, each of which asks the leader once for the commit index. Generic, so that
@@ -130,7 +148,12 @@ struct Round<R> {
 
 impl<R> Rounds<R> {
     pub(crate) fn new() -> Rounds<R> {
-        Rounds { waiting: Vec::new(), asked: None, last: 0, known: BTreeMap::new() }
+        Rounds {
+            waiting: Vec::new(),
+            asked: None,
+            last: 0,
+            known: BTreeMap::new(),
+        }
     }
 
     /// Adds a read to the next round.
@@ -154,7 +177,12 @@ impl<R> Rounds<R> {
         // Each round has a new number, so that a late response to an abandoned one can't serve later reads.
         self.last += 1;
         let reads = std::mem::take(&mut self.waiting);
-        self.asked = Some(Round { number: self.last, reads, ticks: 0, is_lost: false });
+        self.asked = Some(Round {
+            number: self.last,
+            reads,
+            ticks: 0,
+            is_lost: false,
+        });
         Some(self.last)
     }
 
@@ -194,7 +222,10 @@ impl<R> Rounds<R> {
     /// Removes and returns the reads that may be served once the entry at `applied` is applied.
     pub(crate) fn served(&mut self, applied: u64) -> Vec<R> {
         let later = self.known.split_off(&applied.saturating_add(1));
-        std::mem::replace(&mut self.known, later).into_values().flatten().collect()
+        std::mem::replace(&mut self.known, later)
+            .into_values()
+            .flatten()
+            .collect()
     }
 
     /// Drops reads that are no longer wanted, because their callers have gone.

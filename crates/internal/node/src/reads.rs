@@ -24,7 +24,11 @@ pub enum Consistency {
 impl Consistency {
     /// Converts the field `serializable` of a request.
     pub fn from_serializable(serializable: bool) -> Consistency {
-        if serializable { Consistency::Serializable } else { Consistency::Linearizable }
+        if serializable {
+            Consistency::Serializable
+        } else {
+            Consistency::Linearizable
+        }
     }
 }
 
@@ -38,10 +42,24 @@ pub struct Reads {
 }
 
 impl Reads {
-    pub(crate) fn new(local: Arc<LocalState>, integrity: Arc<Integrity>, barrier: Barrier) -> Reads {
-        let LocalState { settings, environment, .. } = &*local;
+    pub(crate) fn new(
+        local: Arc<LocalState>,
+        integrity: Arc<Integrity>,
+        barrier: Barrier,
+    ) -> Reads {
+        let LocalState {
+            settings,
+            environment,
+            ..
+        } = &*local;
         let admission = ReadAdmission::new(environment.workers, settings.memory.read_bytes);
-        Reads { local, integrity, barrier, admission, inline: InlineTurns::new() }
+        Reads {
+            local,
+            integrity,
+            barrier,
+            admission,
+            inline: InlineTurns::new(),
+        }
     }
 
     /// Returns the limits for large reads.
@@ -89,9 +107,15 @@ impl Reads {
     ///
     /// # Errors
     /// Returns the errors of [`View::authorize`] and [`Reads::read`].
-    pub async fn authorize(&self, caller: &Caller, request: &Request<'_>) -> Result<(), ProposeError> {
+    pub async fn authorize(
+        &self,
+        caller: &Caller,
+        request: &Request<'_>,
+    ) -> Result<(), ProposeError> {
         if self.local.view().authorize(caller, request).is_err() {
-            self.read(Consistency::Linearizable).await?.authorize(caller, request)?;
+            self.read(Consistency::Linearizable)
+                .await?
+                .authorize(caller, request)?;
         }
         Ok(())
     }

@@ -101,7 +101,9 @@ impl Settings {
     /// Returns the size limit for messages between members: an entry is as large as a request, and a batch may exceed
     /// the request limit by one entry.
     pub fn max_message_bytes(&self) -> usize {
-        self.max_request_bytes.saturating_mul(2).saturating_add(8 << 20)
+        self.max_request_bytes
+            .saturating_mul(2)
+            .saturating_add(8 << 20)
     }
 
     /// Returns the maximum time of a write or linearizable read. A silent connection between members is kept this
@@ -156,7 +158,12 @@ impl Memory {
     pub fn of(bytes: usize) -> Memory {
         // A unit must have room for a few of the largest writes.
         let unit_bytes = (bytes / 512).max(4 << 20);
-        Memory { buffer_bytes: bytes / 3, read_bytes: bytes / 6, cache_bytes: bytes / 40, unit_bytes }
+        Memory {
+            buffer_bytes: bytes / 3,
+            read_bytes: bytes / 6,
+            cache_bytes: bytes / 40,
+            unit_bytes,
+        }
     }
 }
 
@@ -267,7 +274,11 @@ mod tests {
                 certificates_name_users: false,
                 compaction_batch_limit: 1_000,
                 compaction_sleep_interval: Duration::from_millis(10),
-                corruption_checks: CorruptionChecks { initial: false, newest: None, compacted: None },
+                corruption_checks: CorruptionChecks {
+                    initial: false,
+                    newest: None,
+                    compacted: None,
+                },
                 lease_checkpoints: true,
                 tokens: TokenKind::Simple(Duration::from_secs(300)),
                 bcrypt_cost: 10,

@@ -109,8 +109,12 @@ impl Tasks {
 
     /// Waits until a task has panicked. The member must be stopped then. Cancel safe.
     pub async fn panicked(&self) {
-        let workers = [&self.driver, &self.applier].into_iter().chain(&self.others);
-        let panics: Vec<_> = workers.map(|worker| worker.panicked.cancelled().boxed()).collect();
+        let workers = [&self.driver, &self.applier]
+            .into_iter()
+            .chain(&self.others);
+        let panics: Vec<_> = workers
+            .map(|worker| worker.panicked.cancelled().boxed())
+            .collect();
         futures::future::select_all(panics).await;
     }
 
@@ -143,10 +147,28 @@ impl Node {
         joined: Option<&Joined>,
         stop: &CancellationToken,
     ) -> Result<(Arc<Node>, Tasks), StartError> {
-        let log = Arc::new(MeasuredDisk { disk: storage.log.clone(), metrics: metrics.clone() });
-        let (store, log, identity) = open(&Storage { log, ..storage.clone() }, settings, joined, &environment)?;
-        let Storage { received, archive, .. } = storage;
-        let opened = Opened { store, identity, received, archive };
+        let log = Arc::new(MeasuredDisk {
+            disk: storage.log.clone(),
+            metrics: metrics.clone(),
+        });
+        let (store, log, identity) = open(
+            &Storage {
+                log,
+                ..storage.clone()
+            },
+            settings,
+            joined,
+            &environment,
+        )?;
+        let Storage {
+            received, archive, ..
+        } = storage;
+        let opened = Opened {
+            store,
+            identity,
+            received,
+            archive,
+        };
         let join: Join = Box::new(|parts| replication::raft::join(parts, log));
         Node::assemble(opened, settings, environment, metrics, stop, join)
     }
@@ -168,7 +190,12 @@ impl Node {
     }
 
     fn assemble(
-        Opened { store, identity, received, archive }: Opened,
+        Opened {
+            store,
+            identity,
+            received,
+            archive,
+        }: Opened,
         settings: &Settings,
         environment: Environment,
         metrics: Metrics,
@@ -177,17 +204,31 @@ impl Node {
     ) -> Result<(Arc<Node>, Tasks), StartError> {
         let clock = Arc::new(Clock::new(environment.wall_unix_ms.clone()));
         let cluster_time = clock.clone();
-        let environment = Environment { wall_unix_ms: Arc::new(move || cluster_time.unix_ms()), ..environment };
+        let environment = Environment {
+            wall_unix_ms: Arc::new(move || cluster_time.unix_ms()),
+            ..environment
+        };
         let detector = FaultDetector::new(identity.member_id, settings.election_ticks());
-        let applied = Mark { index: store.view().applied().index, checksum: store.view().checksum() };
+        let applied = Mark {
+            index: store.view().applied().index,
+            checksum: store.view().checksum(),
+        };
         let integrity = Arc::new(Integrity::new(detector, applied, &metrics.corruption));
         let reporting = integrity.clone();
         store.on_damage(move |error| reporting.report(Damage::Store(error.clone())));
-        metrics.corruption.last_repair.set(identity.repair.map_or(0, |repair| repair.time_unix_ms / 1000) as i64);
+        metrics.corruption.last_repair.set(
+            identity
+                .repair
+                .map_or(0, |repair| repair.time_unix_ms / 1000) as i64,
+        );
         let lessor = Arc::new(Lessor::new(metrics.clone()));
         let tokens = Arc::new(Tokens::new(&settings.tokens)?);
         let [compacted, accounts_changed] = [Compactor::signal(), Accounts::signal()].map(Arc::new);
-        let (status_sender, raft_status) = watch::channel(RaftStatus { term: 0, leader: None, role: Role::Follower });
+        let (status_sender, raft_status) = watch::channel(RaftStatus {
+            term: 0,
+            leader: None,
+            role: Role::Follower,
+        });
         let local = Arc::new(LocalState {
             store,
             identity,
@@ -205,7 +246,12 @@ impl Node {
             lacks_source: watch::Sender::default(),
             backpressure: Backpressure::default(),
         });
-        let LocalState { store, environment, metrics, .. } = &*local;
+        let LocalState {
+            store,
+            environment,
+            metrics,
+            ..
+        } = &*local;
         let parts = Parts {
             local: local.clone(),
             integrity: integrity.clone(),
@@ -222,7 +268,12 @@ impl Node {
             blocking_monitor: environment.workers.blocking_monitor()?,
             stop: stop.clone(),
         };
-        let Replication { handle, driver, applier, tasks } = join(parts)?;
+        let Replication {
+            handle,
+            driver,
+            applier,
+            tasks,
+        } = join(parts)?;
         let raft_status = *local.raft_status.borrow();
         if raft_status.role == Role::Leader {
             // A single member has applied everything that was committed.
@@ -232,8 +283,16 @@ impl Node {
         store.observe(&put_bytes);
         metrics.server.set_id(identity.member_id);
         let passwords = Passwords::new(settings.bcrypt_cost, environment, metrics.logins.clone());
-        let reads = Arc::new(Reads::new(local.clone(), integrity.clone(), handle.barrier.clone()));
-        let writes = Arc::new(Writes::new(local.clone(), reads.clone(), handle.proposer.clone()));
+        let reads = Arc::new(Reads::new(
+            local.clone(),
+            integrity.clone(),
+            handle.barrier.clone(),
+        ));
+        let writes = Arc::new(Writes::new(
+            local.clone(),
+            reads.clone(),
+            handle.proposer.clone(),
+        ));
         let maintenance = Arc::new(Maintenance::new(local.clone()));
         let checker = Arc::new(Checker {
             local: local.clone(),
@@ -260,7 +319,9 @@ impl Node {
                 &handle,
             )),
             compactor: Arc::new(Compactor::new(local.clone(), writes.clone(), compacted)),
-            history: Arc::new(History::new(local.clone(), reads.clone(), archive).map_err(StartError::Archive)?),
+            history: Arc::new(
+                History::new(local.clone(), reads.clone(), archive).map_err(StartError::Archive)?,
+            ),
             maintenance,
             checker,
             local: local.clone(),
@@ -288,30 +349,67 @@ impl Node {
         received: Arc<dyn Received>,
         stop: &CancellationToken,
     ) -> std::io::Result<Vec<Worker>> {
-        let Node { local, compactor, leadership, replication: Handle { proposer, backend, .. }, .. } = &**self;
+        let Node {
+            local,
+            compactor,
+            leadership,
+            replication: Handle {
+                proposer, backend, ..
+            },
+            ..
+        } = &**self;
         let lessor = &self.leases.lessor;
         let mut tasks = vec![
             ("auto-compaction", compactor.clone().run_automatic().boxed()),
             ("leases", lessor.clone().run(proposer.clone()).boxed()),
-            ("corruption", self.checker.clone().run_periodic_checks().boxed()),
-            ("checksums", self.checker.clone().run_checksum_polls().boxed()),
-            ("space-alarm", compactor.clone().lift_space_alarm(lessor.clone()).boxed()),
-            ("leadership", leadership.clone().watch_changes(lessor.clone()).boxed()),
+            (
+                "corruption",
+                self.checker.clone().run_periodic_checks().boxed(),
+            ),
+            (
+                "checksums",
+                self.checker.clone().run_checksum_polls().boxed(),
+            ),
+            (
+                "space-alarm",
+                compactor.clone().lift_space_alarm(lessor.clone()).boxed(),
+            ),
+            (
+                "leadership",
+                leadership.clone().watch_changes(lessor.clone()).boxed(),
+            ),
             ("stalls", leadership.clone().watch_stalls().boxed()),
             ("watchdog", leadership.clone().run_watchdog().boxed()),
-            ("peer-metrics", self.membership.clone().measure_others().boxed()),
-            ("backpressure", self.membership.clone().broadcast_backlogs().boxed()),
+            (
+                "peer-metrics",
+                self.membership.clone().measure_others().boxed(),
+            ),
+            (
+                "backpressure",
+                self.membership.clone().broadcast_backlogs().boxed(),
+            ),
         ];
         tasks.extend(backend_tasks);
         if local.settings.lease_checkpoints {
-            tasks.push(("lease-checkpoints", lessor.clone().run_checkpoints(proposer.clone()).boxed()));
+            tasks.push((
+                "lease-checkpoints",
+                lessor.clone().run_checkpoints(proposer.clone()).boxed(),
+            ));
         }
         let workers = local.environment.workers;
         let mut running = vec![
             workers.spawn("compaction", compactor.clone().run(stop.clone()))?,
-            workers.spawn("checkpoints", flush::run(local.clone(), backend.clone(), received, stop.clone()))?,
+            workers.spawn(
+                "checkpoints",
+                flush::run(local.clone(), backend.clone(), received, stop.clone()),
+            )?,
             // Like `scrub`, this task must not be dropped.
-            Workers::Tasks.spawn("shrink", compactor.clone().shrink_files(backend.clone(), stop.clone()))?,
+            Workers::Tasks.spawn(
+                "shrink",
+                compactor
+                    .clone()
+                    .shrink_files(backend.clone(), stop.clone()),
+            )?,
         ];
         for (name, task) in tasks {
             running.push(Workers::Tasks.spawn(name, until_stopped(task, stop.clone()))?);
@@ -321,7 +419,10 @@ impl Node {
             running.push(Workers::Tasks.spawn("scrub", scrub::run(local.clone(), stop.clone()))?);
         }
         if local.settings.history_retention.is_some() {
-            let archiving = self.history.clone().run_archiver(compactor.compacted.clone());
+            let archiving = self
+                .history
+                .clone()
+                .run_archiver(compactor.compacted.clone());
             running.push(workers.spawn("archive", until_stopped(archiving, stop.clone()))?);
         }
         Ok(running)

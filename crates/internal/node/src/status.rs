@@ -25,7 +25,9 @@ impl From<ProposeError> for Status {
             // The outcome of a write is unknown, and another member may still work.
             ProposeError::Halted(Halt::Journal(_)) => EtcdError::Stopped.into(),
             ProposeError::Halted(Halt::Entry(error)) => Status::data_loss(error.to_string()),
-            ProposeError::Halted(Halt::Damaged(_)) => Status::new(Integrity::REFUSAL.0, Integrity::REFUSAL.1),
+            ProposeError::Halted(Halt::Damaged(_)) => {
+                Status::new(Integrity::REFUSAL.0, Integrity::REFUSAL.1)
+            }
             ProposeError::Halted(Halt::Internal(_)) | ProposeError::Internal => internal(error),
         }
     }
@@ -56,7 +58,9 @@ pub(crate) fn internal(error: impl ToString) -> Status {
 fn of_log(error: &ReplicaError) -> Status {
     match error {
         ReplicaError::Stalled(_) => Status::resource_exhausted(error.to_string()),
-        ReplicaError::Log(LogError::Io { source, .. }) if source.kind() == ErrorKind::StorageFull => {
+        ReplicaError::Log(LogError::Io { source, .. })
+            if source.kind() == ErrorKind::StorageFull =>
+        {
             Status::resource_exhausted(error.to_string())
         }
         ReplicaError::Log(LogError::Corrupt { .. }) | ReplicaError::StoreOutsideLog { .. } => {

@@ -8,8 +8,15 @@ use tokio::time::{Instant, sleep_until};
 /// Waits until `find` finds something in a watched value, and returns that. Cancel safe.
 ///
 /// If the sender is dropped first, this never returns: the member has ended, which callers learn in other ways.
-pub(crate) async fn until_found<T, R>(mut watched: watch::Receiver<T>, find: impl Fn(&T) -> Option<R>) -> R {
-    let found = watched.wait_for(|value| find(value).is_some()).await.ok().and_then(|value| find(&value));
+pub(crate) async fn until_found<T, R>(
+    mut watched: watch::Receiver<T>,
+    find: impl Fn(&T) -> Option<R>,
+) -> R {
+    let found = watched
+        .wait_for(|value| find(value).is_some())
+        .await
+        .ok()
+        .and_then(|value| find(&value));
     match found {
         Some(found) => found,
         None => pending().await,

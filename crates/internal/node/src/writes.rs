@@ -44,8 +44,17 @@ pub struct Writes {
 impl Writes {
     pub(crate) fn new(local: Arc<LocalState>, reads: Arc<Reads>, proposer: Proposer) -> Writes {
         let quota = local.settings.quota;
-        local.metrics.server.quota_backend_bytes.set(i64::try_from(quota.left(0)).unwrap_or(i64::MAX));
-        Writes { local, reads, turns: Arc::new(WriteTurns::new()), proposer }
+        local
+            .metrics
+            .server
+            .quota_backend_bytes
+            .set(i64::try_from(quota.left(0)).unwrap_or(i64::MAX));
+        Writes {
+            local,
+            reads,
+            turns: Arc::new(WriteTurns::new()),
+            proposer,
+        }
     }
 
     /// Proposes a write, and waits until it is applied. The caller must have validated any write other than a put.
@@ -56,7 +65,11 @@ impl Writes {
     ///
     /// # Errors
     /// Returns a [`ProposeError`] if the write fails or its result is unknown.
-    pub fn write(&self, caller: &Caller, op: Op) -> impl Future<Output = Result<ApplyResponse, ProposeError>> {
+    pub fn write(
+        &self,
+        caller: &Caller,
+        op: Op,
+    ) -> impl Future<Output = Result<ApplyResponse, ProposeError>> {
         self.write_within(self.local.settings.time_limit(), caller, op)
     }
 
@@ -122,7 +135,10 @@ impl Writes {
         };
 
         // 5. The proposer's queue.
-        let response = self.proposer.propose_until(Instant::now() + limit, entry, &mut 0).await;
+        let response = self
+            .proposer
+            .propose_until(Instant::now() + limit, entry, &mut 0)
+            .await;
         bypass.end();
         response
     }
@@ -133,12 +149,17 @@ impl Writes {
         entry: Box<LogEntry>,
         estimated_work: u64,
     ) -> Result<ApplyResponse, ProposeError> {
-        let turn = self.turns.wait(&self.local.store, limit, &entry, estimated_work).await?;
+        let turn = self
+            .turns
+            .wait(&self.local.store, limit, &entry, estimated_work)
+            .await?;
         let proposer = self.proposer.clone();
         // The write is applied even if its caller is cancelled, so a separate task holds the turn until then.
         let proposal = tokio::spawn(async move {
             let mut work = 0;
-            let response = proposer.propose_until(turn.deadline, entry, &mut work).await;
+            let response = proposer
+                .propose_until(turn.deadline, entry, &mut work)
+                .await;
             turn.end(work, response.as_ref().err());
             response
         });
@@ -187,8 +208,13 @@ impl Writes {
         let view = self.local.view();
         let quota = self.local.settings.quota;
         let used = view.used_bytes();
-        let overwrites = |put: &PutRequest| view.pair_at(&put.key, view.revision()).is_ok_and(|pair| pair.is_some());
-        if quota.fits(growth, used) || quota.fits_head_room(growth, used) && growth.all_puts(&overwrites) {
+        let overwrites = |put: &PutRequest| {
+            view.pair_at(&put.key, view.revision())
+                .is_ok_and(|pair| pair.is_some())
+        };
+        if quota.fits(growth, used)
+            || quota.fits_head_room(growth, used) && growth.all_puts(&overwrites)
+        {
             return Ok(());
         }
         // The alarm blocks all writes, so one oversized write to a store with plenty of room must not raise it.

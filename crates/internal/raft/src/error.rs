@@ -26,7 +26,9 @@ pub enum ReplicaError {
         last: u64,
     },
     /// The persisted term or commit index is impossible. The library would panic.
-    #[error("the log contradicts itself: it has term {term} and commit index {commit}, but its last entry is {last}")]
+    #[error(
+        "the log contradicts itself: it has term {term} and commit index {commit}, but its last entry is {last}"
+    )]
     InvalidHardState {
         /// Newest persisted term.
         term: u64,

@@ -63,7 +63,12 @@ mod tests {
     #[test]
     fn log_values_follow_the_message() {
         let mut line = Line("became leader".to_owned());
-        b!("term" => 3).serialize(&record!(Level::Info, "", &format_args!(""), b!()), &mut line).unwrap();
+        b!("term" => 3)
+            .serialize(
+                &record!(Level::Info, "", &format_args!(""), b!()),
+                &mut line,
+            )
+            .unwrap();
         assert_eq!(line.0, "became leader, term 3");
     }
 }

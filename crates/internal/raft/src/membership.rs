@@ -18,7 +18,10 @@ pub struct Membership {
 impl Membership {
     /// Creates a cluster of voters.
     pub fn of_voters(voters: impl IntoIterator<Item = u64>) -> Membership {
-        Membership { voters: voters.into_iter().collect(), learners: BTreeSet::new() }
+        Membership {
+            voters: voters.into_iter().collect(),
+            learners: BTreeSet::new(),
+        }
     }
 
     /// Returns whether a member belongs to the cluster.
@@ -34,7 +37,9 @@ impl Membership {
     /// Returns whether a cluster can have these members: at least one voter, no member that is both voter and learner,
     /// and no id 0.
     pub(crate) fn is_valid(&self) -> bool {
-        !self.voters.is_empty() && self.voters.is_disjoint(&self.learners) && !self.contains(raft::INVALID_ID)
+        !self.voters.is_empty()
+            && self.voters.is_disjoint(&self.learners)
+            && !self.contains(raft::INVALID_ID)
     }
 
     /// Returns the membership after a change. Agrees with the Raft library.
@@ -47,7 +52,11 @@ impl Membership {
             Change::AddLearner(id) => changed.learners.insert(id),
             Change::Remove(_) => false,
         };
-        if changed.voters.is_empty() { Err("removed all voters") } else { Ok(changed) }
+        if changed.voters.is_empty() {
+            Err("removed all voters")
+        } else {
+            Ok(changed)
+        }
     }
 
     pub(crate) fn to_raft(&self) -> ConfState {
@@ -89,7 +98,10 @@ impl Change {
         let mut encoded = self.to_raft();
         encoded.context = context;
         // Encoding fails only for uninitialized messages, which this version of protobuf doesn't have.
-        encoded.write_to_bytes().map(Bytes::from).map_err(|error| error.to_string())
+        encoded
+            .write_to_bytes()
+            .map(Bytes::from)
+            .map_err(|error| error.to_string())
     }
 
     pub(crate) fn to_raft(self) -> ConfChange {
@@ -98,7 +110,11 @@ impl Change {
             Change::AddLearner(_) => ConfChangeType::AddLearnerNode,
             Change::Remove(_) => ConfChangeType::RemoveNode,
         };
-        ConfChange { change_type, node_id: self.id(), ..Default::default() }
+        ConfChange {
+            change_type,
+            node_id: self.id(),
+            ..Default::default()
+        }
     }
 
     /// Returns the change and the application data in an entry's data.
@@ -119,10 +135,22 @@ mod tests {
 
     #[test]
     fn memberships_and_changes_survive_conversion() {
-        for change in [Change::AddVoter(3), Change::AddLearner(4), Change::Remove(5)] {
-            assert_eq!(Change::decode(&change.encode(Bytes::new()).unwrap()).unwrap().0, change);
+        for change in [
+            Change::AddVoter(3),
+            Change::AddLearner(4),
+            Change::Remove(5),
+        ] {
+            assert_eq!(
+                Change::decode(&change.encode(Bytes::new()).unwrap())
+                    .unwrap()
+                    .0,
+                change
+            );
         }
-        let membership = Membership { voters: [1, 2].into(), learners: [3].into() };
+        let membership = Membership {
+            voters: [1, 2].into(),
+            learners: [3].into(),
+        };
         assert_eq!(Membership::from_raft(&membership.to_raft()), membership);
         assert!(membership.contains(3) && !membership.contains(4) && !membership.is_only_voter(1));
         assert!(Membership::of_voters([7]).is_only_voter(7));

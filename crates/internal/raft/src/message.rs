@@ -38,8 +38,12 @@ impl Message {
     /// Returns the position and the membership of the announced snapshot.
     pub fn snapshot(&self) -> Option<(LogPosition, Membership)> {
         let metadata = self.0.get_snapshot().get_metadata();
-        let position = LogPosition { term: metadata.term, index: metadata.index };
-        self.is_snapshot().then(|| (position, Membership::from_raft(metadata.get_conf_state())))
+        let position = LogPosition {
+            term: metadata.term,
+            index: metadata.index,
+        };
+        self.is_snapshot()
+            .then(|| (position, Membership::from_raft(metadata.get_conf_state())))
     }
 
     /// Returns whether the message contains log entries. It is sent again if it is lost.

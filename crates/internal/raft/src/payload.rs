@@ -41,13 +41,14 @@ impl Payload {
             EntryKind::Normal if entry.data.is_empty() => Ok(Payload::NoOp),
             EntryKind::Normal => Ok(Payload::Entry(entry.data)),
             EntryKind::Change => {
-                let (change, data) =
-                    Change::decode(&entry.data).map_err(|cause| ReplicaError::Change { index, cause })?;
+                let (change, data) = Change::decode(&entry.data)
+                    .map_err(|cause| ReplicaError::Change { index, cause })?;
                 Ok(Payload::Change(change, data))
             }
-            EntryKind::ChangeV2 => {
-                Err(ReplicaError::Change { index, cause: "this type of change is not supported".to_owned() })
-            }
+            EntryKind::ChangeV2 => Err(ReplicaError::Change {
+                index,
+                cause: "this type of change is not supported".to_owned(),
+            }),
         }
     }
 }

@@ -39,7 +39,10 @@ impl raft::Storage for Storage {
         max_size: impl Into<Option<u64>>,
         _context: GetEntriesContext,
     ) -> raft::Result<Vec<eraftpb::Entry>> {
-        match self.log.entries(low, high, max_size.into().unwrap_or(u64::MAX)) {
+        match self
+            .log
+            .entries(low, high, max_size.into().unwrap_or(u64::MAX))
+        {
             Ok(entries) => Ok(entries.into_iter().map(to_raft).collect()),
             Err(ReadError::Unavailable(unavailable)) => Err(unavailable.into()),
             Err(error) => {
@@ -91,18 +94,33 @@ pub(crate) fn snapshot(position: LogPosition, membership: &Membership) -> eraftp
 }
 
 pub(crate) fn to_raft(entry: log::Entry) -> eraftpb::Entry {
-    let log::Entry { position: LogPosition { term, index }, kind, context, data } = entry;
+    let log::Entry {
+        position: LogPosition { term, index },
+        kind,
+        context,
+        data,
+    } = entry;
     let entry_type = match kind {
         EntryKind::Normal => EntryType::EntryNormal,
         EntryKind::Change => EntryType::EntryConfChange,
         EntryKind::ChangeV2 => EntryType::EntryConfChangeV2,
     };
-    eraftpb::Entry { entry_type, term, index, context, data, ..Default::default() }
+    eraftpb::Entry {
+        entry_type,
+        term,
+        index,
+        context,
+        data,
+        ..Default::default()
+    }
 }
 
 pub(crate) fn from_raft(entry: &eraftpb::Entry) -> log::Entry {
     log::Entry {
-        position: LogPosition { term: entry.term, index: entry.index },
+        position: LogPosition {
+            term: entry.term,
+            index: entry.index,
+        },
         kind: match entry.entry_type {
             EntryType::EntryNormal => EntryKind::Normal,
             EntryType::EntryConfChange => EntryKind::Change,

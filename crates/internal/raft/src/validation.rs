@@ -59,7 +59,9 @@ pub enum InvalidMessage {
     #[error("it has fields that this kind of message doesn't have")]
     Fields,
     /// The term is missing, unexpected, or higher than any cluster can have reached by now.
-    #[error("its term is missing or impossible: if this repeats, compare the clocks of the members")]
+    #[error(
+        "its term is missing or impossible: if this repeats, compare the clocks of the members"
+    )]
     Term,
     /// An index is out of range, or doesn't match the term next to it.
     #[error("an index is out of range or doesn't match its term")]
@@ -162,7 +164,10 @@ pub(crate) fn validate(message: &Message, state: &Receiver) -> Result<(), Invali
             validate_leader(message, state)?;
             // A leader commits at most the entries that this member has acknowledged.
             let is_beyond = message.commit > state.last.max(state.floor);
-            reject_if(message.term >= state.term && is_beyond, InvalidMessage::Commit)
+            reject_if(
+                message.term >= state.term && is_beyond,
+                InvalidMessage::Commit,
+            )
         }
         MessageType::MsgSnapshot => {
             validate_leader(message, state)?;
@@ -191,7 +196,10 @@ pub(crate) fn validate(message: &Message, state: &Receiver) -> Result<(), Invali
         MessageType::MsgRequestPreVoteResponse => {
             validate_position(message.commit, message.commit_term, message.term)?;
             // This member requests votes for the next term.
-            reject_if(!message.reject && message.term > state.term + 1, InvalidMessage::NotAsked)
+            reject_if(
+                !message.reject && message.term > state.term + 1,
+                InvalidMessage::NotAsked,
+            )
         }
         MessageType::MsgPropose | MessageType::MsgReadIndex => Ok(()),
         _ => Err(InvalidMessage::Kind),
@@ -215,13 +223,24 @@ fn validate_fields(message: &Message) -> Result<(), InvalidMessage> {
         MessageType::MsgPropose => !entries.is_empty() && entries.iter().all(is_unplaced),
         MessageType::MsgReadIndex | MessageType::MsgReadIndexResp => {
             entries.len() == 1
-                && entries.iter().all(|entry| is_unplaced(entry) && entry.data.len() <= MAX_CONTEXT_BYTES)
+                && entries
+                    .iter()
+                    .all(|entry| is_unplaced(entry) && entry.data.len() <= MAX_CONTEXT_BYTES)
         }
         _ => entries.is_empty(),
     };
     reject_if(!is_valid, InvalidMessage::Entries)?;
-    let numbers = [message.index, message.log_term, message.commit, message.commit_term, message.reject_hint];
-    reject_if(numbers.iter().any(|number| *number > MAX_NUMBER), InvalidMessage::Position)
+    let numbers = [
+        message.index,
+        message.log_term,
+        message.commit,
+        message.commit_term,
+        message.reject_hint,
+    ];
+    reject_if(
+        numbers.iter().any(|number| *number > MAX_NUMBER),
+        InvalidMessage::Position,
+    )
 }
 
 fn reject_if(is_invalid: bool, reason: InvalidMessage) -> Result<(), InvalidMessage> {
@@ -233,8 +252,14 @@ fn is_unplaced(entry: &Entry) -> bool {
 }
 
 fn validate_term(message: &Message, state: &Receiver) -> Result<(), InvalidMessage> {
-    let has_term = !matches!(message.msg_type, MessageType::MsgPropose | MessageType::MsgReadIndex);
-    reject_if((message.term != 0) != has_term || message.term > state.max_term, InvalidMessage::Term)
+    let has_term = !matches!(
+        message.msg_type,
+        MessageType::MsgPropose | MessageType::MsgReadIndex
+    );
+    reject_if(
+        (message.term != 0) != has_term || message.term > state.max_term,
+        InvalidMessage::Term,
+    )
 }
 
 /// Rejects another leader for a term in which this replica is the leader.
@@ -243,13 +268,19 @@ fn validate_term(message: &Message, state: &Receiver) -> Result<(), InvalidMessa
 /// must correct that.
 fn validate_leader(message: &Message, state: &Receiver) -> Result<(), InvalidMessage> {
     let leads = state.leader == state.id;
-    reject_if(message.term == state.term && leads, InvalidMessage::NotLeader)
+    reject_if(
+        message.term == state.term && leads,
+        InvalidMessage::NotLeader,
+    )
 }
 
 /// Checks the position of an entry in a log whose last entry has a term of at most `last_term`. Index and term must
 /// both be 0, or neither.
 fn validate_position(index: u64, term: u64, last_term: u64) -> Result<(), InvalidMessage> {
-    reject_if((index == 0) != (term == 0) || term > last_term, InvalidMessage::Position)
+    reject_if(
+        (index == 0) != (term == 0) || term > last_term,
+        InvalidMessage::Position,
+    )
 }
 
 fn validate_entries(message: &Message) -> Result<(), InvalidMessage> {
@@ -258,7 +289,10 @@ fn validate_entries(message: &Message) -> Result<(), InvalidMessage> {
     for entry in message.get_entries() {
         index += 1;
         let is_next = entry.index == index && index <= MAX_NUMBER;
-        reject_if(!is_next || entry.term < term.max(1) || entry.term > message.term, InvalidMessage::Entries)?;
+        reject_if(
+            !is_next || entry.term < term.max(1) || entry.term > message.term,
+            InvalidMessage::Entries,
+        )?;
         term = entry.term;
     }
     Ok(())
@@ -274,9 +308,17 @@ pub(crate) fn excludes(a: LogPosition, b: LogPosition) -> bool {
 }
 
 /// Checks that a log with this entry can contain the last entry that is committed here.
-fn validate_conflict(index: u64, term: u64, message: &Message, state: &Receiver) -> Result<(), InvalidMessage> {
+fn validate_conflict(
+    index: u64,
+    term: u64,
+    message: &Message,
+    state: &Receiver,
+) -> Result<(), InvalidMessage> {
     let differs = excludes(LogPosition { term, index }, state.committed);
-    reject_if(message.term >= state.term && differs, InvalidMessage::Conflict)
+    reject_if(
+        message.term >= state.term && differs,
+        InvalidMessage::Conflict,
+    )
 }
 
 fn validate_snapshot(message: &Message, state: &Receiver) -> Result<(), InvalidMessage> {
@@ -297,7 +339,9 @@ fn validate_snapshot(message: &Message, state: &Receiver) -> Result<(), InvalidM
 
 /// Checks that a follower acknowledges only entries that its leader has, if both are in the same term.
 fn validate_acknowledgement(message: &Message, state: &Receiver) -> Result<(), InvalidMessage> {
-    let has_more = [message.index, message.reject_hint, message.commit].iter().any(|index| *index > state.last);
+    let has_more = [message.index, message.reject_hint, message.commit]
+        .iter()
+        .any(|index| *index > state.last);
     let is_leader = state.role == StateRole::Leader && message.term == state.term;
     reject_if(is_leader && has_more, InvalidMessage::Acknowledgement)
 }
@@ -337,13 +381,29 @@ mod tests {
     #[test]
     fn a_heartbeat_commits_what_its_follower_has() {
         let follower = state(StateRole::Follower, 2);
-        let heartbeat = |commit, term| Message { commit, ..from_2(MessageType::MsgHeartbeat, term) };
+        let heartbeat = |commit, term| Message {
+            commit,
+            ..from_2(MessageType::MsgHeartbeat, term)
+        };
         assert_eq!(validate(&heartbeat(9, 5), &follower), Ok(()));
-        assert_eq!(validate(&heartbeat(10, 5), &follower), Err(InvalidMessage::Commit));
-        assert_eq!(validate(&heartbeat(10, 4), &follower), Ok(()), "late messages of former leaders are usual");
-        assert_eq!(validate(&heartbeat(9, 5), &state(StateRole::Leader, 1)), Err(InvalidMessage::NotLeader));
+        assert_eq!(
+            validate(&heartbeat(10, 5), &follower),
+            Err(InvalidMessage::Commit)
+        );
+        assert_eq!(
+            validate(&heartbeat(10, 4), &follower),
+            Ok(()),
+            "late messages of former leaders are usual"
+        );
+        assert_eq!(
+            validate(&heartbeat(9, 5), &state(StateRole::Leader, 1)),
+            Err(InvalidMessage::NotLeader)
+        );
         // A forged message may have named the wrong leader: the real one must be accepted.
-        assert_eq!(validate(&heartbeat(9, 5), &state(StateRole::Follower, 3)), Ok(()));
+        assert_eq!(
+            validate(&heartbeat(9, 5), &state(StateRole::Follower, 3)),
+            Ok(())
+        );
     }
 
     #[test]
@@ -351,48 +411,105 @@ mod tests {
         let follower = state(StateRole::Follower, 2);
         let heartbeat = |term| validate(&from_2(MessageType::MsgHeartbeat, term), &follower);
         assert_eq!([1 << 30, NOW].map(heartbeat), [Ok(()); 2]);
-        assert_eq!([0, NOW + 1, u64::MAX].map(heartbeat), [Err(InvalidMessage::Term); 3]);
+        assert_eq!(
+            [0, NOW + 1, u64::MAX].map(heartbeat),
+            [Err(InvalidMessage::Term); 3]
+        );
         // Elections are possible again after an attacker has raised the term to the limit.
-        let later = Receiver { max_term: max_term(NOW + 1), ..follower };
-        assert_eq!(validate(&from_2(MessageType::MsgRequestVote, NOW + 1), &later), Ok(()));
+        let later = Receiver {
+            max_term: max_term(NOW + 1),
+            ..follower
+        };
+        assert_eq!(
+            validate(&from_2(MessageType::MsgRequestVote, NOW + 1), &later),
+            Ok(())
+        );
     }
 
     #[test]
     fn entries_follow_each_other() {
         let follower = state(StateRole::Follower, 2);
         let append = |log_term, entries: &[(u64, u64)]| {
-            let entry = |(term, index): &(u64, u64)| Entry { term: *term, index: *index, ..Entry::default() };
-            let mut message = Message { index: 7, log_term, ..from_2(MessageType::MsgAppend, 5) };
+            let entry = |(term, index): &(u64, u64)| Entry {
+                term: *term,
+                index: *index,
+                ..Entry::default()
+            };
+            let mut message = Message {
+                index: 7,
+                log_term,
+                ..from_2(MessageType::MsgAppend, 5)
+            };
             message.set_entries(entries.iter().map(entry).collect::<Vec<_>>().into());
             validate(&message, &follower)
         };
         assert_eq!(append(4, &[(4, 8), (5, 9), (5, 10)]), Ok(()));
-        for wrong in [&[(4, 9)][..], &[(4, 8), (4, 10)], &[(5, 8), (4, 9)], &[(6, 8)], &[(3, 8)]] {
+        for wrong in [
+            &[(4, 9)][..],
+            &[(4, 8), (4, 10)],
+            &[(5, 8), (4, 9)],
+            &[(6, 8)],
+            &[(3, 8)],
+        ] {
             assert_eq!(append(4, wrong), Err(InvalidMessage::Entries), "{wrong:?}");
         }
-        assert_eq!(append(3, &[]), Err(InvalidMessage::Conflict), "entry 7 is committed in term 4");
+        assert_eq!(
+            append(3, &[]),
+            Err(InvalidMessage::Conflict),
+            "entry 7 is committed in term 4"
+        );
         assert_eq!(append(0, &[]), Err(InvalidMessage::Position));
     }
 
     #[test]
     fn a_leader_that_has_replaced_committed_entries_is_noticed_at_once() {
-        let mut message = Message { index: 4, log_term: 4, ..from_2(MessageType::MsgAppend, 5) };
-        message.set_entries(vec![Entry { term: 5, index: 5, ..Entry::default() }].into());
-        assert_eq!(validate(&message, &state(StateRole::Follower, 2)), Err(InvalidMessage::Conflict));
-        let mut read = Message { index: 5, ..from_2(MessageType::MsgReadIndexResp, 5) };
+        let mut message = Message {
+            index: 4,
+            log_term: 4,
+            ..from_2(MessageType::MsgAppend, 5)
+        };
+        message.set_entries(
+            vec![Entry {
+                term: 5,
+                index: 5,
+                ..Entry::default()
+            }]
+            .into(),
+        );
+        assert_eq!(
+            validate(&message, &state(StateRole::Follower, 2)),
+            Err(InvalidMessage::Conflict)
+        );
+        let mut read = Message {
+            index: 5,
+            ..from_2(MessageType::MsgReadIndexResp, 5)
+        };
         read.set_entries(vec![Entry::default()].into());
-        assert_eq!(validate(&read, &state(StateRole::Follower, 2)), Err(InvalidMessage::Conflict));
+        assert_eq!(
+            validate(&read, &state(StateRole::Follower, 2)),
+            Err(InvalidMessage::Conflict)
+        );
     }
 
     #[test]
     fn followers_acknowledge_what_their_leader_has() {
         let acknowledge = |index, role| {
-            let message = Message { index, ..from_2(MessageType::MsgAppendResponse, 5) };
+            let message = Message {
+                index,
+                ..from_2(MessageType::MsgAppendResponse, 5)
+            };
             validate(&message, &state(role, 1))
         };
         assert_eq!(acknowledge(9, StateRole::Leader), Ok(()));
-        assert_eq!(acknowledge(10, StateRole::Leader), Err(InvalidMessage::Acknowledgement));
-        assert_eq!(acknowledge(10, StateRole::Follower), Ok(()), "it was meant for an earlier leader");
+        assert_eq!(
+            acknowledge(10, StateRole::Leader),
+            Err(InvalidMessage::Acknowledgement)
+        );
+        assert_eq!(
+            acknowledge(10, StateRole::Follower),
+            Ok(()),
+            "it was meant for an earlier leader"
+        );
     }
 
     #[test]
@@ -400,7 +517,10 @@ mod tests {
         let vote = from_2(MessageType::MsgRequestVoteResponse, 5);
         let candidate = state(StateRole::Candidate, 0);
         assert_eq!(validate(&vote, &candidate), Ok(()));
-        let unsaved = Receiver { is_term_saved: false, ..candidate };
+        let unsaved = Receiver {
+            is_term_saved: false,
+            ..candidate
+        };
         assert_eq!(validate(&vote, &unsaved), Err(InvalidMessage::NotAsked));
     }
 }

@@ -40,7 +40,11 @@ impl Message {
             term: message.term,
             log_term: message.log_term,
             index: message.index,
-            entries: message.entries.iter().map(entry_to_wire).collect::<Result<_, _>>()?,
+            entries: message
+                .entries
+                .iter()
+                .map(entry_to_wire)
+                .collect::<Result<_, _>>()?,
             commit: message.commit,
             commit_term: message.commit_term,
             snapshot: message.has_snapshot().then(|| RaftSnapshot {
@@ -62,12 +66,24 @@ impl Message {
     /// # Errors
     /// [`WireError::Kind`], [`WireError::Change`].
     pub fn from_wire(wire: RaftMessage) -> Result<Message, WireError> {
-        let kind = i32::try_from(wire.kind).ok().and_then(MessageType::from_i32).ok_or(WireError::Kind(wire.kind))?;
-        let snapshot = wire.snapshot.map(|RaftSnapshot { term, index, voters, learners }| {
-            let membership =
-                Membership { voters: voters.into_iter().collect(), learners: learners.into_iter().collect() };
-            storage::snapshot(LogPosition { term, index }, &membership)
-        });
+        let kind = i32::try_from(wire.kind)
+            .ok()
+            .and_then(MessageType::from_i32)
+            .ok_or(WireError::Kind(wire.kind))?;
+        let snapshot = wire.snapshot.map(
+            |RaftSnapshot {
+                 term,
+                 index,
+                 voters,
+                 learners,
+             }| {
+                let membership = Membership {
+                    voters: voters.into_iter().collect(),
+                    learners: learners.into_iter().collect(),
+                };
+                storage::snapshot(LogPosition { term, index }, &membership)
+            },
+        );
         Ok(Message(eraftpb::Message {
             msg_type: kind,
             to: wire.to,
@@ -75,7 +91,11 @@ impl Message {
             term: wire.term,
             log_term: wire.log_term,
             index: wire.index,
-            entries: wire.entries.into_iter().map(entry_from_wire).collect::<Result<_, _>>()?,
+            entries: wire
+                .entries
+                .into_iter()
+                .map(entry_from_wire)
+                .collect::<Result<_, _>>()?,
             commit: wire.commit,
             commit_term: wire.commit_term,
             snapshot: snapshot.into(),
@@ -99,11 +119,25 @@ fn entry_to_wire(entry: &eraftpb::Entry) -> Result<RaftEntry, WireError> {
                 Change::AddLearner(_) => raft_change::Kind::AddLearner,
                 Change::Remove(_) => raft_change::Kind::Remove,
             };
-            (Some(RaftChange { kind: kind.into(), member_id: change.id() }), data)
+            (
+                Some(RaftChange {
+                    kind: kind.into(),
+                    member_id: change.id(),
+                }),
+                data,
+            )
         }
-        EntryType::EntryConfChangeV2 => return Err(WireError::Own("it is of the second kind".to_owned())),
+        EntryType::EntryConfChangeV2 => {
+            return Err(WireError::Own("it is of the second kind".to_owned()));
+        }
     };
-    Ok(RaftEntry { term: entry.term, index: entry.index, change, data, context: entry.context.clone() })
+    Ok(RaftEntry {
+        term: entry.term,
+        index: entry.index,
+        change,
+        data,
+        context: entry.context.clone(),
+    })
 }
 
 fn entry_from_wire(wire: RaftEntry) -> Result<eraftpb::Entry, WireError> {
@@ -116,7 +150,10 @@ fn entry_from_wire(wire: RaftEntry) -> Result<eraftpb::Entry, WireError> {
                 Ok(raft_change::Kind::Remove) => Change::Remove(member_id),
                 Err(_) => return Err(WireError::Change),
             };
-            (EntryType::EntryConfChange, change.encode(wire.data).map_err(WireError::Own)?)
+            (
+                EntryType::EntryConfChange,
+                change.encode(wire.data).map_err(WireError::Own)?,
+            )
         }
     };
     Ok(eraftpb::Entry {
@@ -136,10 +173,18 @@ mod tests {
 
     /// Creates a message with a different value in every field.
     fn message() -> eraftpb::Message {
-        let mut normal = eraftpb::Entry { term: 3, index: 7, ..Default::default() };
+        let mut normal = eraftpb::Entry {
+            term: 3,
+            index: 7,
+            ..Default::default()
+        };
         normal.data = "data".into();
         normal.context = "beside".into();
-        let mut change = eraftpb::Entry { term: 3, index: 8, ..Default::default() };
+        let mut change = eraftpb::Entry {
+            term: 3,
+            index: 8,
+            ..Default::default()
+        };
         change.set_entry_type(EntryType::EntryConfChange);
         change.data = Change::AddLearner(9).encode("who".into()).unwrap();
         let mut message = eraftpb::Message::default();
@@ -169,10 +214,16 @@ mod tests {
         let mut snapshot = eraftpb::Message::default();
         snapshot.set_msg_type(MessageType::MsgSnapshot);
         let mut snapshot = Message(snapshot);
-        let membership = Membership { voters: [1, 2].into(), learners: [3].into() };
+        let membership = Membership {
+            voters: [1, 2].into(),
+            learners: [3].into(),
+        };
         snapshot.set_snapshot(LogPosition { term: 4, index: 5 }, &membership);
         let arrived = Message::from_wire(snapshot.to_wire().unwrap()).unwrap();
-        assert_eq!(arrived.snapshot(), Some((LogPosition { term: 4, index: 5 }, membership)));
+        assert_eq!(
+            arrived.snapshot(),
+            Some((LogPosition { term: 4, index: 5 }, membership))
+        );
         assert_eq!(Message(message()).snapshot(), None);
     }
 
@@ -180,11 +231,17 @@ mod tests {
     fn unknown_messages_are_refused() {
         let wire = Message(message()).to_wire().unwrap();
         for kind in [99, u32::MAX] {
-            let wire = RaftMessage { kind, ..wire.clone() };
+            let wire = RaftMessage {
+                kind,
+                ..wire.clone()
+            };
             assert_eq!(Message::from_wire(wire).unwrap_err(), WireError::Kind(kind));
         }
         let mut wire = wire;
-        wire.entries[1].change = Some(RaftChange { kind: 17, member_id: 1 });
+        wire.entries[1].change = Some(RaftChange {
+            kind: 17,
+            member_id: 1,
+        });
         assert_eq!(Message::from_wire(wire).unwrap_err(), WireError::Change);
     }
 }

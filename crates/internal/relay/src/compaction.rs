@@ -26,7 +26,10 @@ pub(crate) async fn run(relay: &Relay) -> Infallible {
             Ok(oldest) if oldest > floor => relay.source_was_compacted(oldest).await,
             Ok(_) => {}
             // Copying changes has the same problem and reports it.
-            Err(error) => debug!(error = format_args!("{error:#}"), "can't check whether the source was compacted"),
+            Err(error) => debug!(
+                error = format_args!("{error:#}"),
+                "can't check whether the source was compacted"
+            ),
         }
     }
 }
@@ -42,7 +45,8 @@ pub(crate) async fn oldest_revision(source: &Source, from: Revision) -> Result<R
         let mut missing = oldest;
         oldest = source.newest().await?.revision();
         while missing.next() < oldest {
-            let middle = Revision::new(missing.get() + (oldest.get() - missing.get()) / 2).unwrap_or(oldest);
+            let middle =
+                Revision::new(missing.get() + (oldest.get() - missing.get()) / 2).unwrap_or(oldest);
             match source.has_revision(middle).await? {
                 true => oldest = middle,
                 false => missing = middle,

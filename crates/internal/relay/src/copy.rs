@@ -31,7 +31,9 @@ const MAX_DELAY: Duration = Duration::from_secs(30);
 #[derive(Debug, thiserror::Error)]
 pub enum CopyError {
     /// The source has compacted changes that the relay lacks.
-    #[error("the source has compacted changes that this relay has not copied: a new copy is needed")]
+    #[error(
+        "the source has compacted changes that this relay has not copied: a new copy is needed"
+    )]
     Compacted,
     /// The source was restored from a backup, or is another cluster.
     #[error("the source has another history than this copy, so a new copy is needed: {0:#}")]
@@ -49,7 +51,9 @@ pub enum CopyError {
     #[error("the source sends a kind of event that this version doesn't know: run a newer version")]
     UnknownEvent,
     /// The temporary file of the first copy can't be written or read.
-    #[error("can't use a temporary file in --data-dir, which needs room for twice the source's data: {0}")]
+    #[error(
+        "can't use a temporary file in --data-dir, which needs room for twice the source's data: {0}"
+    )]
     Spool(#[source] std::io::Error),
     /// The local store can't be written.
     #[error(transparent)]
@@ -62,7 +66,10 @@ pub enum CopyError {
 impl CopyError {
     /// Returns whether the relay can continue with an empty store.
     pub fn needs_new_copy(&self) -> bool {
-        matches!(self, Self::Compacted | Self::Replaced(_) | Self::Restored(_) | Self::Incomplete)
+        matches!(
+            self,
+            Self::Compacted | Self::Replaced(_) | Self::Restored(_) | Self::Incomplete
+        )
     }
 }
 
@@ -108,14 +115,19 @@ async fn first_copy(relay: &Relay) -> Result<Listed, CopyError> {
         match List::read(relay, start).await {
             Ok(list) => break list,
             // The source was compacted meanwhile. The newest revision will stay readable for longer than older ones.
-            Err(AttemptError::Source(error)) if error.kind() == ErrorKind::Compacted => start = Start::Newest,
+            Err(AttemptError::Source(error)) if error.kind() == ErrorKind::Compacted => {
+                start = Start::Newest
+            }
             Err(AttemptError::Source(error)) => retry_after(relay, error).await?,
             Err(AttemptError::Copy(error)) => return Err(error),
         }
     };
     let listed = list.apply().await?;
     relay.metrics.lists.inc();
-    info!(revision = relay.revision().get(), "copied all keys, continuing with later changes");
+    info!(
+        revision = relay.revision().get(),
+        "copied all keys, continuing with later changes"
+    );
     Ok(listed)
 }
 
@@ -124,7 +136,9 @@ async fn catch_up(relay: &Relay) {
     let cluster_id = relay.node().identity().cluster_id;
     loop {
         match relay.source().newest().await {
-            Ok(newest) if newest.cluster_id() == cluster_id && newest.revision() >= relay.revision() => {
+            Ok(newest)
+                if newest.cluster_id() == cluster_id && newest.revision() >= relay.revision() =>
+            {
                 return relay.reached(newest.revision()).await;
             }
             // Copying changes has the same problem and reports it.
@@ -140,7 +154,10 @@ async fn copy_all_changes(relay: &Relay, mut listed: Listed) -> Result<Infallibl
             Some(watch) => Ok(watch),
             None => watch(relay, relay.revision()).await,
         };
-        let is_new = listed.at.take().is_some_and(|at| at.elapsed() < FULL_SPEED_TIME);
+        let is_new = listed
+            .at
+            .take()
+            .is_some_and(|at| at.elapsed() < FULL_SPEED_TIME);
         let since = if is_new { Since::List } else { Since::Gap };
         let Err(ended) = match watched {
             Ok(mut watch) => tokio::select! {
@@ -161,11 +178,20 @@ async fn copy_all_changes(relay: &Relay, mut listed: Listed) -> Result<Infallibl
 /// Watches the changes after a revision. Waits while the source is unavailable.
 pub(crate) async fn watch(relay: &Relay, after: Revision) -> Result<Watch, Error> {
     let seen = ReadPoint::in_cluster(after, relay.node().identity().cluster_id);
-    let watch = relay.source().client().watch(prefix::watched_keys(relay.source()).await).after(seen);
+    let watch = relay
+        .source()
+        .client()
+        .watch(prefix::watched_keys(relay.source()).await)
+        .after(seen);
     // This also gives it its own stream. On a shared one, watchers of clients could delay progress notifications.
     let watch = watch.backpressure();
     // etcd 3.7 took 43 s to split a response with 40,000 deletions, and nothing here limits the size of a response.
-    watch.fragment(false).progress().notices().ready_timeout(None).await
+    watch
+        .fragment(false)
+        .progress()
+        .notices()
+        .ready_timeout(None)
+        .await
 }
 
 /// Checks that the source was not restored from a backup, before its changes are copied.
@@ -173,7 +199,9 @@ pub(crate) async fn watch(relay: &Relay, after: Revision) -> Result<Watch, Error
 /// The comparison of a large copy continues in the background. Waiting for it would delay clients, and the source would
 /// compact the changes that are still to be copied.
 async fn check_history(relay: &Relay, since: Since) -> Result<(), AttemptError> {
-    verify::recent_changes(relay).await.map_err(|error| error.of_attempt(relay, relay.revision()))?;
+    verify::recent_changes(relay)
+        .await
+        .map_err(|error| error.of_attempt(relay, relay.revision()))?;
     if since == Since::List {
         relay.verification.listed();
         return Ok(());
@@ -185,7 +213,9 @@ async fn check_history(relay: &Relay, since: Since) -> Result<(), AttemptError> 
             // The source can't tell any more what it had at this revision.
             return Err(CopyError::Compacted.into());
         }
-        let is_verified = timeout(FULL_SPEED_TIME, relay.verification.verified()).await.is_ok();
+        let is_verified = timeout(FULL_SPEED_TIME, relay.verification.verified())
+            .await
+            .is_ok();
         if is_verified || relay.status().borrow().is_ready || begun.elapsed() >= MAX_DELAY {
             return Ok(());
         }
@@ -193,7 +223,11 @@ async fn check_history(relay: &Relay, since: Since) -> Result<(), AttemptError> 
 }
 
 /// Copies changes until the watch ends.
-async fn copy_changes(relay: &Relay, watch: &mut Watch, since: Since) -> Result<Infallible, AttemptError> {
+async fn copy_changes(
+    relay: &Relay,
+    watch: &mut Watch,
+    since: Since,
+) -> Result<Infallible, AttemptError> {
     check_history(relay, since).await?;
     relay.set_connected(true);
     let mut changes = Changes::default();
@@ -265,15 +299,21 @@ pub(crate) struct Changes {
 impl Changes {
     pub(crate) fn add(&mut self, batch: Batch, prefix: &[u8]) -> Result<(), CopyError> {
         self.revision = batch.revision();
-        for event in batch.into_iter().filter(|event| event.kv().key().starts_with(prefix)) {
+        for event in batch
+            .into_iter()
+            .filter(|event| event.kv().key().starts_with(prefix))
+        {
             self.bytes += event.kv().key().len() + event.kv().value().len();
-            self.events.push(event_to_wire(event).ok_or(CopyError::UnknownEvent)?);
+            self.events
+                .push(event_to_wire(event).ok_or(CopyError::UnknownEvent)?);
         }
         Ok(())
     }
 
     async fn apply(&mut self, relay: &Relay) -> Result<(), CopyError> {
-        let Changes { events, revision, .. } = std::mem::take(self);
+        let Changes {
+            events, revision, ..
+        } = std::mem::take(self);
         if revision <= relay.revision() {
             return Ok(());
         }
@@ -282,9 +322,25 @@ impl Changes {
         loop {
             let events = rest.next().unwrap_or_default();
             if rest.peek().is_none() {
-                return apply(relay, Relayed { revision: revision.get(), events, compacted: 0 }).await;
+                return apply(
+                    relay,
+                    Relayed {
+                        revision: revision.get(),
+                        events,
+                        compacted: 0,
+                    },
+                )
+                .await;
             }
-            apply(relay, Relayed { revision: events.last().map_or(0, revision_of), events, compacted: 0 }).await?;
+            apply(
+                relay,
+                Relayed {
+                    revision: events.last().map_or(0, revision_of),
+                    events,
+                    compacted: 0,
+                },
+            )
+            .await?;
         }
     }
 }
@@ -322,7 +378,10 @@ pub(crate) async fn retry_after(relay: &Relay, error: Error) -> Result<(), CopyE
                 "the source refuses this relay: its user needs read permission for its keys"
             );
         }
-        _ => warn!(error = format_args!("{error:#}"), "can't copy from the source: retrying"),
+        _ => warn!(
+            error = format_args!("{error:#}"),
+            "can't copy from the source: retrying"
+        ),
     }
     sleep(RETRY_DELAY).await;
     Ok(())

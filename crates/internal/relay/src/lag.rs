@@ -38,7 +38,9 @@ impl LagTracker {
         // With a precision of 1 %, memory grows with the logarithm of the lag.
         let precision = (self.lag(copied, now).time / 100).max(Duration::from_millis(1));
         match self.missing.back_mut() {
-            Some((last, at)) if revision <= *last || now - *at < precision => *last = revision.max(*last),
+            Some((last, at)) if revision <= *last || now - *at < precision => {
+                *last = revision.max(*last)
+            }
             _ => self.missing.push_back((revision, now)),
         }
     }
@@ -65,21 +67,39 @@ impl LagTracker {
         let is_behind = self.lag(copied, now).revisions > 0;
         let unchanged = self.stalled.filter(|(revision, _)| *revision == copied);
         self.stalled = is_behind.then(|| unchanged.unwrap_or((copied, now)));
-        let since = [self.disconnected_at, self.responded_at, self.stalled.map(|(_, since)| since)];
-        since.into_iter().flatten().min().map_or(Duration::ZERO, |since| now - since)
+        let since = [
+            self.disconnected_at,
+            self.responded_at,
+            self.stalled.map(|(_, since)| since),
+        ];
+        since
+            .into_iter()
+            .flatten()
+            .min()
+            .map_or(Duration::ZERO, |since| now - since)
     }
 
     /// Returns the lag of a copy at the revision `copied`.
     pub(crate) fn lag(&mut self, copied: Revision, now: Instant) -> Lag {
-        while self.missing.front().is_some_and(|(revision, _)| *revision <= copied) {
+        while self
+            .missing
+            .front()
+            .is_some_and(|(revision, _)| *revision <= copied)
+        {
             self.missing.pop_front();
         }
         // A stalled connection looks healthy until its pings time out.
         let silent_since = self.responded_at.filter(|at| now - *at >= SILENCE);
         let missing_since = self.missing.front().map(|(_, at)| *at);
-        let since = [missing_since, self.disconnected_at, silent_since].into_iter().flatten().min();
+        let since = [missing_since, self.disconnected_at, silent_since]
+            .into_iter()
+            .flatten()
+            .min();
         Lag {
-            revisions: self.missing.back().map_or(0, |(newest, _)| newest.get().abs_diff(copied.get())),
+            revisions: self
+                .missing
+                .back()
+                .map_or(0, |(newest, _)| newest.get().abs_diff(copied.get())),
             time: since.map_or(Duration::ZERO, |since| now - since),
         }
     }
@@ -106,7 +126,10 @@ mod tests {
 
         tracker.set_connected(false, at(101_000));
         tracker.set_connected(false, at(102_000));
-        assert_eq!(tracker.lag(revision(100_000), at(103_000)).time, Duration::from_secs(2));
+        assert_eq!(
+            tracker.lag(revision(100_000), at(103_000)).time,
+            Duration::from_secs(2)
+        );
         tracker.set_connected(true, at(103_000));
         assert_eq!(tracker.lag(revision(100_000), at(104_000)), Lag::default());
     }
@@ -117,8 +140,12 @@ mod tests {
         let start = Instant::now();
         let revision = |number| Revision::new(number).unwrap();
         tracker.saw(revision(9), revision(1), start);
-        let outages = [(1, 0), (2, 50), (2, 120), (3, 130), (9, 140), (9, 900)]
-            .map(|(copied, seconds)| tracker.outage(revision(copied), start + Duration::from_secs(seconds)).as_secs());
+        let outages =
+            [(1, 0), (2, 50), (2, 120), (3, 130), (9, 140), (9, 900)].map(|(copied, seconds)| {
+                tracker
+                    .outage(revision(copied), start + Duration::from_secs(seconds))
+                    .as_secs()
+            });
         assert_eq!(outages, [0, 0, 70, 0, 0, 0]);
     }
 
@@ -129,9 +156,15 @@ mod tests {
         let at = |seconds| start + Duration::from_secs(seconds);
         tracker.source_responded(start);
         assert_eq!(tracker.lag(Revision::FIRST, at(2)), Lag::default());
-        assert_eq!(tracker.lag(Revision::FIRST, at(9)).time, Duration::from_secs(9));
+        assert_eq!(
+            tracker.lag(Revision::FIRST, at(9)).time,
+            Duration::from_secs(9)
+        );
         tracker.set_connected(false, at(12));
-        assert_eq!(tracker.lag(Revision::FIRST, at(39)).time, Duration::from_secs(39));
+        assert_eq!(
+            tracker.lag(Revision::FIRST, at(39)).time,
+            Duration::from_secs(39)
+        );
         tracker.set_connected(true, at(40));
         tracker.source_responded(at(40));
         assert_eq!(tracker.lag(Revision::FIRST, at(41)), Lag::default());

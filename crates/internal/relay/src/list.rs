@@ -85,7 +85,9 @@ impl<'a> List<'a> {
     pub(crate) async fn read(relay: &'a Relay, start: Start) -> Result<List<'a>, AttemptError> {
         let source = relay.source();
         let newest = source.newest().await?.revision();
-        let older = Revision::new(newest.get() - OLDER_REVISIONS).unwrap_or_default().max(Revision::FIRST);
+        let older = Revision::new(newest.get() - OLDER_REVISIONS)
+            .unwrap_or_default()
+            .max(Revision::FIRST);
         let revision = match start {
             Start::Newest => newest,
             Start::WithHistory => oldest_revision(source, older).await?,
@@ -95,7 +97,10 @@ impl<'a> List<'a> {
             revision,
             complete: revision,
             seen: revision,
-            spool: Spool::new(relay.node().local.environment.workers, source.directory.clone()),
+            spool: Spool::new(
+                relay.node().local.environment.workers,
+                source.directory.clone(),
+            ),
             events: 0,
             watch: None,
             is_interrupted: false,
@@ -122,11 +127,21 @@ impl<'a> List<'a> {
                     if !is_last && self.watch.is_none() {
                         self.watch = Some(copy::watch(self.relay, self.revision).await?);
                         let keys = client.count(source.keys()).await.unwrap_or(0);
-                        progress = Some(ProgressLog::new("listing the keys of the source", "keys", keys));
+                        progress = Some(ProgressLog::new(
+                            "listing the keys of the source",
+                            "keys",
+                            keys,
+                        ));
                     }
-                    let pairs = page.iter().filter(|pair| pair.mod_revision() <= self.revision);
-                    let mut events: Vec<_> =
-                        pairs.map(|pair| Event { kv: Some(to_wire(pair)), ..Event::default() }).collect();
+                    let pairs = page
+                        .iter()
+                        .filter(|pair| pair.mod_revision() <= self.revision);
+                    let mut events: Vec<_> = pairs
+                        .map(|pair| Event {
+                            kv: Some(to_wire(pair)),
+                            ..Event::default()
+                        })
+                        .collect();
                     if events.len() < page.len() {
                         // Otherwise a few pairs would keep their whole page in memory.
                         for pair in events.iter_mut().filter_map(|event| event.kv.as_mut()) {
@@ -135,7 +150,9 @@ impl<'a> List<'a> {
                         }
                     }
                     self.push(events).await?;
-                    progress.iter().for_each(|progress| progress.add(page.len() as u64));
+                    progress
+                        .iter()
+                        .for_each(|progress| progress.add(page.len() as u64));
                     last = page.last().map_or(last, |pair| pair.key().clone());
                 }
                 Err(error) if self.watch.is_some() && error.kind() == ErrorKind::Compacted => {
@@ -143,7 +160,11 @@ impl<'a> List<'a> {
                 }
                 Err(error) if self.watch.is_some() && error.is_retryable() => {
                     copy::retry_after(self.relay, error).await?;
-                    pages = client.list(source.keys()).after_key(last.clone()).at(self.complete).pages();
+                    pages = client
+                        .list(source.keys())
+                        .after_key(last.clone())
+                        .at(self.complete)
+                        .pages();
                 }
                 Err(error) => return Err(error.into()),
             }
@@ -154,7 +175,9 @@ impl<'a> List<'a> {
 
     /// Moves the changes that have arrived into the spool. Waits up to `wait` for the first one.
     async fn collect(&mut self, mut wait: Option<Duration>) -> Result<(), AttemptError> {
-        let Some(watch) = &mut self.watch else { return Ok(()) };
+        let Some(watch) = &mut self.watch else {
+            return Ok(());
+        };
         let prefix = self.relay.source().prefix();
         let mut changes = Changes::default();
         if !prefix.is_empty() && self.progress_requested.elapsed() >= REPEAT_INTERVAL {
@@ -187,16 +210,39 @@ impl<'a> List<'a> {
     pub(crate) async fn apply(mut self) -> Result<Listed, CopyError> {
         let progress = ProgressLog::new("storing the keys of the source", "changes", self.events);
         loop {
-            let events = self.spool.take(ENTRY_BYTES).await.map_err(CopyError::Spool)?;
+            let events = self
+                .spool
+                .take(ENTRY_BYTES)
+                .await
+                .map_err(CopyError::Spool)?;
             progress.add(events.len() as u64);
             if self.spool.is_empty() {
-                let last = Relayed { revision: self.seen.get(), events, compacted: self.complete.get() };
+                let last = Relayed {
+                    revision: self.seen.get(),
+                    events,
+                    compacted: self.complete.get(),
+                };
                 copy::apply(self.relay, last).await?;
-                let listed = Listed { at: Some(Instant::now()), watch: self.watch };
-                return Ok(if self.is_interrupted { Listed::default() } else { listed });
+                let listed = Listed {
+                    at: Some(Instant::now()),
+                    watch: self.watch,
+                };
+                return Ok(if self.is_interrupted {
+                    Listed::default()
+                } else {
+                    listed
+                });
             }
             let revision = events.last().map_or(0, revision_of);
-            copy::apply(self.relay, Relayed { revision, events, compacted: 0 }).await?;
+            copy::apply(
+                self.relay,
+                Relayed {
+                    revision,
+                    events,
+                    compacted: 0,
+                },
+            )
+            .await?;
             match self.collect(None).await {
                 Ok(()) => {}
                 // The next watch continues, or has the same problem and reports it.
@@ -212,7 +258,10 @@ pub(crate) fn revision_of(event: &Event) -> i64 {
 }
 
 /// Splits sorted events into batches of complete revisions, each of which ends once it has `bytes`.
-pub(crate) fn batches(events: impl Iterator<Item = Event>, bytes: usize) -> impl Iterator<Item = Vec<Event>> {
+pub(crate) fn batches(
+    events: impl Iterator<Item = Event>,
+    bytes: usize,
+) -> impl Iterator<Item = Vec<Event>> {
     let mut rest = events.peekable();
     std::iter::from_fn(move || {
         let mut batch = Vec::new();

@@ -50,7 +50,8 @@ impl RelayMetrics {
     }
 
     pub(crate) fn set_lag(&self, lag: Lag) {
-        self.lag_revisions.set(i64::try_from(lag.revisions).unwrap_or(i64::MAX));
+        self.lag_revisions
+            .set(i64::try_from(lag.revisions).unwrap_or(i64::MAX));
         self.lag_seconds.set(lag.time.as_secs_f64());
     }
 }

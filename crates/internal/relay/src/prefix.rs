@@ -64,7 +64,9 @@ async fn version(source: &Source) -> Option<String> {
 
 /// Returns whether progress requests work. Older versions may respond ahead of events, or stop responding on a stream.
 fn has_reliable_progress(version: &str) -> bool {
-    let mut numbers = version.split(['.', '-', '+']).map(|number| number.parse::<u32>().unwrap_or(0));
+    let mut numbers = version
+        .split(['.', '-', '+'])
+        .map(|number| number.parse::<u32>().unwrap_or(0));
     let version = [(); 3].map(|()| numbers.next().unwrap_or(0));
     version >= [3, 5, 13] || ([3, 4, 31]..[3, 5, 0]).contains(&version)
 }

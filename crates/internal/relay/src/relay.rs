@@ -58,12 +58,18 @@ pub struct Status {
 impl Relay {
     /// Creates a relay from a local member. [`Relay::run`] copies the source's changes.
     pub fn new(node: Arc<Node>, source: Source, metrics: RelayMetrics) -> Arc<Relay> {
-        let copied = Arc::new(Copied { revision: Progress::default(), metrics: metrics.clone() });
+        let copied = Arc::new(Copied {
+            revision: Progress::default(),
+            metrics: metrics.clone(),
+        });
         let before = node.store().mvcc().observe(&copied).revision();
         // A commit since then has reported a higher revision.
         copied.revision.raise(before);
         metrics.source_revision.set(before.get());
-        let status = watch::Sender::new(Status { source_revision: before, ..Status::default() });
+        let status = watch::Sender::new(Status {
+            source_revision: before,
+            ..Status::default()
+        });
         let mut lag = LagTracker::default();
         lag.set_connected(false, Instant::now());
         let relay = Arc::new(Relay {
@@ -104,8 +110,13 @@ impl Relay {
         match status {
             _ if self.is_source_silent() => State::Disconnected,
             _ if self.verification.is_pending() => State::Verifying,
-            Status { is_connected: false, .. } => State::Disconnected,
-            Status { is_ready: false, .. } => State::Starting,
+            Status {
+                is_connected: false,
+                ..
+            } => State::Disconnected,
+            Status {
+                is_ready: false, ..
+            } => State::Starting,
             _ => State::Relaying,
         }
     }
@@ -134,7 +145,11 @@ impl Relay {
     /// Waits until the local store has caught up with the source for the first time. Cancel safe.
     pub async fn ready(&self) {
         // The sender lives as long as `self`.
-        let _ = self.status.subscribe().wait_for(|status| status.is_ready).await;
+        let _ = self
+            .status
+            .subscribe()
+            .wait_for(|status| status.is_ready)
+            .await;
     }
 
     /// Returns the newest revision of the local store.
@@ -157,12 +172,17 @@ impl Relay {
     pub async fn reached(&self, revision: Revision) {
         self.saw(revision);
         self.awaited.raise(revision);
-        self.copied.revision.wait_for(|newest| *newest >= revision).await;
+        self.copied
+            .revision
+            .wait_for(|newest| *newest >= revision)
+            .await;
     }
 
     /// Waits until a call needs a revision that the local store has not reached, and returns it. Cancel safe.
     pub(crate) async fn awaited(&self) -> Revision {
-        self.awaited.wait_for(|awaited| *awaited > self.revision()).await;
+        self.awaited
+            .wait_for(|awaited| *awaited > self.revision())
+            .await;
         self.awaited.get()
     }
 
@@ -178,7 +198,10 @@ impl Relay {
     /// # Errors
     /// Returns a [`ProposeError`] if the local store can't be written, or has not reached the revision.
     pub async fn compact(&self, revision: Revision) -> Result<(), ProposeError> {
-        let request = CompactionRequest { revision: revision.get(), physical: false };
+        let request = CompactionRequest {
+            revision: revision.get(),
+            physical: false,
+        };
         match self.node.compactor.compact(&Caller::Member, request).await {
             Ok(_) | Err(ProposeError::Etcd(EtcdError::Compacted)) => Ok(()),
             Err(error) => Err(error),
@@ -186,7 +209,10 @@ impl Relay {
     }
 
     /// Runs a function that uses the disk.
-    pub(crate) async fn blocking<T: Send + 'static>(&self, work: impl FnOnce() -> T + Send + 'static) -> T {
+    pub(crate) async fn blocking<T: Send + 'static>(
+        &self,
+        work: impl FnOnce() -> T + Send + 'static,
+    ) -> T {
         match self.node.local.environment.workers.blocking(work).await {
             Ok(result) => result,
             // The runtime is shutting down.
@@ -199,7 +225,8 @@ impl Relay {
     }
 
     pub(crate) fn set_connected(&self, is_connected: bool) {
-        self.status.send_modify(|status| status.is_connected = is_connected);
+        self.status
+            .send_modify(|status| status.is_connected = is_connected);
         self.lag.lock().set_connected(is_connected, Instant::now());
         self.report_connection();
     }
@@ -207,10 +234,14 @@ impl Relay {
     /// Tells the metrics and the local member whether the source can be reached.
     pub(crate) fn report_connection(&self) {
         let is_connected = self.status.borrow().is_connected;
-        self.metrics.connected.set((is_connected && !self.is_source_silent()).into());
+        self.metrics
+            .connected
+            .set((is_connected && !self.is_source_silent()).into());
         // Reported under the lock, or an older state could replace a newer one.
         let mut lag = self.lag.lock();
-        self.node.local.set_source_lost(lag.outage(self.revision(), Instant::now()) >= FAILOVER_TIME);
+        self.node
+            .local
+            .set_source_lost(lag.outage(self.revision(), Instant::now()) >= FAILOVER_TIME);
     }
 
     pub(crate) fn saw_term(&self, term: u64) {
@@ -225,8 +256,13 @@ impl Relay {
 
     /// Records that the source has reached a revision.
     pub(crate) fn saw(&self, revision: Revision) {
-        if self.status.send_if_modified(|status| raise(&mut status.source_revision, revision)) {
-            self.lag.lock().saw(revision, self.revision(), Instant::now());
+        if self
+            .status
+            .send_if_modified(|status| raise(&mut status.source_revision, revision))
+        {
+            self.lag
+                .lock()
+                .saw(revision, self.revision(), Instant::now());
             self.metrics.source_revision.set(revision.get());
         }
     }
@@ -280,6 +316,12 @@ struct Copied {
 impl Observer for Copied {
     fn committed(&self, commit: &Commit) {
         self.revision.raise(commit.revision);
-        self.metrics.copied_bytes.inc_by(commit.records.iter().map(|record| record.logical_bytes()).sum());
+        self.metrics.copied_bytes.inc_by(
+            commit
+                .records
+                .iter()
+                .map(|record| record.logical_bytes())
+                .sum(),
+        );
     }
 }

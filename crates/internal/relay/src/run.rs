@@ -70,7 +70,12 @@ async fn report_lag(relay: &Relay) -> Infallible {
         let lag_revisions = lag.revisions;
         let lag_ms = lag.time.as_millis() as u64;
         if !is_behind && status.is_ready && lag.time >= MAX_LAG {
-            warn!(lag_revisions, lag_ms, connected = status.is_connected, "falling behind the source");
+            warn!(
+                lag_revisions,
+                lag_ms,
+                connected = status.is_connected,
+                "falling behind the source"
+            );
             is_behind = true;
         } else if is_behind && lag.time < INTERVAL {
             info!(lag_revisions, lag_ms, "caught up with the source");

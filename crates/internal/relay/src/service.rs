@@ -16,7 +16,10 @@ pub(crate) struct RelayService {
 
 #[tonic::async_trait]
 impl relay_server::Relay for RelayService {
-    async fn relay_status(&self, _: Request<StatusRequest>) -> Result<Response<StatusResponse>, Status> {
+    async fn relay_status(
+        &self,
+        _: Request<StatusRequest>,
+    ) -> Result<Response<StatusResponse>, Status> {
         let RelayService { relay, hub } = self;
         let revision = relay.revision();
         let status = *relay.status().borrow();

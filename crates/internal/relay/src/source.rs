@@ -22,13 +22,20 @@ pub struct Source {
 impl Source {
     /// Creates a source from a client with the relay's own credentials.
     pub fn new(client: Client) -> Source {
-        Source { client, prefix: Bytes::new(), directory: None }
+        Source {
+            client,
+            prefix: Bytes::new(),
+            directory: None,
+        }
     }
 
     /// Restricts the copy to the keys with a prefix. An existing copy must have been created with the same one.
     #[must_use]
     pub fn with_prefix(self, prefix: impl Into<Bytes>) -> Source {
-        Source { prefix: prefix.into(), ..self }
+        Source {
+            prefix: prefix.into(),
+            ..self
+        }
     }
 
     /// Sets a directory for a temporary file, which holds a large source while the first copy is created. Without one,
@@ -45,12 +52,20 @@ impl Source {
 
     /// Returns the keys that are copied.
     pub(crate) fn keys(&self) -> KeyRange {
-        if self.prefix.is_empty() { KeyRange::all() } else { KeyRange::prefix(self.prefix.clone()) }
+        if self.prefix.is_empty() {
+            KeyRange::all()
+        } else {
+            KeyRange::prefix(self.prefix.clone())
+        }
     }
 
     /// Returns the lowest key that is copied. The relay has the permission to read it, and it rarely exists.
     pub(crate) fn first_key(&self) -> Bytes {
-        if self.prefix.is_empty() { Bytes::from_static(b"\0") } else { self.prefix.clone() }
+        if self.prefix.is_empty() {
+            Bytes::from_static(b"\0")
+        } else {
+            self.prefix.clone()
+        }
     }
 
     /// Returns whether all keys of a range are copied.
@@ -66,7 +81,12 @@ impl Source {
     /// Returns whether the source can be read at a revision, or has compacted it.
     pub(crate) fn has_revision(&self, revision: Revision) -> BoxFuture<'_, Result<bool>> {
         Box::pin(async move {
-            match self.client.count(KeyRange::key(self.first_key())).at(revision).await {
+            match self
+                .client
+                .count(KeyRange::key(self.first_key()))
+                .at(revision)
+                .await
+            {
                 Err(error) if error.kind() == ErrorKind::Compacted => Ok(false),
                 read => read.map(|_| true),
             }
@@ -79,7 +99,11 @@ impl Source {
     }
 
     pub(crate) fn endpoints(&self) -> Vec<String> {
-        self.client.endpoints().iter().map(ToString::to_string).collect()
+        self.client
+            .endpoints()
+            .iter()
+            .map(ToString::to_string)
+            .collect()
     }
 
     /// Returns the id of the cluster and its newest revision, as of now or later.
@@ -88,7 +112,11 @@ impl Source {
     /// Returns the errors of a list.
     pub fn newest(&self) -> BoxFuture<'_, Result<ReadPoint>> {
         Box::pin(async move {
-            let read = self.client.list(KeyRange::key(self.first_key())).keys_only().await?;
+            let read = self
+                .client
+                .list(KeyRange::key(self.first_key()))
+                .keys_only()
+                .await?;
             Ok(ReadPoint::from(&read))
         })
     }

@@ -67,10 +67,15 @@ impl Spool {
 
     /// Adds events. They must be newer than every event taken so far.
     pub(crate) async fn push(&mut self, events: Vec<Event>) -> io::Result<()> {
-        self.pushed_bytes += events.iter().map(|event| size_of::<Event>() + event.encoded_len()).sum::<usize>();
+        self.pushed_bytes += events
+            .iter()
+            .map(|event| size_of::<Event>() + event.encoded_len())
+            .sum::<usize>();
         self.insert(events);
         match &self.directory {
-            Some(directory) if self.pushed_bytes >= self.run_bytes => self.write_run(directory.clone()).await,
+            Some(directory) if self.pushed_bytes >= self.run_bytes => {
+                self.write_run(directory.clone()).await
+            }
             _ => Ok(()),
         }
     }
@@ -80,8 +85,14 @@ impl Spool {
         let mut events = Vec::new();
         let mut taken = 0;
         loop {
-            let oldest = self.in_memory.first_key_value().map(|(&(revision, _), _)| revision);
-            let due = self.chunks.first_entry().filter(|chunk| oldest.is_none_or(|oldest| chunk.key().0 <= oldest));
+            let oldest = self
+                .in_memory
+                .first_key_value()
+                .map(|(&(revision, _), _)| revision);
+            let due = self
+                .chunks
+                .first_entry()
+                .filter(|chunk| oldest.is_none_or(|oldest| chunk.key().0 <= oldest));
             if let Some(((_, offset), chunk)) = due.map(|chunk| chunk.remove_entry()) {
                 self.read_chunk(offset, chunk).await?;
             } else if (taken < bytes || oldest == events.last().map(revision_of))
@@ -97,7 +108,8 @@ impl Spool {
 
     fn insert(&mut self, events: Vec<Event>) {
         for event in events {
-            self.in_memory.insert((revision_of(&event), self.next_number), event);
+            self.in_memory
+                .insert((revision_of(&event), self.next_number), event);
             self.next_number += 1;
         }
     }
@@ -112,14 +124,28 @@ impl Spool {
             let mut chunks = Vec::new();
             for events in batches(events.into_values(), chunk_bytes) {
                 let first = events.first().map_or(0, revision_of);
-                let data = Relayed { events, ..Relayed::default() }.encode_to_vec();
+                let data = Relayed {
+                    events,
+                    ..Relayed::default()
+                }
+                .encode_to_vec();
                 file.write_all_at(&data, end)?;
-                chunks.push(((first, end), Chunk { bytes: data.len(), checksum: crc32c::crc32c(&data) }));
+                chunks.push((
+                    (first, end),
+                    Chunk {
+                        bytes: data.len(),
+                        checksum: crc32c::crc32c(&data),
+                    },
+                ));
                 end += data.len() as u64;
             }
             Ok::<_, io::Error>((file, end, chunks))
         };
-        let (file, end, chunks) = self.workers.blocking(write).await.map_err(io::Error::other)??;
+        let (file, end, chunks) = self
+            .workers
+            .blocking(write)
+            .await
+            .map_err(io::Error::other)??;
         self.file = Some(file);
         self.file_bytes = end;
         self.pushed_bytes = 0;
@@ -133,11 +159,18 @@ impl Spool {
             let mut data = vec![0; chunk.bytes];
             file.read_exact_at(&mut data, offset)?;
             if crc32c::crc32c(&data) != chunk.checksum {
-                return Err(io::Error::new(io::ErrorKind::InvalidData, "the disk has returned damaged data"));
+                return Err(io::Error::new(
+                    io::ErrorKind::InvalidData,
+                    "the disk has returned damaged data",
+                ));
             }
             Relayed::decode(Bytes::from(data)).map_err(io::Error::other)
         };
-        let chunk = self.workers.blocking(read).await.map_err(io::Error::other)??;
+        let chunk = self
+            .workers
+            .blocking(read)
+            .await
+            .map_err(io::Error::other)??;
         self.insert(chunk.events);
         Ok(())
     }
@@ -153,12 +186,24 @@ mod tests {
     use super::*;
 
     fn spool(directory: &tempfile::TempDir) -> Spool {
-        Spool { run_bytes: 64 << 10, ..Spool::new(Workers::Tasks, Some(directory.path().to_owned())) }
+        Spool {
+            run_bytes: 64 << 10,
+            ..Spool::new(Workers::Tasks, Some(directory.path().to_owned()))
+        }
     }
 
     fn changes(mod_revision: i64, count: i64) -> Vec<Event> {
-        let pair = |n| KeyValue { key: format!("{n}").into(), mod_revision, ..KeyValue::default() };
-        (0..count).map(|n| Event { kv: Some(pair(n)), ..Event::default() }).collect()
+        let pair = |n| KeyValue {
+            key: format!("{n}").into(),
+            mod_revision,
+            ..KeyValue::default()
+        };
+        (0..count)
+            .map(|n| Event {
+                kv: Some(pair(n)),
+                ..Event::default()
+            })
+            .collect()
     }
 
     #[tokio::test]
@@ -166,7 +211,9 @@ mod tests {
         let directory = tempfile::tempdir().unwrap();
         let random = &mut StdRng::seed_from_u64(1);
         let mut spool = spool(&directory);
-        let revisions: Vec<_> = (1..=4_000).map(|revision| changes(revision, random.random_range(1..6))).collect();
+        let revisions: Vec<_> = (1..=4_000)
+            .map(|revision| changes(revision, random.random_range(1..6)))
+            .collect();
         let mut listed = revisions[..2_000].to_vec();
         let mut later = revisions[2_000..].chunks(40);
         listed.shuffle(random);
@@ -175,10 +222,20 @@ mod tests {
         }
         let mut taken = Vec::new();
         while !spool.is_empty() {
-            spool.push(later.next().unwrap_or_default().concat()).await.unwrap();
+            spool
+                .push(later.next().unwrap_or_default().concat())
+                .await
+                .unwrap();
             let events = spool.take(500).await.unwrap();
-            assert!(taken.last().map(revision_of) < events.first().map(revision_of), "a revision was split");
-            assert!(spool.in_memory.len() < 2_000, "{} events are in memory", spool.in_memory.len());
+            assert!(
+                taken.last().map(revision_of) < events.first().map(revision_of),
+                "a revision was split"
+            );
+            assert!(
+                spool.in_memory.len() < 2_000,
+                "{} events are in memory",
+                spool.in_memory.len()
+            );
             taken.extend(events);
         }
         assert!(taken == revisions.concat());
@@ -191,6 +248,9 @@ mod tests {
         let mut spool = spool(&directory);
         spool.push(changes(7, 1_000)).await.unwrap();
         spool.file.as_ref().unwrap().write_all_at(b"x", 8).unwrap();
-        assert_eq!(spool.take(1).await.unwrap_err().kind(), io::ErrorKind::InvalidData);
+        assert_eq!(
+            spool.take(1).await.unwrap_err().kind(),
+            io::ErrorKind::InvalidData
+        );
     }
 }

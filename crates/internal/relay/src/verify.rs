@@ -130,12 +130,19 @@ impl Verification {
     pub(crate) async fn repeat(&self) -> bool {
         self.0.send_modify(|now| now.requested += 1);
         let requested = self.0.borrow().requested;
-        self.wait_for(|now| now.needed.is_none() || now.completed >= requested).await.is_verified()
+        self.wait_for(|now| now.needed.is_none() || now.completed >= requested)
+            .await
+            .is_verified()
     }
 
     async fn wait_for(&self, condition: impl FnMut(&Comparisons) -> bool) -> Comparisons {
         // The sender lives as long as `self`.
-        self.0.subscribe().wait_for(condition).await.map(|now| *now).unwrap_or_default()
+        self.0
+            .subscribe()
+            .wait_for(condition)
+            .await
+            .map(|now| *now)
+            .unwrap_or_default()
     }
 }
 
@@ -147,11 +154,16 @@ pub(crate) fn run(relay: &Relay) -> BoxFuture<'_, CopyError> {
         loop {
             // Relays that have started together don't compare together.
             let interval = INTERVAL / 2 + Duration::from_secs(random() % INTERVAL.as_secs());
-            let _ = timeout(interval, verification.wait_for(|now| now.requested > now.completed)).await;
+            let _ = timeout(
+                interval,
+                verification.wait_for(|now| now.requested > now.completed),
+            )
+            .await;
             let begun = verification.wait_for(|now| now.needed.is_some()).await;
             let is_routine = begun.requested == begun.completed;
-            let is_outdated =
-                |now: &Comparisons| now.needed != begun.needed || is_routine && now.requested > begun.requested;
+            let is_outdated = |now: &Comparisons| {
+                now.needed != begun.needed || is_routine && now.requested > begun.requested
+            };
             tokio::select! {
                 biased;
                 _ = verification.wait_for(is_outdated) => continue,
@@ -159,7 +171,9 @@ pub(crate) fn run(relay: &Relay) -> BoxFuture<'_, CopyError> {
                     return error;
                 },
             }
-            verification.0.send_modify(|now| now.completed = begun.requested);
+            verification
+                .0
+                .send_modify(|now| now.completed = begun.requested);
             relay.metrics.verifications.inc();
         }
     })
@@ -171,10 +185,17 @@ async fn compare_all(relay: &Relay, is_routine: bool) -> Result<(), CopyError> {
     let start = Instant::now();
     let revision = relay.revision();
     let mut next = Some(relay.source().first_key());
-    let progress = ProgressLog::new("comparing the copy with the source", "keys", relay.node().view().keys());
+    let progress = ProgressLog::new(
+        "comparing the copy with the source",
+        "keys",
+        relay.node().view().keys(),
+    );
     while let Some(from) = next.clone() {
         let begun = Instant::now();
-        match compare_part(relay, from).await.map_err(|error| error.of_attempt(relay, revision)) {
+        match compare_part(relay, from)
+            .await
+            .map_err(|error| error.of_attempt(relay, revision))
+        {
             Ok(rest) => {
                 next = rest;
                 // A routine comparison delays no client.
@@ -185,7 +206,10 @@ async fn compare_all(relay: &Relay, is_routine: bool) -> Result<(), CopyError> {
             Err(AttemptError::Source(error)) => {
                 // The next attempt uses a later revision.
                 if error.kind() != ErrorKind::Compacted {
-                    warn!(error = format_args!("{error:#}"), "can't compare the copy with the source: retrying");
+                    warn!(
+                        error = format_args!("{error:#}"),
+                        "can't compare the copy with the source: retrying"
+                    );
                 }
                 sleep(RETRY_DELAY).await;
             }
@@ -195,7 +219,11 @@ async fn compare_all(relay: &Relay, is_routine: bool) -> Result<(), CopyError> {
             sleep(begun.elapsed() * if is_routine { 9 } else { 1 }).await;
         }
     }
-    info!(keys = relay.node().view().keys(), seconds = start.elapsed().as_secs_f64(), "the copy matches the source");
+    info!(
+        keys = relay.node().view().keys(),
+        seconds = start.elapsed().as_secs_f64(),
+        "the copy matches the source"
+    );
     Ok(())
 }
 
@@ -206,37 +234,66 @@ async fn compare_all(relay: &Relay, is_routine: bool) -> Result<(), CopyError> {
 async fn compare_part(relay: &Relay, from: Bytes) -> Result<Option<Bytes>, VerifyError> {
     let view = relay.node().view();
     let prefix = relay.source().prefix();
-    let (_, end) = if prefix.is_empty() { KeyInterval::all() } else { KeyInterval::prefix(prefix.clone()) }.to_wire();
+    let (_, end) = if prefix.is_empty() {
+        KeyInterval::all()
+    } else {
+        KeyInterval::prefix(prefix.clone())
+    }
+    .to_wire();
     let key = from.clone();
     let range_end = end.clone();
     let limit = PART_KEYS as i64 + 1;
-    let request = RangeRequest { key, range_end, limit, keys_only: true, ..RangeRequest::default() };
+    let request = RangeRequest {
+        key,
+        range_end,
+        limit,
+        keys_only: true,
+        ..RangeRequest::default()
+    };
     let mut ours = read(relay, &view, move |view| Ok(view.range(&request)?.kvs)).await?;
     let next = ours.get(PART_KEYS).map(|pair| pair.key.clone());
     ours.truncate(PART_KEYS);
     let part = KeyInterval::from_wire(from, next.clone().unwrap_or(end));
-    let mut pages = relay.source().client().list(to_client_range(&part)).at(view.revision()).pages();
+    let mut pages = relay
+        .source()
+        .client()
+        .list(to_client_range(&part))
+        .at(view.revision())
+        .pages();
     let mut ours = ours.into_iter();
     while let Some(page) = pages.next().await {
         let page: Vec<_> = page?.iter().map(to_wire).collect();
         for theirs in &page {
             match ours.next() {
-                Some(pair) if pair.key == theirs.key && pair.mod_revision == theirs.mod_revision => {}
+                Some(pair)
+                    if pair.key == theirs.key && pair.mod_revision == theirs.mod_revision => {}
                 Some(pair) if pair.key < theirs.key => return Err(differs_in(&pair.key)),
                 _ => return Err(differs_in(&theirs.key)),
             }
         }
         read(relay, &view, move |view| compare_page(view, &page)).await?;
     }
-    ours.next().map_or(Ok(next), |extra| Err(differs_in(&extra.key)))
+    ours.next()
+        .map_or(Ok(next), |extra| Err(differs_in(&extra.key)))
 }
 
 /// Compares the pairs of consecutive keys. Unlike single lookups, a range reads them from disk in parallel.
 fn compare_page(view: &View, theirs: &[KeyValue]) -> Result<(), VerifyError> {
-    let Some((first, last)) = theirs.first().zip(theirs.last()) else { return Ok(()) };
+    let Some((first, last)) = theirs.first().zip(theirs.last()) else {
+        return Ok(());
+    };
     let range_end = [&last.key[..], &[0]].concat().into();
-    let ours = view.range(&RangeRequest { key: first.key.clone(), range_end, ..RangeRequest::default() })?.kvs;
-    let different = theirs.iter().enumerate().find(|(at, pair)| ours.get(*at) != Some(pair));
+    let ours = view
+        .range(&RangeRequest {
+            key: first.key.clone(),
+            range_end,
+            ..RangeRequest::default()
+        })?
+        .kvs;
+    let different = theirs
+        .iter()
+        .enumerate()
+        .find(|(at, pair)| ours.get(*at) != Some(pair));
     different.map_or(Ok(()), |(_, pair)| Err(differs_in(&pair.key)))
 }
 
@@ -244,13 +301,21 @@ fn compare_page(view: &View, theirs: &[KeyValue]) -> Result<(), VerifyError> {
 /// the restored source gets into the copy.
 pub(crate) fn recent_changes(relay: &Relay) -> BoxFuture<'_, Result<(), VerifyError>> {
     let changed = |view: &View| {
-        let oldest = Revision::new(view.revision().get() + 1 - RECENT_CHANGES as i64).unwrap_or_default();
+        let oldest =
+            Revision::new(view.revision().get() + 1 - RECENT_CHANGES as i64).unwrap_or_default();
         let floor = view.compacted().unwrap_or_default();
         let mut changes = Vec::new();
-        for record in view.history(oldest.max(floor), view.revision())?.take(RECENT_CHANGES) {
+        for record in view
+            .history(oldest.max(floor), view.revision())?
+            .take(RECENT_CHANGES)
+        {
             let record = record?;
             // A deleted key is also missing in a source that never had it.
-            let at = if record.is_delete() { record.id.revision.previous() } else { record.id.revision };
+            let at = if record.is_delete() {
+                record.id.revision.previous()
+            } else {
+                record.id.revision
+            };
             // A copy of the key doesn't keep the value in memory.
             changes.extend((at >= floor).then(|| (Bytes::copy_from_slice(record.key()), at)));
         }
@@ -265,12 +330,23 @@ pub(crate) fn recent_changes(relay: &Relay) -> BoxFuture<'_, Result<(), VerifyEr
                     Err(error) if error.kind() == ErrorKind::Compacted => return Ok(()),
                     theirs => theirs?.as_ref().map(to_wire),
                 };
-                if view.pair_at(&key, at)? == theirs { Ok(()) } else { Err(differs_in(&key)) }
+                if view.pair_at(&key, at)? == theirs {
+                    Ok(())
+                } else {
+                    Err(differs_in(&key))
+                }
             }
             .boxed()
         };
-        let comparisons: Vec<_> = read(relay, &view, changed).await?.into_iter().map(compare).collect();
-        stream::iter(comparisons).buffered(CONCURRENT_READS).try_collect().await
+        let comparisons: Vec<_> = read(relay, &view, changed)
+            .await?
+            .into_iter()
+            .map(compare)
+            .collect();
+        stream::iter(comparisons)
+            .buffered(CONCURRENT_READS)
+            .try_collect()
+            .await
     })
 }
 

@@ -45,22 +45,38 @@ impl Copy {
     async fn of(source: Source, disks: &Disks) -> Copy {
         let mut config = Config::from_flags(&[]).unwrap();
         config.node.cluster_id = Some(source.newest().await.unwrap().cluster_id());
-        let environment = Environment { workers: Workers::Tasks, ..Environment::system() };
+        let environment = Environment {
+            workers: Workers::Tasks,
+            ..Environment::system()
+        };
         let server = Member::new(disks.storage().unwrap(), &config, environment).unwrap();
         let relay = Relay::new(server.node.clone(), source, RelayMetrics::default());
         let copying = tokio::spawn(relay.clone().run());
-        Copy { relay, copying, server }
+        Copy {
+            relay,
+            copying,
+            server,
+        }
     }
 
     /// Waits until the copy has everything that the source has now.
     async fn catch_up(&self, source: &TestServer) {
         let reached = tokio::time::timeout(TIMEOUT, self.relay.reached(source.revision())).await;
-        reached.unwrap_or_else(|_| panic!("stays at {} of {}", self.relay.revision(), source.revision()));
+        reached.unwrap_or_else(|_| {
+            panic!(
+                "stays at {} of {}",
+                self.relay.revision(),
+                source.revision()
+            )
+        });
     }
 
     /// Returns the reason why the copy can't continue.
     async fn failed(&mut self) -> CopyError {
-        tokio::time::timeout(TIMEOUT, &mut self.copying).await.expect("copying continues").unwrap()
+        tokio::time::timeout(TIMEOUT, &mut self.copying)
+            .await
+            .expect("copying continues")
+            .unwrap()
     }
 
     async fn end(self, disks: &Disks) {
@@ -71,7 +87,12 @@ impl Copy {
 
     fn pairs(&self, revision: Revision) -> Vec<KeyValue> {
         let (key, range_end) = (b"\0".as_ref().into(), b"\0".as_ref().into());
-        let all = RangeRequest { key, range_end, revision: revision.get(), ..RangeRequest::default() };
+        let all = RangeRequest {
+            key,
+            range_end,
+            revision: revision.get(),
+            ..RangeRequest::default()
+        };
         self.relay.node().view().range(&all).unwrap().kvs
     }
 }
@@ -85,15 +106,24 @@ fn key(random: &mut StdRng) -> String {
 async fn change(client: &Client, random: &mut StdRng) -> bool {
     let lease = LeaseId::new(random.random_range(1..4)).unwrap();
     match random.random_range(0..10) {
-        0..5 => client.put(key(random), random.random::<u32>().to_string()).await.is_ok(),
+        0..5 => client
+            .put(key(random), random.random::<u32>().to_string())
+            .await
+            .is_ok(),
         5 => {
             // Fails if the lease exists.
-            let _ = client.lease_grant(Duration::from_secs(3600)).id(lease).await;
+            let _ = client
+                .lease_grant(Duration::from_secs(3600))
+                .id(lease)
+                .await;
             client.put(key(random), "leased").lease(lease).await.is_ok()
         }
         6 => client.lease_revoke(lease).await.is_ok(),
         7 => client.delete_range(KeyRange::prefix("/1")).await.is_ok(),
-        8 => client.put_all([(key(random), "x"), ("/2/both".to_owned(), "y")]).await.is_ok(),
+        8 => client
+            .put_all([(key(random), "x"), ("/2/both".to_owned(), "y")])
+            .await
+            .is_ok(),
         _ => client.delete(key(random)).await.is_ok(),
     }
 }
@@ -105,15 +135,39 @@ async fn compare(copy: &Copy, client: &Client, seed: u64) -> usize {
     let mut compared = 0;
     while at <= newest {
         if let Ok(list) = client.list(KeyRange::all()).at(at).await {
-            let theirs: Vec<_> = list.pairs().iter().map(|pair| (pair.key().clone(), pair.value().clone())).collect();
+            let theirs: Vec<_> = list
+                .pairs()
+                .iter()
+                .map(|pair| (pair.key().clone(), pair.value().clone()))
+                .collect();
             let ours = copy.pairs(at);
-            let meta = |pair: &KeyValue| (pair.create_revision, pair.mod_revision, pair.version, pair.lease);
+            let meta = |pair: &KeyValue| {
+                (
+                    pair.create_revision,
+                    pair.mod_revision,
+                    pair.version,
+                    pair.lease,
+                )
+            };
             let source_meta = list.pairs().iter().map(|pair| {
                 let lease = pair.lease().map_or(0, |lease| lease.get());
-                (pair.create_revision().get(), pair.mod_revision().get(), pair.version() as i64, lease)
+                (
+                    pair.create_revision().get(),
+                    pair.mod_revision().get(),
+                    pair.version() as i64,
+                    lease,
+                )
             });
-            assert!(source_meta.eq(ours.iter().map(meta)), "seed {seed}, revision {at}");
-            assert!(ours.into_iter().map(|pair| (pair.key, pair.value)).eq(theirs), "seed {seed}, revision {at}");
+            assert!(
+                source_meta.eq(ours.iter().map(meta)),
+                "seed {seed}, revision {at}"
+            );
+            assert!(
+                ours.into_iter()
+                    .map(|pair| (pair.key, pair.value))
+                    .eq(theirs),
+                "seed {seed}, revision {at}"
+            );
             compared += 1;
         }
         at = at.next();
@@ -176,7 +230,15 @@ async fn a_copy_equals_its_source_after_any_interruption() {
         compared += compare(&copy, &client, seed).await;
         copy.end(&disks).await;
     }
-    let reached = [changes, compared, cuts, source_restarts, restarts, compactions as usize, lagging as usize];
+    let reached = [
+        changes,
+        compared,
+        cuts,
+        source_restarts,
+        restarts,
+        compactions as usize,
+        lagging as usize,
+    ];
     assert!(reached.iter().all(|count| *count > 0), "{reached:?}");
 }
 
@@ -189,7 +251,9 @@ async fn lost_history_needs_a_new_copy() {
     let saved = source.save().unwrap();
     let disks = Disks::new();
     let copy = Copy::ready(&source, &disks).await;
-    assert!(copy.relay.status().borrow().is_connected || copy.relay.revision() == source.revision());
+    assert!(
+        copy.relay.status().borrow().is_connected || copy.relay.revision() == source.revision()
+    );
     copy.end(&disks).await;
     source.put("k", "4").await.unwrap();
     source.put("k", "5").await.unwrap();
@@ -197,7 +261,10 @@ async fn lost_history_needs_a_new_copy() {
     source.compact().await.unwrap();
     let mut copy = Copy::start(&source, &disks).await;
     let error = copy.failed().await;
-    assert!(matches!(error, CopyError::Compacted) && error.needs_new_copy(), "{error}");
+    assert!(
+        matches!(error, CopyError::Compacted) && error.needs_new_copy(),
+        "{error}"
+    );
     copy.end(&disks).await;
 
     // A new copy starts at the compacted revision.
@@ -208,7 +275,10 @@ async fn lost_history_needs_a_new_copy() {
     // The source is restored from a backup while it is copied.
     source.restore(&saved).await.unwrap();
     let error = copy.failed().await;
-    assert!(matches!(error, CopyError::Replaced(_)) && error.needs_new_copy(), "{error}");
+    assert!(
+        matches!(error, CopyError::Replaced(_)) && error.needs_new_copy(),
+        "{error}"
+    );
     copy.end(&disks).await;
 }
 
@@ -222,14 +292,36 @@ async fn a_restored_source_with_later_revisions_needs_a_new_copy() {
         // A change that the source has lost, and its next change after the restore.
         let lost = source.revision().next();
         let (create_revision, mod_revision) = (lost.get(), lost.get());
-        let pair = KeyValue { key: "k".into(), create_revision, mod_revision, version: 1, ..KeyValue::default() };
-        let event = Event { r#type: kind.into(), kv: Some(pair), prev_kv: None };
-        let relayed = Relayed { revision: lost.get(), events: vec![event], compacted: 0 };
-        copy.relay.node().writes.apply_relayed(relayed).await.unwrap();
+        let pair = KeyValue {
+            key: "k".into(),
+            create_revision,
+            mod_revision,
+            version: 1,
+            ..KeyValue::default()
+        };
+        let event = Event {
+            r#type: kind.into(),
+            kv: Some(pair),
+            prev_kv: None,
+        };
+        let relayed = Relayed {
+            revision: lost.get(),
+            events: vec![event],
+            compacted: 0,
+        };
+        copy.relay
+            .node()
+            .writes
+            .apply_relayed(relayed)
+            .await
+            .unwrap();
         source.put("new", "1").await.unwrap();
         source.cut();
         let error = copy.failed().await;
-        assert!(matches!(error, CopyError::Restored(at) if at == lost) && error.needs_new_copy(), "{error}");
+        assert!(
+            matches!(error, CopyError::Restored(at) if at == lost) && error.needs_new_copy(),
+            "{error}"
+        );
         copy.end(&disks).await;
     }
 }
@@ -237,7 +329,9 @@ async fn a_restored_source_with_later_revisions_needs_a_new_copy() {
 #[tokio::test(start_paused = true)]
 async fn a_restored_source_that_differs_only_in_an_old_value_needs_a_new_copy() {
     async fn source_with(value: &'static str) -> TestServer {
-        let source = TestServer::start_with(&["--cluster-id=0xc1"]).await.unwrap();
+        let source = TestServer::start_with(&["--cluster-id=0xc1"])
+            .await
+            .unwrap();
         source.put("old", value).await.unwrap();
         // Pushes the key out of the recent changes, which are compared separately.
         for _ in 0..100 {
@@ -253,7 +347,10 @@ async fn a_restored_source_that_differs_only_in_an_old_value_needs_a_new_copy() 
     let restored = source_with("2").await;
     let mut copy = Copy::start(&restored, &disks).await;
     let error = copy.failed().await;
-    assert!(matches!(error, CopyError::Restored(_)) && error.needs_new_copy(), "{error}");
+    assert!(
+        matches!(error, CopyError::Restored(_)) && error.needs_new_copy(),
+        "{error}"
+    );
     copy.end(&disks).await;
 }
 
@@ -265,7 +362,10 @@ async fn a_copy_has_older_history_and_survives_an_unreachable_source() {
     }
     let disks = Disks::new();
     let copy = Copy::ready(&source, &disks).await;
-    assert_eq!((copy.relay.floor(), copy.relay.revision()), (Revision::FIRST, source.revision()));
+    assert_eq!(
+        (copy.relay.floor(), copy.relay.revision()),
+        (Revision::FIRST, source.revision())
+    );
     assert_eq!(copy.pairs(Revision::new(5).unwrap())[0].value, "3");
 
     source.unreachable();
@@ -285,17 +385,27 @@ async fn a_large_list_is_copied_in_several_entries() {
     let value = vec![b'v'; 300 << 10];
     for n in 0..10 {
         client
-            .put_all([(format!("/{n}"), value.clone()), (format!("/{n}/same revision"), b"v".to_vec())])
+            .put_all([
+                (format!("/{n}"), value.clone()),
+                (format!("/{n}/same revision"), b"v".to_vec()),
+            ])
             .await
             .unwrap();
     }
     source.compact().await.unwrap();
     let disks = Disks::new();
     let copy = Copy::ready(&source, &disks).await;
-    assert_eq!((copy.relay.floor(), copy.relay.revision()), (source.revision(), source.revision()));
+    assert_eq!(
+        (copy.relay.floor(), copy.relay.revision()),
+        (source.revision(), source.revision())
+    );
     assert_eq!(compare(&copy, &client, 0).await, 1);
     // The first entry of the log is the new leader's. The list of 3 MB takes several more, of about 1 MiB each.
-    assert!(copy.relay.node().leadership.committed_index() > 4, "{}", copy.relay.node().leadership.committed_index());
+    assert!(
+        copy.relay.node().leadership.committed_index() > 4,
+        "{}",
+        copy.relay.node().leadership.committed_index()
+    );
     copy.end(&disks).await;
 }
 
@@ -307,7 +417,10 @@ async fn a_list_may_take_longer_than_the_source_keeps_its_history() {
     let disks = Disks::new();
     // About 25 pages.
     for first in (0..1_500).step_by(50) {
-        client.put_all((first..first + 50).map(|n| (format!("/{n}"), vec![b'v'; 16 << 10]))).await.unwrap();
+        client
+            .put_all((first..first + 50).map(|n| (format!("/{n}"), vec![b'v'; 16 << 10])))
+            .await
+            .unwrap();
     }
     source.compact().await.unwrap();
     let copy = Copy::start(&source, &disks).await;
@@ -321,7 +434,10 @@ async fn a_list_may_take_longer_than_the_source_keeps_its_history() {
             client.compact(*old).await.unwrap();
         }
     }
-    assert!(copy.relay.floor() > revisions[0], "no compaction has overtaken the list");
+    assert!(
+        copy.relay.floor() > revisions[0],
+        "no compaction has overtaken the list"
+    );
     copy.catch_up(&source).await;
     assert!(compare(&copy, &client, 0).await > 0);
     copy.end(&disks).await;
@@ -335,14 +451,27 @@ async fn a_copy_that_ends_with_a_deletion_notices_a_restored_source() {
         let copy = Copy::ready(&source, &disks).await;
         // Two changes that the source has lost.
         let lost = [(EventType::Put, 2), (EventType::Delete, 3)].map(|(kind, mod_revision)| {
-            let pair =
-                KeyValue { key: "lock".into(), create_revision: 2, mod_revision, version: 1, ..KeyValue::default() };
-            Event { r#type: kind.into(), kv: Some(pair), prev_kv: None }
+            let pair = KeyValue {
+                key: "lock".into(),
+                create_revision: 2,
+                mod_revision,
+                version: 1,
+                ..KeyValue::default()
+            };
+            Event {
+                r#type: kind.into(),
+                kv: Some(pair),
+                prev_kv: None,
+            }
         });
         copy.relay
             .node()
             .writes
-            .apply_relayed(Relayed { revision: 3, events: lost.into(), compacted: 0 })
+            .apply_relayed(Relayed {
+                revision: 3,
+                events: lost.into(),
+                compacted: 0,
+            })
             .await
             .unwrap();
         copy.end(&disks).await;
@@ -364,8 +493,14 @@ async fn a_copy_of_a_quiet_prefix_notices_a_restored_source() {
     /// Starts a source with three keys and further changes. A change without a value deletes its key.
     async fn source_with(changes: &[(&'static str, Option<&'static str>)]) -> TestServer {
         // etcd keeps its cluster id if it is restored with the same flags.
-        let source = TestServer::start_with(&["--cluster-id=0xc1"]).await.unwrap();
-        for (key, value) in ["/p/a", "/p/b", "/p/c"].map(|key| (key, Some("old"))).iter().chain(changes) {
+        let source = TestServer::start_with(&["--cluster-id=0xc1"])
+            .await
+            .unwrap();
+        for (key, value) in ["/p/a", "/p/b", "/p/c"]
+            .map(|key| (key, Some("old")))
+            .iter()
+            .chain(changes)
+        {
             match value {
                 Some(value) => drop(source.client().put(*key, *value).await.unwrap()),
                 None => drop(source.client().delete(*key).await.unwrap()),
@@ -385,7 +520,9 @@ async fn a_copy_of_a_quiet_prefix_notices_a_restored_source() {
     ];
     for (lost, instead) in cases {
         let disks = Disks::new();
-        let relay = async |source: &TestServer| Copy::of(Source::new(source.client()).with_prefix("/p/"), &disks).await;
+        let relay = async |source: &TestServer| {
+            Copy::of(Source::new(source.client()).with_prefix("/p/"), &disks).await
+        };
         let original = source_with(&[lost, other]).await;
         let copy = relay(&original).await;
         copy.relay.ready().await;
@@ -396,7 +533,10 @@ async fn a_copy_of_a_quiet_prefix_notices_a_restored_source() {
             copy.catch_up(&restored).await;
         } else {
             let error = copy.failed().await;
-            assert!(matches!(error, CopyError::Restored(_)), "{lost:?}, {instead:?}: {error}");
+            assert!(
+                matches!(error, CopyError::Restored(_)),
+                "{lost:?}, {instead:?}: {error}"
+            );
         }
         copy.end(&disks).await;
     }

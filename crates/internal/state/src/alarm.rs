@@ -64,7 +64,10 @@ impl AlarmKind {
 
 impl From<Alarm> for AlarmMember {
     fn from(alarm: Alarm) -> AlarmMember {
-        AlarmMember { member_id: alarm.member_id, alarm: alarm.kind.to_wire().into() }
+        AlarmMember {
+            member_id: alarm.member_id,
+            alarm: alarm.kind.to_wire().into(),
+        }
     }
 }
 
@@ -126,15 +129,25 @@ fn needs_space(group: &Group<'_>, op: &Op) -> bool {
 impl Alarm {
     /// Returns the key of the alarm's record, which has no value.
     fn to_key(self) -> Vec<u8> {
-        [PREFIX, &self.member_id.to_be_bytes(), &[self.kind.to_wire() as u8]].concat()
+        [
+            PREFIX,
+            &self.member_id.to_be_bytes(),
+            &[self.kind.to_wire() as u8],
+        ]
+        .concat()
     }
 }
 
 pub(crate) fn load(engine: &dyn Engine) -> Result<Alarms, Error> {
     let mut alarms = Alarms::default();
     load_rows(engine, PREFIX, "alarm", |key, _| {
-        let (member_id, &[kind]) = key.split_first_chunk()? else { return None };
-        alarms.0.insert(Alarm { member_id: u64::from_be_bytes(*member_id), kind: AlarmKind::of(kind.into())? });
+        let (member_id, &[kind]) = key.split_first_chunk()? else {
+            return None;
+        };
+        alarms.0.insert(Alarm {
+            member_id: u64::from_be_bytes(*member_id),
+            kind: AlarmKind::of(kind.into())?,
+        });
         Some(())
     })?;
     Ok(alarms)
@@ -144,11 +157,30 @@ pub(crate) fn load(engine: &dyn Engine) -> Result<Alarms, Error> {
 /// its own alarms automatically.
 pub(crate) fn reassign(group: &mut Group<'_>) {
     let members = group.extension.members.clone();
-    let Some(successor) = members.voters().next() else { return };
-    let is_left = |alarm: &Alarm| alarm.kind == AlarmKind::NoSpace && members.get(alarm.member_id).is_none();
-    for left in group.extension.alarms.iter().filter(is_left).collect::<Vec<_>>() {
-        for (action, member_id) in [(AlarmAction::Deactivate, left.member_id), (AlarmAction::Activate, successor)] {
-            change(group, &AlarmRequest { action: action.into(), member_id, alarm: AlarmType::Nospace.into() });
+    let Some(successor) = members.voters().next() else {
+        return;
+    };
+    let is_left =
+        |alarm: &Alarm| alarm.kind == AlarmKind::NoSpace && members.get(alarm.member_id).is_none();
+    for left in group
+        .extension
+        .alarms
+        .iter()
+        .filter(is_left)
+        .collect::<Vec<_>>()
+    {
+        for (action, member_id) in [
+            (AlarmAction::Deactivate, left.member_id),
+            (AlarmAction::Activate, successor),
+        ] {
+            change(
+                group,
+                &AlarmRequest {
+                    action: action.into(),
+                    member_id,
+                    alarm: AlarmType::Nospace.into(),
+                },
+            );
         }
     }
 }
@@ -156,7 +188,10 @@ pub(crate) fn reassign(group: &mut Group<'_>) {
 /// Raises, clears or lists alarms. Returns the affected ones.
 pub(crate) fn change(group: &mut Group<'_>, request: &AlarmRequest) -> ApplyResponse {
     let alarms = &mut group.extension.alarms;
-    let alarm = AlarmKind::of(request.alarm).map(|kind| Alarm { member_id: request.member_id, kind });
+    let alarm = AlarmKind::of(request.alarm).map(|kind| Alarm {
+        member_id: request.member_id,
+        kind,
+    });
     ApplyResponse::Alarm(match (request.action(), alarm) {
         (AlarmAction::Get, _) => alarms.select(request),
         (AlarmAction::Activate, Some(alarm)) => {

@@ -22,5 +22,7 @@ impl View {
 pub(crate) fn of_backup(view: &View, cluster_id: u64) -> Ancestors {
     let earlier = view.ancestors();
     let kept = &earlier[earlier.len().saturating_sub(MAX_ANCESTORS - 1)..];
-    Ancestors { cluster_ids: [kept, &[cluster_id]].concat() }
+    Ancestors {
+        cluster_ids: [kept, &[cluster_id]].concat(),
+    }
 }

@@ -6,7 +6,10 @@ use stentor_proto::{EtcdError, Revision};
 
 use crate::auth::Request;
 use crate::tables::Group;
-use crate::{ApplyResponse, Caller, Input, Outcome, alarm, auth, clock, journal, lease, lineage, member, relayed};
+use crate::{
+    ApplyResponse, Caller, Input, Outcome, alarm, auth, clock, journal, lease, lineage, member,
+    relayed,
+};
 
 /// Evaluates one entry. Refusing an entry is a valid outcome: the entry then has no effect. After an error, the whole
 /// group must be discarded.
@@ -21,14 +24,27 @@ pub(crate) fn evaluate(group: &mut Group<'_>, input: &dyn Input) -> Result<Outco
     // Permissions may have changed since the entry was proposed.
     let auth = &group.extension.auth;
     if auth.is_enabled()
-        && let Err(refusal) = auth.authorize(&Caller::of_entry(entry), &Request::of_op(op), group.attachments())
+        && let Err(refusal) = auth.authorize(
+            &Caller::of_entry(entry),
+            &Request::of_op(op),
+            group.attachments(),
+        )
     {
         return Ok(Err(refusal));
     }
-    if let Some(refusal) = group.extension.alarms.refuse(group, op).or_else(|| relayed::refuse(group, op)) {
+    if let Some(refusal) = group
+        .extension
+        .alarms
+        .refuse(group, op)
+        .or_else(|| relayed::refuse(group, op))
+    {
         return Ok(Err(refusal));
     }
-    let responses = if input.is_awaited() { Responses::Awaited } else { Responses::Dropped };
+    let responses = if input.is_awaited() {
+        Responses::Awaited
+    } else {
+        Responses::Dropped
+    };
     // Entries can overtake each other, and the clocks of their proposers differ a little.
     group.begin(entry.time_unix_ms.max(group.latest_unix_ms), responses);
     if entry.records_user {

@@ -19,7 +19,10 @@ const MAX_JUMPS: usize = 64;
 
 /// Records a jump, and lets the times of changes continue from there.
 pub(crate) fn jump(group: &mut Group<'_>, jump: ClockJump) -> ApplyResponse {
-    let jump = ClockJump { revision: group.revision().get(), ..jump };
+    let jump = ClockJump {
+        revision: group.revision().get(),
+        ..jump
+    };
     group.latest_unix_ms = jump.to_unix_ms;
     let clock = Arc::make_mut(&mut group.extension.clock);
     clock.jumps.push(jump);

@@ -31,7 +31,11 @@ impl Lease {
     fn record(&self, id: LeaseId) -> (Vec<u8>, Vec<u8>) {
         // 0 means that there was no checkpoint.
         let remaining_seconds = self.remaining_seconds.unwrap_or(0);
-        let record = LeaseRecord { id: id.get(), ttl_seconds: self.ttl_seconds, remaining_seconds };
+        let record = LeaseRecord {
+            id: id.get(),
+            ttl_seconds: self.ttl_seconds,
+            remaining_seconds,
+        };
         (key(id), record.encode_to_vec())
     }
 }
@@ -80,7 +84,10 @@ pub(crate) fn load(engine: &dyn Engine) -> Result<Leases, Error> {
         let id = LeaseId::new(record.id)?;
         leases.by_id.insert_mut(
             id,
-            Lease { ttl_seconds: record.ttl_seconds, remaining_seconds: remaining(record.remaining_seconds) },
+            Lease {
+                ttl_seconds: record.ttl_seconds,
+                remaining_seconds: remaining(record.remaining_seconds),
+            },
         );
         Some(())
     })?;
@@ -92,12 +99,18 @@ fn remaining(seconds: i64) -> Option<i64> {
     Some(seconds).filter(|seconds| *seconds > 0)
 }
 
-pub(crate) fn grant(group: &mut Group<'_>, request: &LeaseGrantRequest) -> Result<ApplyResponse, Error> {
+pub(crate) fn grant(
+    group: &mut Group<'_>,
+    request: &LeaseGrantRequest,
+) -> Result<ApplyResponse, Error> {
     let id = LeaseId::new(request.id).ok_or(EtcdError::LeaseNotFound)?;
     if group.extension.leases.by_id.contains_key(&id) {
         return Err(EtcdError::LeaseExist.into());
     }
-    let lease = Lease { ttl_seconds: request.ttl, remaining_seconds: None };
+    let lease = Lease {
+        ttl_seconds: request.ttl,
+        remaining_seconds: None,
+    };
     store(group, id, lease);
     Ok(ApplyResponse::LeaseGrant(group.revision()))
 }
@@ -125,7 +138,14 @@ pub(crate) fn checkpoint(group: &mut Group<'_>, checkpoints: &[LeaseCheckpoint])
         if let Some(id) = LeaseId::new(checkpoint.id)
             && let Some(&lease) = group.extension.leases.get(id)
         {
-            store(group, id, Lease { remaining_seconds: remaining(checkpoint.remaining_ttl), ..lease });
+            store(
+                group,
+                id,
+                Lease {
+                    remaining_seconds: remaining(checkpoint.remaining_ttl),
+                    ..lease
+                },
+            );
         }
     }
     ApplyResponse::LeaseCheckpoint

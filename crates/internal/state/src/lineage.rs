@@ -50,7 +50,16 @@ pub fn lineage(engine: &dyn Engine) -> Result<LineageRecord, Error> {
 /// Returns an error if the storage engine fails.
 pub fn mark_restored(engine: &dyn Engine, restore_id: u64, needs_bump: bool) -> Result<(), Error> {
     let mut batch = Batch::default();
-    batch.put(Family::Meta, KEY, LineageRecord { restore_id, needs_bump, ..LineageRecord::default() }.encode_to_vec());
+    batch.put(
+        Family::Meta,
+        KEY,
+        LineageRecord {
+            restore_id,
+            needs_bump,
+            ..LineageRecord::default()
+        }
+        .encode_to_vec(),
+    );
     engine.write(batch, Durability::Synced)?;
     Ok(engine.flush()?)
 }
@@ -97,7 +106,11 @@ impl Store {
     /// Returns an error if the storage engine fails.
     pub fn mark_restored(&self, restore_id: u64, needs_bump: bool) -> Result<(), Error> {
         self.change_extension(|tables, batch| {
-            tables.lineage = LineageRecord { restore_id, needs_bump, ..LineageRecord::default() };
+            tables.lineage = LineageRecord {
+                restore_id,
+                needs_bump,
+                ..LineageRecord::default()
+            };
             batch.put(Family::Meta, KEY, tables.lineage.encode_to_vec());
         })
     }
@@ -108,7 +121,10 @@ impl Store {
     /// # Errors
     /// Returns an error if the storage engine fails.
     pub fn require_new_lineage(&self) -> Result<(), Error> {
-        let fork = ForkRecord { id: 0, needs_bump: true };
+        let fork = ForkRecord {
+            id: 0,
+            needs_bump: true,
+        };
         self.change_extension(|tables, batch| set_fork(tables, batch, fork))
     }
 
@@ -139,7 +155,12 @@ pub(crate) fn apply(group: &mut Group<'_>, entry: &BeginLineage) -> Result<Apply
         }
         group.break_history(group.compacted().unwrap_or_default());
         // The log may also have the entry of an earlier fork.
-        if group.extension.fork.take_if(|fork| fork.id == entry.id).is_some() {
+        if group
+            .extension
+            .fork
+            .take_if(|fork| fork.id == entry.id)
+            .is_some()
+        {
             group.delete_record(FORK_KEY);
         }
     }
@@ -154,7 +175,12 @@ pub(crate) fn begin_first(group: &mut Group<'_>, id: u64) {
 }
 
 fn set(group: &mut Group<'_>, id: u64, parent: u64) {
-    let lineage = LineageRecord { id, parent, needs_bump: false, ..group.extension.lineage };
+    let lineage = LineageRecord {
+        id,
+        parent,
+        needs_bump: false,
+        ..group.extension.lineage
+    };
     group.extension.lineage = lineage;
     group.put_record(KEY, lineage.encode_to_vec());
 }
@@ -173,8 +199,15 @@ fn bump(group: &mut Group<'_>, unix_ms: u64) -> Result<(), Error> {
 ///
 /// If the clock is usable, the result must not run ahead of it, or the next lineage could begin below this one.
 fn bumped(revision: Revision, unix_ms: u64) -> Revision {
-    let now = unix_ms.saturating_sub(ORIGIN_UNIX_MS).saturating_mul(REVISIONS_PER_MS).min(HIGHEST_BY_TIME) as i64;
-    let bumped = if now > revision.get() { now } else { revision.get().saturating_add(FALLBACK_BUMP) };
+    let now = unix_ms
+        .saturating_sub(ORIGIN_UNIX_MS)
+        .saturating_mul(REVISIONS_PER_MS)
+        .min(HIGHEST_BY_TIME) as i64;
+    let bumped = if now > revision.get() {
+        now
+    } else {
+        revision.get().saturating_add(FALLBACK_BUMP)
+    };
     Revision::new(bumped).unwrap_or(revision)
 }
 
@@ -195,7 +228,10 @@ mod tests {
         let of_first = after(first + 500, NOW_MS + 1_000);
         let of_first_again = after(first + 500, NOW_MS + 2_000);
         let of_oldest = after(7, NOW_MS + 3_000);
-        assert_eq!([first, of_first, of_first_again, of_oldest], [0, 1, 2, 3].map(|s| NOW + s * 100_000));
+        assert_eq!(
+            [first, of_first, of_first_again, of_oldest],
+            [0, 1, 2, 3].map(|s| NOW + s * 100_000)
+        );
     }
 
     #[test]

@@ -53,12 +53,16 @@ impl Members {
 
     /// Iterates over the ids of the voters, in order.
     pub fn voters(&self) -> impl Iterator<Item = u64> {
-        self.iter().filter(|member| !member.is_learner).map(|member| member.id)
+        self.iter()
+            .filter(|member| !member.is_learner)
+            .map(|member| member.id)
     }
 
     /// Iterates over the ids of the learners, in order.
     pub fn learners(&self) -> impl Iterator<Item = u64> {
-        self.iter().filter(|member| member.is_learner).map(|member| member.id)
+        self.iter()
+            .filter(|member| member.is_learner)
+            .map(|member| member.id)
     }
 
     /// Returns whether the id belongs to a removed member.
@@ -83,12 +87,16 @@ impl Members {
     /// or `MemberNotEnoughStarted` when removing the last voter. Returns `Unhealthy` if the voters have changed since
     /// the change was found to be safe. The caller must then check its safety again.
     pub fn check(&self, change: &MemberChange) -> Result<(), EtcdError> {
-        if !change.checked_with.is_empty() && !self.voters().eq(change.checked_with.iter().copied()) {
+        if !change.checked_with.is_empty() && !self.voters().eq(change.checked_with.iter().copied())
+        {
             return Err(EtcdError::Unhealthy);
         }
         match &change.change {
             Some(Change::Add(member)) => {
-                if member.id == 0 || self.by_id.contains_key(&member.id) || self.is_removed(member.id) {
+                if member.id == 0
+                    || self.by_id.contains_key(&member.id)
+                    || self.is_removed(member.id)
+                {
                     return Err(EtcdError::MemberExist);
                 }
                 self.check_urls(member)?;
@@ -101,13 +109,19 @@ impl Members {
             Some(Change::Remove(id)) => {
                 self.find(*id)?;
                 // Keeps the last voter, since a cluster without voters can't commit anything.
-                if self.voters().eq([*id]) { Err(EtcdError::MemberNotEnoughStarted) } else { Ok(()) }
+                if self.voters().eq([*id]) {
+                    Err(EtcdError::MemberNotEnoughStarted)
+                } else {
+                    Ok(())
+                }
             }
             Some(Change::Promote(id)) => match self.find(*id)?.is_learner {
                 true => Ok(()),
                 false => Err(EtcdError::MemberNotLearner),
             },
-            Some(Change::UpdatePeerUrls(member)) => self.find(member.id).and_then(|_| self.check_urls(member)),
+            Some(Change::UpdatePeerUrls(member)) => {
+                self.find(member.id).and_then(|_| self.check_urls(member))
+            }
             Some(Change::Publish(member)) => self.find(member.id).map(drop),
             Some(Change::Arrive(_) | Change::Depart(_)) | None => Ok(()),
         }
@@ -119,14 +133,25 @@ impl Members {
 
     fn check_urls(&self, member: &MemberRecord) -> Result<(), EtcdError> {
         let mut others = self.iter().filter(|other| other.id != member.id);
-        let is_taken = others.any(|other| other.peer_urls.iter().any(|url| member.peer_urls.contains(url)));
-        if is_taken { Err(EtcdError::PeerURLExist) } else { Ok(()) }
+        let is_taken = others.any(|other| {
+            other
+                .peer_urls
+                .iter()
+                .any(|url| member.peer_urls.contains(url))
+        });
+        if is_taken {
+            Err(EtcdError::PeerURLExist)
+        } else {
+            Ok(())
+        }
     }
 
     /// Applies a checked change. Returns the id of the changed member, and its new state unless it was removed.
     fn apply(&mut self, change: &Change) -> Result<(u64, Option<&MemberRecord>), Error> {
         let member = match change {
-            Change::Add(new) | Change::Arrive(new) => self.by_id.entry(new.id).or_insert(new.clone()),
+            Change::Add(new) | Change::Arrive(new) => {
+                self.by_id.entry(new.id).or_insert(new.clone())
+            }
             Change::Remove(id) => {
                 self.checked(*id)?;
                 self.by_id.remove(id);
@@ -164,13 +189,18 @@ impl Members {
 
     /// Returns a member that [`Members::check`] has found.
     fn checked(&mut self, id: u64) -> Result<&mut MemberRecord, Error> {
-        let missing =
-            || Error::bug(format!("the membership change of {id:x} was checked, but there is no such member"));
+        let missing = || {
+            Error::bug(format!(
+                "the membership change of {id:x} was checked, but there is no such member"
+            ))
+        };
         self.by_id.get_mut(&id).ok_or_else(missing)
     }
 
     pub(crate) fn records(&self) -> impl Iterator<Item = (Vec<u8>, Vec<u8>)> {
-        let members = self.iter().map(|member| (key(member.id), member.encode_to_vec()));
+        let members = self
+            .iter()
+            .map(|member| (key(member.id), member.encode_to_vec()));
         members.chain(self.removed().map(|id| (removed_key(id), Vec::new())))
     }
 }
@@ -187,7 +217,9 @@ pub fn members(engine: &dyn Engine) -> Result<Members, Error> {
         Some(())
     })?;
     load_rows(engine, REMOVED_PREFIX, "member", |id, _| {
-        members.removed.insert(u64::from_be_bytes(id.try_into().ok()?));
+        members
+            .removed
+            .insert(u64::from_be_bytes(id.try_into().ok()?));
         Some(())
     })?;
     Ok(members)
@@ -206,9 +238,17 @@ impl Store {
 
 /// Replaces all members; see [`Store::set_members`].
 pub(crate) fn replace(tables: &mut Tables, batch: &mut Batch, members: &[MemberRecord]) {
-    let by_id: BTreeMap<u64, MemberRecord> = members.iter().map(|member| (member.id, member.clone())).collect();
+    let by_id: BTreeMap<u64, MemberRecord> = members
+        .iter()
+        .map(|member| (member.id, member.clone()))
+        .collect();
     let mut removed = tables.members.removed.clone();
-    for id in tables.members.by_id.keys().filter(|id| !by_id.contains_key(id)) {
+    for id in tables
+        .members
+        .by_id
+        .keys()
+        .filter(|id| !by_id.contains_key(id))
+    {
         batch.delete(Family::Meta, key(*id));
         batch.put(Family::Meta, removed_key(*id), &[][..]);
         removed.insert(*id);
@@ -224,7 +264,10 @@ pub(crate) fn replace(tables: &mut Tables, batch: &mut Batch, members: &[MemberR
 }
 
 /// Changes the membership and returns all members.
-pub(crate) fn change(group: &mut Group<'_>, request: &MemberChange) -> Result<ApplyResponse, Error> {
+pub(crate) fn change(
+    group: &mut Group<'_>,
+    request: &MemberChange,
+) -> Result<ApplyResponse, Error> {
     let mut members = group.extension.members.clone();
     members.check(request)?;
     if let Some(change) = &request.change {
@@ -261,20 +304,46 @@ mod tests {
     use crate::snapshot::{RestoreOptions, restore};
 
     fn member(id: u64, url: &str, is_learner: bool) -> MemberRecord {
-        MemberRecord { id, peer_urls: vec![url.to_owned()], is_learner, ..MemberRecord::default() }
+        MemberRecord {
+            id,
+            peer_urls: vec![url.to_owned()],
+            is_learner,
+            ..MemberRecord::default()
+        }
     }
 
     fn apply(store: &Store, change: Change) -> Result<usize, EtcdError> {
         apply_checked(store, change, &[])
     }
 
-    fn apply_checked(store: &Store, change: Change, checked_with: &[u64]) -> Result<usize, EtcdError> {
+    fn apply_checked(
+        store: &Store,
+        change: Change,
+        checked_with: &[u64],
+    ) -> Result<usize, EtcdError> {
         let checked_with = checked_with.to_vec();
-        let op = Op::Member(MemberChange { change: Some(change), max_learners: 1, checked_with, ..Default::default() });
+        let op = Op::Member(MemberChange {
+            change: Some(change),
+            max_learners: 1,
+            checked_with,
+            ..Default::default()
+        });
         let index = store.view().applied().index + 1;
-        let entry = LogEntry { op: Some(op), ..LogEntry::default() };
-        let outcome = store.apply(&[entry], LogPosition { term: 1, index }).unwrap().remove(0);
-        outcome.map(|response| if let ApplyResponse::Members(members) = response { members.len() } else { 0 })
+        let entry = LogEntry {
+            op: Some(op),
+            ..LogEntry::default()
+        };
+        let outcome = store
+            .apply(&[entry], LogPosition { term: 1, index })
+            .unwrap()
+            .remove(0);
+        outcome.map(|response| {
+            if let ApplyResponse::Members(members) = response {
+                members.len()
+            } else {
+                0
+            }
+        })
     }
 
     fn open(disk: &Disk) -> Store {
@@ -286,31 +355,72 @@ mod tests {
         let disk = Disk::new();
         let store = open(&disk);
         store.set_members(&[member(1, "a", false)]).unwrap();
-        assert_eq!(apply(&store, Change::Add(member(1, "b", false))), Err(EtcdError::MemberExist));
-        assert_eq!(apply(&store, Change::Add(member(0, "b", false))), Err(EtcdError::MemberExist));
-        assert_eq!(apply(&store, Change::Add(member(2, "a", false))), Err(EtcdError::PeerURLExist));
-        assert_eq!(apply(&store, Change::Remove(1)), Err(EtcdError::MemberNotEnoughStarted));
+        assert_eq!(
+            apply(&store, Change::Add(member(1, "b", false))),
+            Err(EtcdError::MemberExist)
+        );
+        assert_eq!(
+            apply(&store, Change::Add(member(0, "b", false))),
+            Err(EtcdError::MemberExist)
+        );
+        assert_eq!(
+            apply(&store, Change::Add(member(2, "a", false))),
+            Err(EtcdError::PeerURLExist)
+        );
+        assert_eq!(
+            apply(&store, Change::Remove(1)),
+            Err(EtcdError::MemberNotEnoughStarted)
+        );
         assert_eq!(apply(&store, Change::Add(member(2, "b", true))), Ok(2));
-        assert_eq!(apply(&store, Change::Add(member(3, "c", true))), Err(EtcdError::TooManyLearners));
+        assert_eq!(
+            apply(&store, Change::Add(member(3, "c", true))),
+            Err(EtcdError::TooManyLearners)
+        );
         assert_eq!(
             apply(&store, Change::Remove(1)),
             Err(EtcdError::MemberNotEnoughStarted),
             "a learner decides nothing"
         );
-        assert_eq!(apply(&store, Change::Promote(1)), Err(EtcdError::MemberNotLearner));
-        assert_eq!(apply(&store, Change::Promote(9)), Err(EtcdError::MemberNotFound));
+        assert_eq!(
+            apply(&store, Change::Promote(1)),
+            Err(EtcdError::MemberNotLearner)
+        );
+        assert_eq!(
+            apply(&store, Change::Promote(9)),
+            Err(EtcdError::MemberNotFound)
+        );
         assert_eq!(apply(&store, Change::Promote(2)), Ok(2));
-        assert_eq!(apply(&store, Change::UpdatePeerUrls(member(2, "a", false))), Err(EtcdError::PeerURLExist));
-        assert_eq!(apply(&store, Change::UpdatePeerUrls(member(2, "d", true))), Ok(2));
-        let named = MemberRecord { name: "two".into(), client_urls: vec!["u".into()], ..member(2, "ignored", true) };
+        assert_eq!(
+            apply(&store, Change::UpdatePeerUrls(member(2, "a", false))),
+            Err(EtcdError::PeerURLExist)
+        );
+        assert_eq!(
+            apply(&store, Change::UpdatePeerUrls(member(2, "d", true))),
+            Ok(2)
+        );
+        let named = MemberRecord {
+            name: "two".into(),
+            client_urls: vec!["u".into()],
+            ..member(2, "ignored", true)
+        };
         assert_eq!(apply(&store, Change::Publish(named)), Ok(2));
-        assert_eq!(apply(&store, Change::Publish(member(9, "z", false))), Err(EtcdError::MemberNotFound));
+        assert_eq!(
+            apply(&store, Change::Publish(member(9, "z", false))),
+            Err(EtcdError::MemberNotFound)
+        );
         assert_eq!(apply(&store, Change::Remove(1)), Ok(1));
-        assert_eq!(apply(&store, Change::Add(member(1, "a", false))), Err(EtcdError::MemberExist));
+        assert_eq!(
+            apply(&store, Change::Add(member(1, "a", false))),
+            Err(EtcdError::MemberExist)
+        );
 
         let members = store.view().members().clone();
         assert!(members.is_removed(1));
-        let two = MemberRecord { name: "two".into(), client_urls: vec!["u".into()], ..member(2, "d", false) };
+        let two = MemberRecord {
+            name: "two".into(),
+            client_urls: vec!["u".into()],
+            ..member(2, "d", false)
+        };
         assert_eq!(members.iter().collect::<Vec<_>>(), [&two]);
         assert!(members.removed().eq([1]));
         drop(store);
@@ -329,10 +439,20 @@ mod tests {
         let disk = Disk::new();
         let store = open(&disk);
         assert_eq!(apply(&store, Change::Arrive(member(1, "a", false))), Ok(1));
-        let alarm = stentor_proto::etcdserverpb::AlarmRequest { action: 1, member_id: 1, alarm: 1 };
+        let alarm = stentor_proto::etcdserverpb::AlarmRequest {
+            action: 1,
+            member_id: 1,
+            alarm: 1,
+        };
         store.execute(Op::Alarm(alarm)).unwrap();
-        assert_eq!([1, 1].map(|id| apply(&store, Change::Depart(id))), [Ok(0); 2]);
-        assert_eq!([2, 2].map(|id| apply(&store, Change::Arrive(member(id, "a", false)))), [Ok(1); 2]);
+        assert_eq!(
+            [1, 1].map(|id| apply(&store, Change::Depart(id))),
+            [Ok(0); 2]
+        );
+        assert_eq!(
+            [2, 2].map(|id| apply(&store, Change::Arrive(member(id, "a", false)))),
+            [Ok(1); 2]
+        );
         drop(store);
         let view = open(&disk).view();
         assert!(view.members().voters().eq([2]) && view.members().removed().eq([0; 0]));
@@ -342,23 +462,43 @@ mod tests {
     #[test]
     fn membership_changes_checked_with_other_voters_are_refused() {
         let store = open(&Disk::new());
-        store.set_members(&[member(1, "a", false), member(2, "b", false), member(3, "c", true)]).unwrap();
+        store
+            .set_members(&[
+                member(1, "a", false),
+                member(2, "b", false),
+                member(3, "c", true),
+            ])
+            .unwrap();
         let add = || Change::Add(member(4, "d", false));
-        assert_eq!(apply_checked(&store, add(), &[1, 2, 3]), Err(EtcdError::Unhealthy));
-        assert_eq!(apply_checked(&store, add(), &[1]), Err(EtcdError::Unhealthy));
+        assert_eq!(
+            apply_checked(&store, add(), &[1, 2, 3]),
+            Err(EtcdError::Unhealthy)
+        );
+        assert_eq!(
+            apply_checked(&store, add(), &[1]),
+            Err(EtcdError::Unhealthy)
+        );
         assert_eq!(apply_checked(&store, add(), &[1, 2]), Ok(4));
-        assert_eq!(apply_checked(&store, Change::Remove(1), &[1, 2]), Err(EtcdError::Unhealthy));
+        assert_eq!(
+            apply_checked(&store, Change::Remove(1), &[1, 2]),
+            Err(EtcdError::Unhealthy)
+        );
         assert_eq!(apply_checked(&store, Change::Remove(3), &[1, 2, 4]), Ok(3));
     }
 
     #[test]
     fn only_member_snapshots_contain_the_members() {
         let store = open(&Disk::new());
-        store.set_members(&[member(1, "a", false), member(2, "b", true)]).unwrap();
+        store
+            .set_members(&[member(1, "a", false), member(2, "b", true)])
+            .unwrap();
         store.set_members(&[member(1, "a", false)]).unwrap();
         for of_member in [false, true] {
-            let mut reader =
-                if of_member { store.member_snapshot("t").unwrap().1 } else { store.snapshot("t").unwrap() };
+            let mut reader = if of_member {
+                store.member_snapshot("t").unwrap().1
+            } else {
+                store.snapshot("t").unwrap()
+            };
             let mut bytes = Vec::new();
             while let Some(chunk) = reader.next_chunk(1 << 20).unwrap() {
                 bytes.extend_from_slice(&chunk);
@@ -369,7 +509,10 @@ mod tests {
             let found = Store::open(engine, Default::default()).unwrap().view();
             let all = store.view();
             let none = Members::default();
-            assert_eq!(found.members(), if of_member { all.members() } else { &none });
+            assert_eq!(
+                found.members(),
+                if of_member { all.members() } else { &none }
+            );
         }
     }
 }

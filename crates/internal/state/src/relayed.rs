@@ -23,7 +23,9 @@ pub(crate) fn load(engine: &dyn Engine) -> Result<bool, Error> {
 /// incomplete copy, since the first compaction marks the copy as complete.
 pub(crate) fn refuse(group: &Group<'_>, op: &Op) -> Option<EtcdError> {
     let is_refused = match op {
-        Op::Put(_) | Op::DeleteRange(_) | Op::Txn(_) | Op::LeaseGrant(_) | Op::LeaseRevoke(_) => true,
+        Op::Put(_) | Op::DeleteRange(_) | Op::Txn(_) | Op::LeaseGrant(_) | Op::LeaseRevoke(_) => {
+            true
+        }
         Op::Compact(_) => group.compacted().is_none(),
         _ => false,
     };
@@ -34,14 +36,18 @@ pub(crate) fn refuse(group: &Group<'_>, op: &Op) -> Option<EtcdError> {
 pub(crate) fn apply(group: &mut Group<'_>, relayed: &Relayed) -> Result<ApplyResponse, Error> {
     if !group.extension.is_relay {
         if group.revision() > Revision::FIRST || !group.extension.leases.is_empty() {
-            return Err(Error::bug("a store with keys of its own can't become a relay"));
+            return Err(Error::bug(
+                "a store with keys of its own can't become a relay",
+            ));
         }
         group.extension.is_relay = true;
         group.put_record(KEY, "");
     }
-    let newest = Revision::new(relayed.revision).ok_or_else(|| Error::bug("a relayed revision is negative"))?;
+    let newest = Revision::new(relayed.revision)
+        .ok_or_else(|| Error::bug("a relayed revision is negative"))?;
     group.copy_changes(&relayed.events, newest)?;
-    if let Some(listed) = Revision::new(relayed.compacted).filter(|listed| *listed > Revision::ZERO) {
+    if let Some(listed) = Revision::new(relayed.compacted).filter(|listed| *listed > Revision::ZERO)
+    {
         // A list doesn't show what was deleted up to its revision.
         group.break_history(listed.next());
         match group.compact(listed) {

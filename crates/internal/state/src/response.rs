@@ -56,7 +56,9 @@ impl ApplyResponse {
     pub fn read(self) -> Result<ApplyResponse, Error> {
         Ok(match self {
             ApplyResponse::Put(response) => ApplyResponse::Put(response.read()?.into()),
-            ApplyResponse::DeleteRange(response) => ApplyResponse::DeleteRange(response.read()?.into()),
+            ApplyResponse::DeleteRange(response) => {
+                ApplyResponse::DeleteRange(response.read()?.into())
+            }
             ApplyResponse::Txn(response) => ApplyResponse::Txn(response.read()?.into()),
             other => other,
         })

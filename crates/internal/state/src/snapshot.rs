@@ -33,7 +33,11 @@ impl Store {
     /// Returns an error if the storage engine fails.
     pub fn member_snapshot(&self, server_version: &str) -> Result<(View, SnapshotReader), Error> {
         let view = self.view();
-        let snapshot = self.replica_snapshot(server_version, &view, view.tables().records(Purpose::Member))?;
+        let snapshot = self.replica_snapshot(
+            server_version,
+            &view,
+            view.tables().records(Purpose::Member),
+        )?;
         Ok((view, snapshot))
     }
 }
@@ -69,8 +73,19 @@ pub fn restore(
             return Err(RestoreError::NotEmpty);
         }
     }
-    let RestoreOptions { trailer, bump_revision, mark_compacted, drop_alarms, applied } = *options;
-    let options = snapshot::RestoreOptions { trailer, bump_revision, mark_compacted, applied };
+    let RestoreOptions {
+        trailer,
+        bump_revision,
+        mark_compacted,
+        drop_alarms,
+        applied,
+    } = *options;
+    let options = snapshot::RestoreOptions {
+        trailer,
+        bump_revision,
+        mark_compacted,
+        applied,
+    };
     snapshot::restore_with(&mut reader, engine, &options, |key| match key {
         _ if key.starts_with(alarm::PREFIX) && drop_alarms => RecordAction::Skip,
         // These belong to one member.

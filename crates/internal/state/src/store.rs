@@ -78,10 +78,17 @@ impl Store {
     ///
     /// # Errors
     /// Returns the errors of [`Store::open`].
-    pub fn open_supporting(engine: Arc<dyn Engine>, options: Options, supported_version: u32) -> Result<Store, Error> {
+    pub fn open_supporting(
+        engine: Arc<dyn Engine>,
+        options: Options,
+        supported_version: u32,
+    ) -> Result<Store, Error> {
         // This comes first, since the records of a newer version may look damaged.
         version::check(version::of(&*engine)?, supported_version)?;
-        Ok(Store { mvcc: Arc::new(stentor_mvcc::Store::open_with(engine, options)?), supported_version })
+        Ok(Store {
+            mvcc: Arc::new(stentor_mvcc::Store::open_with(engine, options)?),
+            supported_version,
+        })
     }
 
     /// Returns the underlying store, for example to observe its changes. Write to it only by applying entries.
@@ -96,7 +103,8 @@ impl Store {
 
     /// Returns a number that changes whenever the permissions or the credentials of the caller do.
     pub fn access_revision(&self, caller: &Caller) -> u64 {
-        self.mvcc.peek(|published| published.extension.auth.access_revision(caller))
+        self.mvcc
+            .peek(|published| published.extension.auth.access_revision(caller))
     }
 
     /// Returns the [cluster version](version). Faster than [`View::version`] of a new view.
@@ -158,7 +166,12 @@ impl Store {
     /// Returns the reason why the operation was refused, or an error if the store can't apply entries. If the operation
     /// was applied, but pairs of the response can't be read, it returns an error as well.
     pub fn execute(&self, op: Op) -> Result<ApplyResponse, Error> {
-        let entry = LogEntry { time_unix_ms: self.mvcc.now(), by_member: true, op: Some(op), ..LogEntry::default() };
+        let entry = LogEntry {
+            time_unix_ms: self.mvcc.now(),
+            by_member: true,
+            op: Some(op),
+            ..LogEntry::default()
+        };
         let responding = ResponseGuard::new(&self.mvcc);
         let outcome = self.mvcc.write(|group| {
             group.applied.index += 1;
@@ -173,7 +186,10 @@ impl Store {
     /// # Errors
     /// Returns the errors of [`Store::execute`].
     pub fn compact(&self, revision: Revision) -> Result<(), Error> {
-        let request = CompactionRequest { revision: revision.get(), ..CompactionRequest::default() };
+        let request = CompactionRequest {
+            revision: revision.get(),
+            ..CompactionRequest::default()
+        };
         self.execute(Op::Compact(request)).map(drop)
     }
 }

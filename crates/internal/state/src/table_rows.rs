@@ -39,18 +39,42 @@ impl TableRows {
         } else {
             return Err(RestoreError::UnknownRecord(key.escape_ascii().to_string()));
         };
-        result.map_err(|_| RestoreError::Damaged(format!("record {} is malformed", key.escape_ascii())))
+        result.map_err(|_| {
+            RestoreError::Damaged(format!("record {} is malformed", key.escape_ascii()))
+        })
     }
 
     /// Returns the records for a [`SnapshotWriter`](stentor_mvcc::internal::SnapshotWriter). Names must be valid UTF-8,
     /// and ids of leases not 0, or the restored store can't be opened.
     pub fn to_records(&self) -> Vec<(Vec<u8>, Vec<u8>)> {
-        let leases =
-            self.leases.iter().map(|lease| ([lease::PREFIX, &lease.id.to_be_bytes()].concat(), lease.encode_to_vec()));
-        let auth = self.auth.iter().map(|state| (auth::STATE_KEY.to_vec(), state.encode_to_vec()));
-        let name = |user: &UserRecord| user.user.as_ref().map(|user| user.name.clone()).unwrap_or_default();
-        let users = self.users.iter().map(|user| ([auth::USER_PREFIX, &name(user)].concat(), user.encode_to_vec()));
-        let roles = self.roles.iter().map(|role| ([auth::ROLE_PREFIX, &role.name].concat(), role.encode_to_vec()));
+        let leases = self.leases.iter().map(|lease| {
+            (
+                [lease::PREFIX, &lease.id.to_be_bytes()].concat(),
+                lease.encode_to_vec(),
+            )
+        });
+        let auth = self
+            .auth
+            .iter()
+            .map(|state| (auth::STATE_KEY.to_vec(), state.encode_to_vec()));
+        let name = |user: &UserRecord| {
+            user.user
+                .as_ref()
+                .map(|user| user.name.clone())
+                .unwrap_or_default()
+        };
+        let users = self.users.iter().map(|user| {
+            (
+                [auth::USER_PREFIX, &name(user)].concat(),
+                user.encode_to_vec(),
+            )
+        });
+        let roles = self.roles.iter().map(|role| {
+            (
+                [auth::ROLE_PREFIX, &role.name].concat(),
+                role.encode_to_vec(),
+            )
+        });
         leases.chain(auth).chain(users).chain(roles).collect()
     }
 }

@@ -9,7 +9,10 @@ use stentor_mvcc::{Error, Extension, LeaseId};
 use stentor_proto::storagepb::{Ancestors, ClockJumps, ForkRecord, JournalCursor, LineageRecord};
 
 use crate::alarm::Alarms;
-use crate::{Auth, Leases, Members, alarm, ancestors, auth, clock, journal, lease, lineage, member, relayed, version};
+use crate::{
+    Auth, Leases, Members, alarm, ancestors, auth, clock, journal, lease, lineage, member, relayed,
+    version,
+};
 
 /// Leases, alarms, members, users and roles. Each row is a record in [`Family::Meta`].
 ///
@@ -48,18 +51,43 @@ impl Tables {
     pub(crate) fn records(&self, purpose: Purpose) -> Vec<(Vec<u8>, Vec<u8>)> {
         let is_for_member = purpose == Purpose::Member;
         let members = self.members.records().filter(|_| is_for_member);
-        let rows = self.leases.records().chain(self.alarms.records()).chain(members);
+        let rows = self
+            .leases
+            .records()
+            .chain(self.alarms.records())
+            .chain(members);
         let singles = [
-            (ancestors::KEY, self.ancestors.encode_to_vec(), !self.ancestors.cluster_ids.is_empty()),
-            (clock::KEY, self.clock.encode_to_vec(), !self.clock.jumps.is_empty()),
+            (
+                ancestors::KEY,
+                self.ancestors.encode_to_vec(),
+                !self.ancestors.cluster_ids.is_empty(),
+            ),
+            (
+                clock::KEY,
+                self.clock.encode_to_vec(),
+                !self.clock.jumps.is_empty(),
+            ),
             (relayed::KEY, Vec::new(), self.is_relay),
-            (lineage::KEY, self.lineage.encode_to_vec(), is_for_member && self.lineage != Default::default()),
-            (journal::KEY, self.journal.unwrap_or_default().encode_to_vec(), is_for_member && self.journal.is_some()),
+            (
+                lineage::KEY,
+                self.lineage.encode_to_vec(),
+                is_for_member && self.lineage != Default::default(),
+            ),
+            (
+                journal::KEY,
+                self.journal.unwrap_or_default().encode_to_vec(),
+                is_for_member && self.journal.is_some(),
+            ),
             // Backups have the version too, since their records may need it.
-            (version::KEY, self.version.to_be_bytes().to_vec(), self.version != version::FIRST),
+            (
+                version::KEY,
+                self.version.to_be_bytes().to_vec(),
+                self.version != version::FIRST,
+            ),
         ];
-        let singles =
-            singles.into_iter().filter_map(|(key, value, is_included)| is_included.then(|| (key.to_vec(), value)));
+        let singles = singles
+            .into_iter()
+            .filter_map(|(key, value, is_included)| is_included.then(|| (key.to_vec(), value)));
         rows.chain(self.auth.records()).chain(singles).collect()
     }
 }
@@ -97,14 +125,20 @@ pub(crate) fn load_rows(
 ) -> Result<(), Error> {
     for row in engine.scan(Family::Meta, prefix, None)? {
         let (key, value) = row?;
-        let Some(name) = key.strip_prefix(prefix) else { break };
-        add(name, value).ok_or_else(|| Error::inconsistent(format!("{kind} record {}", key.escape_ascii())))?;
+        let Some(name) = key.strip_prefix(prefix) else {
+            break;
+        };
+        add(name, value)
+            .ok_or_else(|| Error::inconsistent(format!("{kind} record {}", key.escape_ascii())))?;
     }
     Ok(())
 }
 
 /// Reads the record with this key, if there is one.
-pub(crate) fn load_record<M: Message + Default>(engine: &dyn Engine, key: &[u8]) -> Result<Option<M>, Error> {
+pub(crate) fn load_record<M: Message + Default>(
+    engine: &dyn Engine,
+    key: &[u8],
+) -> Result<Option<M>, Error> {
     let stored = engine.get(Family::Meta, key)?.map(M::decode).transpose();
     stored.map_err(|e| Error::inconsistent(format!("record {}: {e}", key.escape_ascii())))
 }

@@ -33,7 +33,15 @@ pub(crate) fn introduced_in(key: &[u8]) -> Option<u32> {
         | lineage::FORK_KEY
         | relayed::KEY
         | auth::STATE_KEY => Some(1),
-        _ if is_row(&[lease::PREFIX, alarm::PREFIX, member::PREFIX, member::REMOVED_PREFIX]) => Some(1),
+        _ if is_row(&[
+            lease::PREFIX,
+            alarm::PREFIX,
+            member::PREFIX,
+            member::REMOVED_PREFIX,
+        ]) =>
+        {
+            Some(1)
+        }
         _ if is_row(&[auth::USER_PREFIX, auth::ROLE_PREFIX]) => Some(1),
         _ => None,
     }
@@ -44,8 +52,12 @@ pub(crate) fn introduced_in(key: &[u8]) -> Option<u32> {
 /// # Errors
 /// Fails if the storage engine fails, or if the record can't be read.
 pub fn of(engine: &dyn Engine) -> Result<u32, Error> {
-    let Some(stored) = engine.get(Family::Meta, KEY)? else { return Ok(FIRST) };
-    let bytes = stored[..].try_into().map_err(|_| Error::inconsistent("the record of the cluster version"))?;
+    let Some(stored) = engine.get(Family::Meta, KEY)? else {
+        return Ok(FIRST);
+    };
+    let bytes = stored[..]
+        .try_into()
+        .map_err(|_| Error::inconsistent("the record of the cluster version"))?;
     Ok(u32::from_be_bytes(bytes))
 }
 
@@ -57,7 +69,9 @@ pub fn check(version: u32, supported: u32) -> Result<(), Error> {
     if version <= supported {
         return Ok(());
     }
-    Err(Error::TooNew { detail: format!("the cluster has version {version}, and this program supports {supported}") })
+    Err(Error::TooNew {
+        detail: format!("the cluster has version {version}, and this program supports {supported}"),
+    })
 }
 
 /// Refuses a store with a record of an unknown kind. Ignoring one could, for example, serve keys without a check that
@@ -66,7 +80,9 @@ pub(crate) fn refuse_unknown_records(engine: &dyn Engine) -> Result<(), Error> {
     for record in engine.scan(Family::Meta, &[], None)? {
         let (key, _) = record?;
         if !stentor_mvcc::is_own_record(&key) && introduced_in(&key).is_none() {
-            return Err(Error::TooNew { detail: format!("the record {} is of an unknown kind", key.escape_ascii()) });
+            return Err(Error::TooNew {
+                detail: format!("the record {} is of an unknown kind", key.escape_ascii()),
+            });
         }
     }
     Ok(())

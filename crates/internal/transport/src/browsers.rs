@@ -9,8 +9,9 @@ use std::net::IpAddr;
 use axum::body::Body;
 use axum::response::IntoResponse as _;
 use http::header::{
-    ACCEPT_LANGUAGE, ACCESS_CONTROL_ALLOW_HEADERS, ACCESS_CONTROL_ALLOW_METHODS, ACCESS_CONTROL_ALLOW_ORIGIN, HOST,
-    ORIGIN, PRAGMA, SEC_WEBSOCKET_KEY, USER_AGENT, VARY, X_CONTENT_TYPE_OPTIONS,
+    ACCEPT_LANGUAGE, ACCESS_CONTROL_ALLOW_HEADERS, ACCESS_CONTROL_ALLOW_METHODS,
+    ACCESS_CONTROL_ALLOW_ORIGIN, HOST, ORIGIN, PRAGMA, SEC_WEBSOCKET_KEY, USER_AGENT, VARY,
+    X_CONTENT_TYPE_OPTIONS,
 };
 use http::uri::Authority;
 use http::{HeaderMap, HeaderName, HeaderValue, Method, Request, Response, StatusCode, Uri};
@@ -74,7 +75,13 @@ impl BrowserRules {
             _ => return None,
         };
         let is_origin = uri.path() == "/" && uri.query().is_none();
-        is_origin.then(|| format!("{scheme}://{}:{}", host.to_ascii_lowercase(), uri.port_u16().unwrap_or(port)))
+        is_origin.then(|| {
+            format!(
+                "{scheme}://{}:{}",
+                host.to_ascii_lowercase(),
+                uri.port_u16().unwrap_or(port)
+            )
+        })
     }
 
     /// Returns whether a gRPC call may be served. Browsers can make one only over TLS, where they always identify
@@ -98,16 +105,28 @@ impl BrowserRules {
         }
         let reader = match self.is_open(is_encrypted) {
             true => Some(HeaderValue::from_static("*")),
-            false => request.headers().get(ORIGIN).filter(|origin| self.names(origin)).cloned(),
+            false => request
+                .headers()
+                .get(ORIGIN)
+                .filter(|origin| self.names(origin))
+                .cloned(),
         };
-        let mut response =
-            if request.method() == Method::OPTIONS { Response::default() } else { serve(request).await? };
+        let mut response = if request.method() == Method::OPTIONS {
+            Response::default()
+        } else {
+            serve(request).await?
+        };
         if let Some(reader) = reader {
             let headers = response.headers_mut();
             headers.insert(ACCESS_CONTROL_ALLOW_ORIGIN, reader);
-            headers.insert(ACCESS_CONTROL_ALLOW_METHODS, HeaderValue::from_static("POST, GET, OPTIONS, PUT, DELETE"));
-            headers
-                .insert(ACCESS_CONTROL_ALLOW_HEADERS, HeaderValue::from_static("accept, content-type, authorization"));
+            headers.insert(
+                ACCESS_CONTROL_ALLOW_METHODS,
+                HeaderValue::from_static("POST, GET, OPTIONS, PUT, DELETE"),
+            );
+            headers.insert(
+                ACCESS_CONTROL_ALLOW_HEADERS,
+                HeaderValue::from_static("accept, content-type, authorization"),
+            );
             headers.append(VARY, HeaderValue::from_static("origin"));
         }
         Ok(response)
@@ -121,13 +140,22 @@ impl BrowserRules {
                 HostCheck::Browsers => is_of_browser(request),
                 HostCheck::Everybody => true,
             };
-        if checks_host && !Authority::try_from(authority(request)).is_ok_and(|named| self.knows(named.host())) {
+        if checks_host
+            && !Authority::try_from(authority(request)).is_ok_and(|named| self.knows(named.host()))
+        {
             return Err(Refused::Host);
         }
         let is_allowed = !is_of_other_origin(request, is_encrypted)
             || self.is_open(is_encrypted)
-            || request.headers().get(ORIGIN).is_some_and(|origin| self.names(origin));
-        if is_allowed { Ok(()) } else { Err(Refused::Origin) }
+            || request
+                .headers()
+                .get(ORIGIN)
+                .is_some_and(|origin| self.names(origin));
+        if is_allowed {
+            Ok(())
+        } else {
+            Err(Refused::Origin)
+        }
     }
 
     fn is_open(&self, is_encrypted: bool) -> bool {
@@ -135,13 +163,22 @@ impl BrowserRules {
     }
 
     fn names(&self, origin: &HeaderValue) -> bool {
-        origin.to_str().ok().and_then(Self::parse_origin).is_some_and(|origin| self.origins.contains(&origin))
+        origin
+            .to_str()
+            .ok()
+            .and_then(Self::parse_origin)
+            .is_some_and(|origin| self.origins.contains(&origin))
     }
 
     fn knows(&self, host: &str) -> bool {
         // An attacker's DNS has no say about addresses and `localhost`.
         host.trim_matches(['[', ']']).parse::<IpAddr>().is_ok()
-            || self.hosts.iter().map(String::as_str).chain(["localhost"]).any(|name| name.eq_ignore_ascii_case(host))
+            || self
+                .hosts
+                .iter()
+                .map(String::as_str)
+                .chain(["localhost"])
+                .any(|name| name.eq_ignore_ascii_case(host))
     }
 }
 
@@ -158,14 +195,24 @@ impl Refused {
             Refused::Origin => StatusCode::FORBIDDEN,
             Refused::Host => StatusCode::MISDIRECTED_REQUEST,
         };
-        (status, [(X_CONTENT_TYPE_OPTIONS, "nosniff")], format!("{self}\n")).into_response()
+        (
+            status,
+            [(X_CONTENT_TYPE_OPTIONS, "nosniff")],
+            format!("{self}\n"),
+        )
+            .into_response()
     }
 }
 
 /// Returns the host and port by which the client calls the server.
 fn authority<B>(request: &Request<B>) -> &[u8] {
-    let of_uri = request.uri().authority().map(|authority| authority.as_str().as_bytes());
-    of_uri.or_else(|| request.headers().get(HOST).map(HeaderValue::as_bytes)).unwrap_or_default()
+    let of_uri = request
+        .uri()
+        .authority()
+        .map(|authority| authority.as_str().as_bytes());
+    of_uri
+        .or_else(|| request.headers().get(HOST).map(HeaderValue::as_bytes))
+        .unwrap_or_default()
 }
 
 /// Returns whether a browser says which page has caused the request. It always does, except in a GET without TLS.
@@ -196,11 +243,15 @@ fn is_of_other_origin<B>(request: &Request<B>, is_encrypted: bool) -> bool {
         (Some(b"same-origin"), _) | (None | Some(b"none"), None) => false,
         // Without TLS, the page may still have it, through a proxy.
         (None, Some(origin)) => {
-            let host = origin.strip_prefix(b"https://").or(origin.strip_prefix(b"http://").filter(|_| !is_encrypted));
+            let host = origin
+                .strip_prefix(b"https://")
+                .or(origin.strip_prefix(b"http://").filter(|_| !is_encrypted));
             !host.is_some_and(|host| host.eq_ignore_ascii_case(authority(request)))
         }
         // Other sites may link to the server: that changes nothing, and they don't see the response.
-        (Some(_), None) => !(request.method() == Method::GET && matches!(header(FETCH_DEST), Some(b"document"))),
+        (Some(_), None) => {
+            !(request.method() == Method::GET && matches!(header(FETCH_DEST), Some(b"document")))
+        }
         (Some(_), Some(_)) => true,
     }
 }
@@ -214,7 +265,9 @@ mod tests {
         let mut parts = text.split('|');
         let request = Request::builder().method(parts.next().unwrap());
         let headers = parts.map(|header| header.split_once(": ").unwrap());
-        let request = headers.fold(request, |request, (name, value)| request.header(name, value));
+        let request = headers.fold(request, |request, (name, value)| {
+            request.header(name, value)
+        });
         rules.check(&request.body(()).unwrap(), is_encrypted)
     }
 
@@ -223,55 +276,128 @@ mod tests {
         for (request, is_served) in [
             ("POST|host: a:1", true),
             ("POST|host: a:1|origin: https://a:1", true),
-            ("POST|host: a:1|origin: https://proxy|sec-fetch-site: same-origin", true),
+            (
+                "POST|host: a:1|origin: https://proxy|sec-fetch-site: same-origin",
+                true,
+            ),
             ("GET|host: a:1|sec-fetch-site: none", true),
-            ("GET|host: a:1|sec-fetch-site: cross-site|sec-fetch-dest: document", true),
+            (
+                "GET|host: a:1|sec-fetch-site: cross-site|sec-fetch-dest: document",
+                true,
+            ),
             ("POST|host: a:1|origin: http://a:1", false),
             ("POST|host: a:1|origin: https://a:2", false),
             ("POST|host: a:1|origin: https://a:1.evil", false),
             ("POST|host: a:1|origin: null", false),
-            ("POST|host: a:1|origin: chrome-extension://a|sec-fetch-site: none", false),
-            ("POST|host: a:1|sec-fetch-site: cross-site|sec-fetch-dest: document", false),
-            ("GET|host: a:1|sec-fetch-site: cross-site|sec-fetch-dest: iframe", false),
+            (
+                "POST|host: a:1|origin: chrome-extension://a|sec-fetch-site: none",
+                false,
+            ),
+            (
+                "POST|host: a:1|sec-fetch-site: cross-site|sec-fetch-dest: document",
+                false,
+            ),
+            (
+                "GET|host: a:1|sec-fetch-site: cross-site|sec-fetch-dest: iframe",
+                false,
+            ),
             ("GET|host: a:1|sec-fetch-site: same-site", false),
         ] {
-            let expected = if is_served { Ok(()) } else { Err(Refused::Origin) };
-            assert_eq!(check(&BrowserRules::default(), request, true), expected, "{request}");
+            let expected = if is_served {
+                Ok(())
+            } else {
+                Err(Refused::Origin)
+            };
+            assert_eq!(
+                check(&BrowserRules::default(), request, true),
+                expected,
+                "{request}"
+            );
         }
     }
 
     #[test]
     fn only_named_origins_may_use_a_client_certificate() {
         let origins = vec!["https://b:443".to_owned()];
-        let rules = BrowserRules { origins, allows_any_origin: true, has_client_certificates: true, ..<_>::default() };
-        assert_eq!(check(&rules, "POST|host: localhost|origin: https://b", true), Ok(()));
-        assert_eq!(check(&rules, "POST|host: localhost|origin: https://c", true), Err(Refused::Origin));
-        assert_eq!(check(&rules, "POST|host: localhost|origin: https://c", false), Ok(()));
+        let rules = BrowserRules {
+            origins,
+            allows_any_origin: true,
+            has_client_certificates: true,
+            ..<_>::default()
+        };
+        assert_eq!(
+            check(&rules, "POST|host: localhost|origin: https://b", true),
+            Ok(())
+        );
+        assert_eq!(
+            check(&rules, "POST|host: localhost|origin: https://c", true),
+            Err(Refused::Origin)
+        );
+        assert_eq!(
+            check(&rules, "POST|host: localhost|origin: https://c", false),
+            Ok(())
+        );
     }
 
     /// CVE-2018-5702: DNS rebinding lets a web page access a local server.
     #[test]
     fn browsers_must_use_a_known_name_without_tls() {
-        let rules = |host_check| BrowserRules { hosts: vec!["a.example".to_owned()], host_check, ..<_>::default() };
+        let rules = |host_check| BrowserRules {
+            hosts: vec!["a.example".to_owned()],
+            host_check,
+            ..<_>::default()
+        };
         for (request, is_browser) in [
             ("GET|user-agent: curl/8.5.0|accept: */*", false),
-            ("GET|user-agent: python-requests/2.31.0|accept-encoding: gzip, deflate|connection: keep-alive", false),
-            ("GET|user-agent: node|accept-language: *|sec-fetch-mode: cors", false),
-            ("GET|user-agent: Mozilla/5.0 (Windows NT 10.0) PowerShell/7.4.0", false),
+            (
+                "GET|user-agent: python-requests/2.31.0|accept-encoding: gzip, deflate|connection: keep-alive",
+                false,
+            ),
+            (
+                "GET|user-agent: node|accept-language: *|sec-fetch-mode: cors",
+                false,
+            ),
+            (
+                "GET|user-agent: Mozilla/5.0 (Windows NT 10.0) PowerShell/7.4.0",
+                false,
+            ),
             ("POST|user-agent: Deno/2.0.0|accept-language: *", false),
             ("GET|user-agent: node|accept-language: *", true),
             ("GET|user-agent: curl/8.5.0|accept-language: ", true),
-            ("GET|user-agent: Mozilla/5.0 (X11; rv:128.0) Gecko/20100101 Firefox/128.0", true),
+            (
+                "GET|user-agent: Mozilla/5.0 (X11; rv:128.0) Gecko/20100101 Firefox/128.0",
+                true,
+            ),
             ("GET|sec-fetch-site: same-origin", true),
         ] {
-            let at = |host_check, host, tls| check(&rules(host_check), &format!("{request}|host: {host}"), tls).is_ok();
+            let at = |host_check, host, tls| {
+                check(&rules(host_check), &format!("{request}|host: {host}"), tls).is_ok()
+            };
             for known in ["A.example:2379", "localhost", "10.0.0.1:2379", "[::1]:2379"] {
-                assert!(at(HostCheck::Everybody, known, false), "{request} at {known}");
+                assert!(
+                    at(HostCheck::Everybody, known, false),
+                    "{request} at {known}"
+                );
             }
-            for other in ["evil.example:2379", "a.example.evil", "127.0.0.1.evil", "evil.example/a.example", ""] {
-                assert_eq!(at(HostCheck::Browsers, other, false), !is_browser, "{request} at {other}");
-                assert!(!at(HostCheck::Everybody, other, false), "{request} at {other}");
-                assert!(at(HostCheck::Everybody, other, true) && at(HostCheck::Nobody, other, false));
+            for other in [
+                "evil.example:2379",
+                "a.example.evil",
+                "127.0.0.1.evil",
+                "evil.example/a.example",
+                "",
+            ] {
+                assert_eq!(
+                    at(HostCheck::Browsers, other, false),
+                    !is_browser,
+                    "{request} at {other}"
+                );
+                assert!(
+                    !at(HostCheck::Everybody, other, false),
+                    "{request} at {other}"
+                );
+                assert!(
+                    at(HostCheck::Everybody, other, true) && at(HostCheck::Nobody, other, false)
+                );
             }
         }
     }

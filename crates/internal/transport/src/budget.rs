@@ -72,7 +72,11 @@ const BUFFERS: usize = Purpose::Request as usize;
 
 impl Purpose {
     fn part(self) -> usize {
-        if self == Purpose::Parked { Purpose::Call as usize } else { BUFFERS.min(self as usize) }
+        if self == Purpose::Parked {
+            Purpose::Call as usize
+        } else {
+            BUFFERS.min(self as usize)
+        }
     }
 }
 
@@ -101,11 +105,22 @@ impl Budget {
     pub(crate) fn new(bytes: usize, metrics: BudgetMetrics) -> Arc<Budget> {
         let uploads = MemoryPool::new(bytes / 4);
         let decoding = [(); 2].map(|()| FairSemaphore::new(bytes / 16));
-        Arc::new(Budget { bytes, uploads, decoding, used: AtomicUsize::new(0), ledgers: Mutex::default(), metrics })
+        Arc::new(Budget {
+            bytes,
+            uploads,
+            decoding,
+            used: AtomicUsize::new(0),
+            ledgers: Mutex::default(),
+            metrics,
+        })
     }
 
     /// Opens the account of a connection, which must end when `close` is cancelled.
-    pub(crate) fn account(self: &Arc<Self>, client: ClientId, close: CancellationToken) -> MemoryAccount {
+    pub(crate) fn account(
+        self: &Arc<Self>,
+        client: ClientId,
+        close: CancellationToken,
+    ) -> MemoryAccount {
         let (held, queued, announced, is_closed, sent, waiting, turn) = Default::default();
         MemoryAccount(Arc::new(Balance {
             budget: self.clone(),
@@ -127,15 +142,24 @@ impl Budget {
         let mut ledgers = self.ledgers.lock();
         ledgers[part].update(account.0.client, |before, holder| {
             // A closing connection counts as empty, or further connections would be closed for its memory.
-            let bytes = if account.is_closed() { 0 } else { whole_blocks(account.0.held[part].load(Relaxed)) };
+            let bytes = if account.is_closed() {
+                0
+            } else {
+                whole_blocks(account.0.held[part].load(Relaxed))
+            };
             if holder.is_none() || bytes < before {
-                *holder = Some(Holder { account: account.clone(), since: now });
+                *holder = Some(Holder {
+                    account: account.clone(),
+                    since: now,
+                });
             }
             bytes
         });
         // Memory counts up to twenty times as much if its client has stalled.
         let weight = |of_address: usize, bytes: usize, holder: &Option<Holder>| {
-            let stall = holder.as_ref().map_or(0, |holder| (now - holder.since).as_millis().clamp(100, 2000));
+            let stall = holder.as_ref().map_or(0, |holder| {
+                (now - holder.since).as_millis().clamp(100, 2000)
+            });
             stall * (of_address as u128 / 16 + bytes as u128)
         };
         let mut closed = Vec::new();
@@ -170,7 +194,10 @@ impl Budget {
             _ => self.bytes / 2,
         };
         let ledger = &self.ledgers.lock()[purpose.part()];
-        ledger.total() + more + (ledger.of_connection(client) + ledger.of_address(client.address())) / 16 <= limit
+        ledger.total()
+            + more
+            + (ledger.of_connection(client) + ledger.of_address(client.address())) / 16
+            <= limit
     }
 
     /// Returns whether the buffers take half of the memory that is left for them, and `client` has its share of that.
@@ -238,7 +265,11 @@ impl MemoryAccount {
     }
 
     pub(crate) fn charge(&self, purpose: Purpose) -> Charge {
-        Charge { account: self.clone(), purpose, bytes: 0 }
+        Charge {
+            account: self.clone(),
+            purpose,
+            bytes: 0,
+        }
     }
 
     pub(crate) fn uploads(&self) -> &MemoryPool {
@@ -250,19 +281,32 @@ impl MemoryAccount {
     /// # Errors
     /// Fails if that is more than half of the budget.
     pub(crate) async fn decoding(&self, bytes: usize) -> Result<(Option<Permits>, Charge), Status> {
-        let Budget { bytes: all, decoding, .. } = &*self.0.budget;
+        let Budget {
+            bytes: all,
+            decoding,
+            ..
+        } = &*self.0.budget;
         if bytes > all / 2 {
-            let text = "stentor: the request has too many parts for the memory of this member: split it";
+            let text =
+                "stentor: the request has too many parts for the memory of this member: split it";
             return Err(Status::invalid_argument(text));
         }
         // A connection that holds little doesn't wait for the slow transactions of others, while half of its part is free.
         let ordinary = all / 128;
         let held = self.0.held[Purpose::Call.part()].load(Relaxed);
-        let (permits, purpose) = if held + bytes <= ordinary && self.has_room(Purpose::Call, bytes + all / 4) {
-            (None, Purpose::Call)
-        } else {
-            (Some(decoding[usize::from(bytes > ordinary)].acquire(bytes, bytes as u64).await), Purpose::Upload)
-        };
+        let (permits, purpose) =
+            if held + bytes <= ordinary && self.has_room(Purpose::Call, bytes + all / 4) {
+                (None, Purpose::Call)
+            } else {
+                (
+                    Some(
+                        decoding[usize::from(bytes > ordinary)]
+                            .acquire(bytes, bytes as u64)
+                            .await,
+                    ),
+                    Purpose::Upload,
+                )
+            };
         let mut charge = self.charge(purpose);
         charge.set(bytes);
         Ok((permits, charge))
@@ -327,7 +371,8 @@ impl MemoryAccount {
 impl Default for MemoryAccount {
     /// Creates an account without a limit, for a request that didn't arrive on a connection.
     fn default() -> MemoryAccount {
-        Budget::new(usize::MAX, BudgetMetrics::default()).account(ClientId::default(), CancellationToken::new())
+        Budget::new(usize::MAX, BudgetMetrics::default())
+            .account(ClientId::default(), CancellationToken::new())
     }
 }
 
@@ -355,7 +400,13 @@ impl Charge {
             return;
         }
         self.bytes = bytes;
-        let Balance { budget, held, queued, sent, .. } = &*self.account.0;
+        let Balance {
+            budget,
+            held,
+            queued,
+            sent,
+            ..
+        } = &*self.account.0;
         let gauge = match self.purpose {
             Purpose::Response | Purpose::Queue => &budget.metrics.response_bytes,
             _ => &budget.metrics.request_bytes,
@@ -365,7 +416,10 @@ impl Charge {
         if whole_blocks(before) != whole_blocks(before.wrapping_add(more)) {
             budget.update(&self.account, self.purpose.part());
         }
-        if self.purpose == Purpose::Queue && queued.fetch_add(more, Relaxed) > QUEUED_BYTES && bytes == 0 {
+        if self.purpose == Purpose::Queue
+            && queued.fetch_add(more, Relaxed) > QUEUED_BYTES
+            && bytes == 0
+        {
             sent.notify_waiters();
         }
     }
@@ -381,14 +435,29 @@ impl Charge {
 
     /// Fails if the connection is being closed for lack of memory, so that no more is used before its task ends.
     pub(crate) fn check_open(&self) -> Result<(), Status> {
-        if self.account.is_closed() { Err(too_many_requests()) } else { Ok(()) }
+        if self.account.is_closed() {
+            Err(too_many_requests())
+        } else {
+            Ok(())
+        }
     }
 
     /// Charges bytes that wait for the server. They were admitted before, so if their part has filled up since, they count
     /// as buffers.
     pub(crate) fn set_waiting(&mut self, purpose: Purpose, bytes: usize) {
-        let more = bytes.saturating_sub(if purpose == self.purpose { self.bytes } else { 0 });
-        self.set_for(if self.account.has_room(purpose, more) { purpose } else { Purpose::Request }, bytes);
+        let more = bytes.saturating_sub(if purpose == self.purpose {
+            self.bytes
+        } else {
+            0
+        });
+        self.set_for(
+            if self.account.has_room(purpose, more) {
+                purpose
+            } else {
+                Purpose::Request
+            },
+            bytes,
+        );
     }
 }
 
@@ -410,14 +479,20 @@ mod tests {
 
     fn hold(budget: &Arc<Budget>, host: u8, connection: u64, bytes: usize) -> Charge {
         let client = ClientId::new(([10, 0, 0, host], 1).into(), connection);
-        let mut charge = budget.account(client, CancellationToken::new()).charge(Purpose::Queue);
+        let mut charge = budget
+            .account(client, CancellationToken::new())
+            .charge(Purpose::Queue);
         charge.set(bytes);
         charge
     }
 
     fn closed(charges: &[Charge]) -> Vec<u64> {
-        let closed = charges.iter().filter(|charge| charge.account.close_token().is_cancelled());
-        closed.map(|charge| charge.account.0.client.connection()).collect()
+        let closed = charges
+            .iter()
+            .filter(|charge| charge.account.close_token().is_cancelled());
+        closed
+            .map(|charge| charge.account.0.client.connection())
+            .collect()
     }
 
     #[test]
@@ -435,13 +510,21 @@ mod tests {
         assert_eq!(crowd[99].bytes(), BLOCK_BYTES - 4096);
         assert!(fill(2, 100).bytes() > MIB);
         drop(crowd);
-        assert_eq!((budget.used.load(Relaxed), budget.metrics.request_bytes.get()), (0, 0));
+        assert_eq!(
+            (
+                budget.used.load(Relaxed),
+                budget.metrics.request_bytes.get()
+            ),
+            (0, 0)
+        );
     }
 
     #[tokio::test(start_paused = true)]
     async fn calls_displace_unread_responses_and_are_never_closed_themselves() {
         let budget = budget();
-        let mut charges: Vec<_> = (0..64).map(|connection| hold(&budget, 1, connection, MIB)).collect();
+        let mut charges: Vec<_> = (0..64)
+            .map(|connection| hold(&budget, 1, connection, MIB))
+            .collect();
         assert!(charges[0].account.must_wait());
         charges[0].set_waiting(Purpose::Call, 11 * MIB);
         assert_eq!(closed(&charges), Vec::from_iter(54..64));

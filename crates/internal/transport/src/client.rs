@@ -82,22 +82,34 @@ pub struct WorkAccount {
 impl WorkAccount {
     /// Runs `task` for a client, without debt.
     pub fn scope<F: Future>(client: ClientId, task: F) -> impl Future<Output = F::Output> {
-        ACCOUNT.scope(WorkAccount { client, ..WorkAccount::default() }, task)
+        ACCOUNT.scope(
+            WorkAccount {
+                client,
+                ..WorkAccount::default()
+            },
+            task,
+        )
     }
 
     /// Returns the client of the current task, or the default if it has none.
     pub fn client() -> ClientId {
-        ACCOUNT.try_with(|account| account.client).unwrap_or_default()
+        ACCOUNT
+            .try_with(|account| account.client)
+            .unwrap_or_default()
     }
 
     /// Returns the wrapping count of the bytes that the large messages of the current task have moved.
     pub fn progress() -> Arc<AtomicUsize> {
-        ACCOUNT.try_with(|account| account.progress.clone()).unwrap_or_default()
+        ACCOUNT
+            .try_with(|account| account.progress.clone())
+            .unwrap_or_default()
     }
 
     /// Returns the position of the current connection, for [`WorkAccount::was_blocked_since`].
     pub fn round() -> u64 {
-        ACCOUNT.try_with(|account| account.rounds.get()).unwrap_or(0)
+        ACCOUNT
+            .try_with(|account| account.rounds.get())
+            .unwrap_or(0)
     }
 
     /// Returns whether a response that was last polled in `round` has waited for its client since, and not only for the
@@ -119,7 +131,10 @@ impl WorkAccount {
     pub fn paused() -> Duration {
         let paused = |account: &WorkAccount| {
             let full_since = account.full_since.get().unwrap_or_else(Instant::now);
-            let earlier = account.resumed.get().map(|(at, paused)| paused.saturating_sub((full_since - at) / 2));
+            let earlier = account
+                .resumed
+                .get()
+                .map(|(at, paused)| paused.saturating_sub((full_since - at) / 2));
             (earlier.unwrap_or_default() + full_since.elapsed()).min(MAX_PAUSED)
         };
         ACCOUNT.try_with(paused).unwrap_or_default()
@@ -128,8 +143,11 @@ impl WorkAccount {
     /// Records that the socket of the current connection takes no data.
     pub(crate) fn pause() {
         if has_budget_remaining() {
-            let _ =
-                ACCOUNT.try_with(|account| account.full_since.update(|since| since.or_else(|| Some(Instant::now()))));
+            let _ = ACCOUNT.try_with(|account| {
+                account
+                    .full_since
+                    .update(|since| since.or_else(|| Some(Instant::now())))
+            });
         }
     }
 
@@ -137,7 +155,9 @@ impl WorkAccount {
     pub(crate) fn resume() {
         let _ = ACCOUNT.try_with(|account| {
             if account.full_since.get().is_some() {
-                account.resumed.set(Some((Instant::now(), WorkAccount::paused())));
+                account
+                    .resumed
+                    .set(Some((Instant::now(), WorkAccount::paused())));
                 account.full_since.set(None);
             }
         });
@@ -150,18 +170,28 @@ impl WorkAccount {
 
     /// Returns whether [`WorkAccount::hurry`] was called since the last time.
     pub(crate) fn take_hurry() -> bool {
-        ACCOUNT.try_with(|account| account.is_late.take()).unwrap_or(false)
+        ACCOUNT
+            .try_with(|account| account.is_late.take())
+            .unwrap_or(false)
     }
 
     /// Adds to the debt of the current task.
     pub fn owe(work: u64) {
         // A task without a client has no debt.
-        let _ = ACCOUNT.try_with(|account| account.debt.set(account.debt.get().saturating_add(work)));
+        let _ =
+            ACCOUNT.try_with(|account| account.debt.set(account.debt.get().saturating_add(work)));
     }
 
     /// Subtracts from the debt of the current task, and returns whether it had any.
     pub fn pay(work: u64) -> bool {
-        ACCOUNT.try_with(|account| account.debt.replace(account.debt.get().saturating_sub(work)) > 0).unwrap_or(false)
+        ACCOUNT
+            .try_with(|account| {
+                account
+                    .debt
+                    .replace(account.debt.get().saturating_sub(work))
+                    > 0
+            })
+            .unwrap_or(false)
     }
 }
 
@@ -190,10 +220,19 @@ mod tests {
     #[test]
     fn an_ipv6_network_is_one_address() {
         let address = |peer: &str| ClientId::new(peer.parse().unwrap(), 1).address();
-        assert_eq!(address("[2001:db8:0:1::1]:1"), address("[2001:db8:0:1:ffff::2]:2"));
-        assert_ne!(address("[2001:db8:0:1::1]:1"), address("[2001:db8:0:2::1]:1"));
+        assert_eq!(
+            address("[2001:db8:0:1::1]:1"),
+            address("[2001:db8:0:1:ffff::2]:2")
+        );
+        assert_ne!(
+            address("[2001:db8:0:1::1]:1"),
+            address("[2001:db8:0:2::1]:1")
+        );
         // A socket that listens on IPv6 and IPv4 reports all IPv4 clients within one /64.
         assert_eq!(address("[::ffff:10.0.0.1]:1"), address("10.0.0.1:2"));
-        assert_ne!(address("[::ffff:10.0.0.1]:1"), address("[::ffff:10.0.0.2]:1"));
+        assert_ne!(
+            address("[::ffff:10.0.0.1]:1"),
+            address("[::ffff:10.0.0.2]:1")
+        );
     }
 }

@@ -12,7 +12,9 @@ use crate::call::service::Client;
 use crate::connection::busy::BusyQueue;
 use crate::metrics::GaugeGuard;
 use crate::state::ConnectionState;
-use crate::{Accepted, App, CertificateName, ClientId, Listener, Metrics, Settings, WorkAccount, connection};
+use crate::{
+    Accepted, App, CertificateName, ClientId, Listener, Metrics, Settings, WorkAccount, connection,
+};
 
 /// Pause after a failed accept. If no file descriptors are left, the next attempt would fail immediately as well.
 const ACCEPT_PAUSE: Duration = Duration::from_millis(50);
@@ -55,12 +57,16 @@ impl Server {
 
     /// Accepts connections in the background and serves `app` on them, until the server stops.
     pub fn serve(&self, listener: impl Listener, app: App) {
-        self.0.tasks.spawn(self.0.clone().accept(listener, Arc::new(app)));
+        self.0
+            .tasks
+            .spawn(self.0.clone().accept(listener, Arc::new(app)));
     }
 
     /// Shuts down gracefully, and aborts calls that take longer than `bound`. Returns whether all calls were finished.
     pub async fn shutdown(self, bound: Duration) -> bool {
-        let ServerState { stop, kill, tasks, .. } = &*self.0;
+        let ServerState {
+            stop, kill, tasks, ..
+        } = &*self.0;
         stop.cancel();
         tasks.close();
         let finished = tokio::time::timeout(bound, tasks.wait()).await.is_ok();
@@ -95,7 +101,9 @@ impl ServerState {
                 Ok(accepted) => self.serve(accepted, app.clone(), &busy),
                 Err(error) => {
                     tracing::warn!(%error, "can't accept a connection");
-                    self.stop.run_until_cancelled(tokio::time::sleep(ACCEPT_PAUSE)).await;
+                    self.stop
+                        .run_until_cancelled(tokio::time::sleep(ACCEPT_PAUSE))
+                        .await;
                 }
             }
         }
@@ -105,14 +113,29 @@ impl ServerState {
     ///
     /// This must not be generic: the whole connection would be compiled in the caller's crate, which may be unoptimised.
     fn serve(self: &Arc<Self>, accepted: Accepted, app: Arc<App>, busy: &BusyQueue) {
-        let Accepted { stream, peer, certificate_name, is_encrypted, slot } = accepted;
+        let Accepted {
+            stream,
+            peer,
+            certificate_name,
+            is_encrypted,
+            slot,
+        } = accepted;
         let id = ClientId::new(peer, self.accepted.fetch_add(1, Relaxed) + 1);
-        let connection = Arc::new(ConnectionState::new(self.budget.account(id, self.kill.child_token())));
+        let connection = Arc::new(ConnectionState::new(
+            self.budget.account(id, self.kill.child_token()),
+        ));
         if let Some(slot) = slot {
             slot.observe(&connection);
         }
         let certificate = certificate_name.map(|name| CertificateName(name.into()));
-        let client = Client { server: self.clone(), app, connection, id, certificate, is_encrypted };
+        let client = Client {
+            server: self.clone(),
+            app,
+            connection,
+            id,
+            certificate,
+            is_encrypted,
+        };
         self.spawn(id, connection::run(stream, Arc::new(client), busy.handle()));
     }
 

@@ -28,7 +28,8 @@ pub struct Settings {
 impl Settings {
     /// Returns the size of the memory budget. As JSON, one message may take eight times its size.
     pub(crate) fn budget_bytes(&self) -> usize {
-        self.max_buffer_bytes.max(self.max_message_bytes.saturating_mul(16))
+        self.max_buffer_bytes
+            .max(self.max_message_bytes.saturating_mul(16))
     }
 }
 

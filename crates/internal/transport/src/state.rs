@@ -21,7 +21,14 @@ pub(crate) struct ConnectionState {
 impl ConnectionState {
     pub(crate) fn new(account: MemoryAccount) -> ConnectionState {
         let (established, used, open, polls, unread) = Default::default();
-        ConnectionState { established, used, open, polls, unread, account }
+        ConnectionState {
+            established,
+            used,
+            open,
+            polls,
+            unread,
+            account,
+        }
     }
 
     pub(crate) fn set_established(&self) {

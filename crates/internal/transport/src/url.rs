@@ -32,7 +32,11 @@ impl Url {
 
     /// Returns whether the URL can only be reached from this machine.
     pub fn is_loopback(&self) -> bool {
-        self.host == "localhost" || self.host.parse().is_ok_and(|address: IpAddr| address.is_loopback())
+        self.host == "localhost"
+            || self
+                .host
+                .parse()
+                .is_ok_and(|address: IpAddr| address.is_loopback())
     }
 
     /// Returns the port.
@@ -47,7 +51,11 @@ impl Url {
             "localhost" => Some(Ipv4Addr::LOCALHOST.into()),
             host => {
                 let address = host.parse::<IpAddr>().ok()?.to_canonical();
-                Some(if address.is_unspecified() { Ipv6Addr::UNSPECIFIED.into() } else { address })
+                Some(if address.is_unspecified() {
+                    Ipv6Addr::UNSPECIFIED.into()
+                } else {
+                    address
+                })
             }
         }
     }
@@ -98,13 +106,21 @@ impl Url {
             return Err(UrlError::HasPath);
         }
         let (host, port) = authority.rsplit_once(':').ok_or(UrlError::NoPort)?;
-        let port = port.parse().map_err(|_| UrlError::InvalidPort(port.to_owned()))?;
+        let port = port
+            .parse()
+            .map_err(|_| UrlError::InvalidPort(port.to_owned()))?;
         let host = match host.strip_prefix('[') {
             Some(v6) => v6.strip_suffix(']').ok_or(UrlError::UnclosedBracket)?,
             None if host.contains(':') => return Err(UrlError::NoBrackets),
             None => host,
         };
-        Ok(Url { text: text.trim_end_matches('/').to_owned(), secure, host: host.to_owned(), port, socket: None })
+        Ok(Url {
+            text: text.trim_end_matches('/').to_owned(),
+            secure,
+            host: host.to_owned(),
+            port,
+            socket: None,
+        })
     }
 
     /// Parses the path after the scheme. It is relative unless it begins with a slash.
@@ -112,7 +128,13 @@ impl Url {
         if path.is_empty() {
             return Err(UrlError::NoPath);
         }
-        Ok(Url { text: text.to_owned(), secure, host: String::new(), port: 0, socket: Some(path.into()) })
+        Ok(Url {
+            text: text.to_owned(),
+            secure,
+            host: String::new(),
+            port: 0,
+            socket: Some(path.into()),
+        })
     }
 
     /// Parses the URL of a member, which other members connect to.
@@ -208,7 +230,10 @@ mod tests {
             assert!(error.contains(why), "{text}: {error}");
         }
         assert_eq!(Url::parse_peer("unix:///a"), Err(UrlError::PeerSocket));
-        assert_eq!(Url::parse("http://example.org:1").unwrap().host(), "example.org");
+        assert_eq!(
+            Url::parse("http://example.org:1").unwrap().host(),
+            "example.org"
+        );
     }
 
     #[test]
@@ -224,7 +249,11 @@ mod tests {
         ] {
             let one = Url::parse(one).unwrap();
             let other = Url::parse(other).unwrap();
-            assert_eq!((one.is_same_socket(&other), one.overlaps(&other)), (is_same, overlaps), "{one} and {other}");
+            assert_eq!(
+                (one.is_same_socket(&other), one.overlaps(&other)),
+                (is_same, overlaps),
+                "{one} and {other}"
+            );
         }
     }
 
@@ -236,7 +265,11 @@ mod tests {
             ("unix://localhost:1", "localhost:1", false),
         ] {
             let url = Url::parse_listen(text).unwrap();
-            assert_eq!((url.socket(), url.is_secure()), (Some(Path::new(path)), secure), "{text}");
+            assert_eq!(
+                (url.socket(), url.is_secure()),
+                (Some(Path::new(path)), secure),
+                "{text}"
+            );
             assert_eq!(url.as_str(), text);
         }
     }

@@ -43,19 +43,34 @@ impl Discarded {
     pub(crate) fn unknown_below(floor: Revision, compacted: Revision) -> Discarded {
         // Clients watch from the first revision in order to learn the compacted one from the refusal.
         let floor = floor.max(compacted).max(Revision::FIRST.next());
-        Discarded { floor, until: compacted, deletes: Arc::default() }
+        Discarded {
+            floor,
+            until: compacted,
+            deletes: Arc::default(),
+        }
     }
 
     pub(crate) fn with_floor(&self, floor: Revision) -> Discarded {
-        Discarded { floor, ..self.clone() }
+        Discarded {
+            floor,
+            ..self.clone()
+        }
     }
 
     /// Reads the records of a store that has reclaimed space below `reclaimed`. If they are missing or don't fit, nothing is
     /// known up to and including the compacted revision: a copy of another store may lack the deletes of that one.
-    pub(crate) fn load(engine: &dyn Engine, reclaimed: Revision, compacted: Revision) -> Result<Discarded, Error> {
+    pub(crate) fn load(
+        engine: &dyn Engine,
+        reclaimed: Revision,
+        compacted: Revision,
+    ) -> Result<Discarded, Error> {
         let unknown = Discarded::unknown_below(compacted.next(), compacted);
-        let Some(header) = engine.get(Family::Meta, meta::DISCARDED)? else { return Ok(unknown) };
-        let deletes = engine.get(Family::Meta, meta::DISCARDED_DELETES)?.unwrap_or_default();
+        let Some(header) = engine.get(Family::Meta, meta::DISCARDED)? else {
+            return Ok(unknown);
+        };
+        let deletes = engine
+            .get(Family::Meta, meta::DISCARDED_DELETES)?
+            .unwrap_or_default();
         let stored = Discarded::decode(&header, &deletes);
         Ok(stored.filter(|stored| (reclaimed..=compacted).contains(&stored.until)).unwrap_or_else(|| {
             warn!(%compacted, "can't use the summary of compacted deletes: watchers can't resume below this revision");
@@ -67,7 +82,11 @@ impl Discarded {
         let mut rest = header;
         let floor = Revision::new(rest.try_get_i64().ok()?)?;
         let until = Revision::new(rest.try_get_i64().ok()?)?;
-        let decoded = Discarded { floor, until, deletes: Arc::new(DeleteSummary::decode(deletes)?) };
+        let decoded = Discarded {
+            floor,
+            until,
+            deletes: Arc::new(DeleteSummary::decode(deletes)?),
+        };
         (decoded.header() == header).then_some(decoded)
     }
 
@@ -76,13 +95,19 @@ impl Discarded {
         let mut header = Vec::new();
         header.put_i64(self.floor.get());
         header.put_i64(self.until.get());
-        header.put_u32(crc32c::crc32c_append(crc32c::crc32c(&header), self.deletes.encoded()));
+        header.put_u32(crc32c::crc32c_append(
+            crc32c::crc32c(&header),
+            self.deletes.encoded(),
+        ));
         header
     }
 
     /// Returns the records for [`Family::Meta`], with their keys.
     pub(crate) fn records(&self) -> [(&'static [u8], Vec<u8>); 2] {
-        [(meta::DISCARDED, self.header()), (meta::DISCARDED_DELETES, self.deletes.encoded().to_vec())]
+        [
+            (meta::DISCARDED, self.header()),
+            (meta::DISCARDED_DELETES, self.deletes.encoded().to_vec()),
+        ]
     }
 
     /// Adds the records to a batch.
@@ -103,10 +128,23 @@ impl Discarded {
     }
 
     /// Adds the deletes that a compaction at `compacted` removes from the index. The summary stays within `max_bytes`.
-    pub(crate) fn extended(&self, index: &IndexView, compacted: Revision, max_bytes: usize) -> Discarded {
-        let changes = index.last_changes(&KeyInterval::all(), self.until..compacted).flatten();
-        let deletes = changes.filter(|(_, change)| change.tombstone).map(|(key, change)| (key, change.id.revision));
-        Discarded { floor: self.floor, until: compacted, deletes: self.deletes.clone().with(deletes, max_bytes) }
+    pub(crate) fn extended(
+        &self,
+        index: &IndexView,
+        compacted: Revision,
+        max_bytes: usize,
+    ) -> Discarded {
+        let changes = index
+            .last_changes(&KeyInterval::all(), self.until..compacted)
+            .flatten();
+        let deletes = changes
+            .filter(|(_, change)| change.tombstone)
+            .map(|(key, change)| (key, change.id.revision));
+        Discarded {
+            floor: self.floor,
+            until: compacted,
+            deletes: self.deletes.clone().with(deletes, max_bytes),
+        }
     }
 }
 
@@ -138,8 +176,14 @@ impl View {
             return Coverage::Incomplete;
         }
         let compacted = self.compacted().unwrap_or_default();
-        let in_summary = discarded.deletes.overlapping(range).map(|deleted| deleted >= from);
-        let in_index = self.index().last_changes(range, from..compacted).map(|change| change.is_some());
+        let in_summary = discarded
+            .deletes
+            .overlapping(range)
+            .map(|deleted| deleted >= from);
+        let in_index = self
+            .index()
+            .last_changes(range, from..compacted)
+            .map(|change| change.is_some());
         let mut is_missed = in_summary.chain(in_index);
         if is_missed.by_ref().take(limit).any(|is_missed| is_missed) {
             Coverage::Incomplete

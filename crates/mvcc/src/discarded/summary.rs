@@ -45,8 +45,16 @@ enum Scope {
 impl<'a> Entry<'a> {
     fn of_delete((key, revision): (&'a [u8], Revision)) -> Entry<'a> {
         match key.get(..MAX_KEY_BYTES) {
-            Some(key) => Entry { key, scope: Scope::Prefix, revision },
-            None => Entry { key, scope: Scope::Key, revision },
+            Some(key) => Entry {
+                key,
+                scope: Scope::Prefix,
+                revision,
+            },
+            None => Entry {
+                key,
+                scope: Scope::Key,
+                revision,
+            },
         }
     }
 
@@ -69,8 +77,14 @@ impl<'a> Entry<'a> {
         let revision = Revision::new(bytes.try_get_i64().ok()?)?;
         let scope = *[Scope::Prefix, Scope::Key].get(usize::from(bytes.try_get_u8().ok()?))?;
         let len = usize::from(bytes.try_get_u16().ok()?);
-        let key = bytes.split_off(..len).filter(|key| key.len() <= MAX_KEY_BYTES)?;
-        Some(Entry { key, scope, revision })
+        let key = bytes
+            .split_off(..len)
+            .filter(|key| key.len() <= MAX_KEY_BYTES)?;
+        Some(Entry {
+            key,
+            scope,
+            revision,
+        })
     }
 }
 
@@ -83,11 +97,17 @@ impl DeleteSummary {
         while !rest.is_empty() {
             offsets.push(u32::try_from(encoded.len() - rest.len()).ok()?);
             let entry = Entry::decode(&mut rest)?;
-            if previous.replace(entry).is_some_and(|previous| previous.key >= entry.key || previous.covers(entry.key)) {
+            if previous
+                .replace(entry)
+                .is_some_and(|previous| previous.key >= entry.key || previous.covers(entry.key))
+            {
                 return None;
             }
         }
-        Some(DeleteSummary { encoded: encoded.into(), offsets: offsets.into() })
+        Some(DeleteSummary {
+            encoded: encoded.into(),
+            offsets: offsets.into(),
+        })
     }
 
     pub(super) fn encoded(&self) -> &[u8] {
@@ -107,9 +127,15 @@ impl DeleteSummary {
     pub(super) fn overlapping(&self, range: &KeyInterval) -> impl Iterator<Item = Revision> {
         let start = &range.start()[..];
         let reaches_start = |entry: Entry<'_>| entry.key >= start || entry.covers(start);
-        let first = self.offsets.partition_point(|offset| !reaches_start(self.entry(offset)));
-        let entries = self.offsets[first..].iter().map(|offset| self.entry(offset));
-        entries.take_while(|entry| !range.ends_before(entry.key)).map(|entry| entry.revision)
+        let first = self
+            .offsets
+            .partition_point(|offset| !reaches_start(self.entry(offset)));
+        let entries = self.offsets[first..]
+            .iter()
+            .map(|offset| self.entry(offset));
+        entries
+            .take_while(|entry| !range.ends_before(entry.key))
+            .map(|entry| entry.revision)
     }
 
     /// Returns a summary with these deletes too, of at most `max_bytes` or a single entry. It is fastest if their keys
@@ -133,7 +159,12 @@ impl DeleteSummary {
             });
             let mut fitted = Vec::new();
             let root = Branch::new(&entries);
-            root.fit(max_bytes.min(u32::MAX as usize).saturating_sub(root.min_bytes), &mut fitted);
+            root.fit(
+                max_bytes
+                    .min(u32::MAX as usize)
+                    .saturating_sub(root.min_bytes),
+                &mut fitted,
+            );
             self = Arc::new(DeleteSummary::of(&fitted));
         }
         self
@@ -146,7 +177,10 @@ impl DeleteSummary {
             offsets.push(encoded.len() as u32);
             entry.encode(&mut encoded);
         }
-        DeleteSummary { encoded: encoded.into(), offsets: offsets.into() }
+        DeleteSummary {
+            encoded: encoded.into(),
+            offsets: offsets.into(),
+        }
     }
 }
 
@@ -166,13 +200,30 @@ impl<'a> Branch<'a> {
     fn new(entries: &'a [Entry<'a>]) -> Branch<'a> {
         let mut merged = entries[0];
         if let [first, .., last] = entries {
-            let common = first.key.iter().zip(last.key).take_while(|(a, b)| a == b).count();
-            let revision = entries.iter().map(|entry| entry.revision).fold(first.revision, Revision::max);
-            merged = Entry { key: &first.key[..common], scope: Scope::Prefix, revision };
+            let common = first
+                .key
+                .iter()
+                .zip(last.key)
+                .take_while(|(a, b)| a == b)
+                .count();
+            let revision = entries
+                .iter()
+                .map(|entry| entry.revision)
+                .fold(first.revision, Revision::max);
+            merged = Entry {
+                key: &first.key[..common],
+                scope: Scope::Prefix,
+                revision,
+            };
         }
         let bytes = |entry: &Entry<'_>| ENTRY_BYTES + entry.key.len();
         let min_bytes = bytes(&merged);
-        Branch { entries, merged, min_bytes, demand: entries.iter().map(bytes).sum::<usize>() - min_bytes }
+        Branch {
+            entries,
+            merged,
+            min_bytes,
+            demand: entries.iter().map(bytes).sum::<usize>() - min_bytes,
+        }
     }
 
     /// Appends entries that cover this branch with at most `granted` bytes beyond its minimum.
@@ -181,17 +232,25 @@ impl<'a> Branch<'a> {
             return out.extend(self.entries);
         }
         let depth = self.merged.key.len();
-        let children = self.entries.chunk_by(|a, b| a.key.get(depth) == b.key.get(depth));
+        let children = self
+            .entries
+            .chunk_by(|a, b| a.key.get(depth) == b.key.get(depth));
         let children: Vec<_> = children.map(Branch::new).collect();
         let max_bytes = self.min_bytes + granted;
-        let Some(spare) = max_bytes.checked_sub(children.iter().map(|child| child.min_bytes).sum()) else {
+        let Some(spare) = max_bytes.checked_sub(children.iter().map(|child| child.min_bytes).sum())
+        else {
             return out.push(self.merged);
         };
         // Shares by the high half of the byte first. Otherwise keys with a random digit or letter here would take dozens of
         // shares, and leave one to all that continue with a slash.
         let high_half = |child: &Branch<'_>| child.merged.key.get(depth).map(|byte| byte / 16);
         let groups = children.chunk_by(|a, b| high_half(a) == high_half(b));
-        let group_share = fair_share(groups.clone().map(|group| group.iter().map(|child| child.demand).sum()), spare);
+        let group_share = fair_share(
+            groups
+                .clone()
+                .map(|group| group.iter().map(|child| child.demand).sum()),
+            spare,
+        );
         for group in groups {
             let share = fair_share(group.iter().map(|child| child.demand), group_share);
             group.iter().for_each(|child| child.fit(share, out));
@@ -219,10 +278,22 @@ mod tests {
 
     use super::*;
 
-    fn add(summary: Arc<DeleteSummary>, keys: &[impl AsRef<[u8]>], at: i64, max_bytes: usize) -> Arc<DeleteSummary> {
-        let summary = summary.with(keys.iter().map(|key| (key.as_ref(), Revision::new(at).unwrap())), max_bytes);
+    fn add(
+        summary: Arc<DeleteSummary>,
+        keys: &[impl AsRef<[u8]>],
+        at: i64,
+        max_bytes: usize,
+    ) -> Arc<DeleteSummary> {
+        let summary = summary.with(
+            keys.iter()
+                .map(|key| (key.as_ref(), Revision::new(at).unwrap())),
+            max_bytes,
+        );
         assert!(summary.memory_bytes() <= max_bytes || summary.offsets.len() == 1);
-        assert_eq!(DeleteSummary::decode(summary.encoded()).unwrap().offsets, summary.offsets);
+        assert_eq!(
+            DeleteSummary::decode(summary.encoded()).unwrap().offsets,
+            summary.offsets
+        );
         summary
     }
 
@@ -233,8 +304,16 @@ mod tests {
     #[test]
     fn keys_are_merged_only_as_far_as_needed() {
         let fitted = |max_bytes| {
-            let summary = add(Arc::default(), &["a", "b1", "b2", "c1", "c2x", "c2y"], 5, max_bytes);
-            let keys = summary.offsets.iter().map(|offset| summary.entry(offset).key.escape_ascii().to_string());
+            let summary = add(
+                Arc::default(),
+                &["a", "b1", "b2", "c1", "c2x", "c2y"],
+                5,
+                max_bytes,
+            );
+            let keys = summary
+                .offsets
+                .iter()
+                .map(|offset| summary.entry(offset).key.escape_ascii().to_string());
             (keys.collect::<Vec<_>>().join(" "), summary.memory_bytes())
         };
         assert_eq!(fitted(103), ("a b1 b2 c1 c2x c2y".into(), 103));
@@ -248,8 +327,11 @@ mod tests {
     #[test]
     fn no_delete_is_missed_and_none_is_invented_while_there_is_room() {
         let random = &mut SmallRng::seed_from_u64(1);
-        let mut key =
-            || -> Vec<u8> { (0..random.random_range(1..5)).map(|_| random.random_range(254..258) as u8).collect() };
+        let mut key = || -> Vec<u8> {
+            (0..random.random_range(1..5))
+                .map(|_| random.random_range(254..258) as u8)
+                .collect()
+        };
         for max_bytes in [0, 100, 400, 1_000, usize::MAX] {
             let mut summary = Arc::default();
             let mut deletes = Vec::new();
@@ -257,11 +339,21 @@ mod tests {
                 let [deleted, a, b] = [key(), key(), key()];
                 summary = add(summary, &[&deleted], revision, max_bytes);
                 deletes.push((deleted, revision));
-                for range in [KeyInterval::key(a.clone()), KeyInterval::prefix(a.clone()), KeyInterval::interval(a, b)]
-                {
-                    let real = deletes.iter().filter(|(key, _)| range.contains(key)).map(|(_, at)| *at).max();
+                for range in [
+                    KeyInterval::key(a.clone()),
+                    KeyInterval::prefix(a.clone()),
+                    KeyInterval::interval(a, b),
+                ] {
+                    let real = deletes
+                        .iter()
+                        .filter(|(key, _)| range.contains(key))
+                        .map(|(_, at)| *at)
+                        .max();
                     let found = newest(&summary, range);
-                    assert!(found == real || (found > real && max_bytes < usize::MAX), "{found:?}, not {real:?}");
+                    assert!(
+                        found == real || (found > real && max_bytes < usize::MAX),
+                        "{found:?}, not {real:?}"
+                    );
                 }
             }
         }
@@ -282,13 +374,26 @@ mod tests {
         for (shape, key) in shapes.iter().enumerate() {
             let mut summary = Arc::default();
             for round in 0..4 {
-                let mut keys: Vec<_> = (0..5_000).map(|n| key(round * 5_000 + n, random.random())).collect();
-                keys.extend((0..1_000).step_by(10).map(|agent| format!("/company/task/{agent}/{round}").into()));
+                let mut keys: Vec<_> = (0..5_000)
+                    .map(|n| key(round * 5_000 + n, random.random()))
+                    .collect();
+                keys.extend(
+                    (0..1_000)
+                        .step_by(10)
+                        .map(|agent| format!("/company/task/{agent}/{round}").into()),
+                );
                 summary = add(summary, &keys, 2, 100_000);
             }
             for agent in 0..1_000 {
-                let found = newest(&summary, KeyInterval::prefix(format!("/company/task/{agent}/")));
-                assert_eq!(found.is_some(), agent % 10 == 0, "agent {agent} beside keys of shape {shape}");
+                let found = newest(
+                    &summary,
+                    KeyInterval::prefix(format!("/company/task/{agent}/")),
+                );
+                assert_eq!(
+                    found.is_some(),
+                    agent % 10 == 0,
+                    "agent {agent} beside keys of shape {shape}"
+                );
             }
         }
     }
@@ -303,11 +408,26 @@ mod tests {
 
     #[test]
     fn malformed_entries_are_refused() {
-        let entry = |key, scope| Entry { key, scope, revision: Revision::FIRST };
-        let is_valid = |entries: &[Entry<'_>]| DeleteSummary::decode(DeleteSummary::of(entries).encoded()).is_some();
-        assert!(is_valid(&[entry(b"a", Scope::Key), entry(b"ab", Scope::Key)]));
-        assert!(!is_valid(&[entry(b"a", Scope::Prefix), entry(b"ab", Scope::Key)]));
-        assert!(!is_valid(&[entry(b"b", Scope::Key), entry(b"a", Scope::Key)]));
+        let entry = |key, scope| Entry {
+            key,
+            scope,
+            revision: Revision::FIRST,
+        };
+        let is_valid = |entries: &[Entry<'_>]| {
+            DeleteSummary::decode(DeleteSummary::of(entries).encoded()).is_some()
+        };
+        assert!(is_valid(&[
+            entry(b"a", Scope::Key),
+            entry(b"ab", Scope::Key)
+        ]));
+        assert!(!is_valid(&[
+            entry(b"a", Scope::Prefix),
+            entry(b"ab", Scope::Key)
+        ]));
+        assert!(!is_valid(&[
+            entry(b"b", Scope::Key),
+            entry(b"a", Scope::Key)
+        ]));
         assert!(!is_valid(&[entry(&[0; MAX_KEY_BYTES + 1], Scope::Key)]));
         let whole = DeleteSummary::of(&[entry(b"key", Scope::Key)]).encoded;
         assert!((1..whole.len()).all(|len| DeleteSummary::decode(&whole[..len]).is_none()));

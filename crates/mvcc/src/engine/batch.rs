@@ -31,7 +31,11 @@ pub enum Op<'a> {
 impl Batch {
     /// Sets a key.
     pub fn put(&mut self, family: Family, key: impl AsRef<[u8]>, value: impl AsRef<[u8]>) {
-        self.push(family, key.as_ref(), Some(&|out| out.extend_from_slice(value.as_ref())));
+        self.push(
+            family,
+            key.as_ref(),
+            Some(&|out| out.extend_from_slice(value.as_ref())),
+        );
     }
 
     /// Sets a key to the bytes that `write` appends.
@@ -52,7 +56,13 @@ impl Batch {
         }
         let value = start + key.len();
         let end = self.bytes.len();
-        self.ops.push(Position { family, is_delete: write.is_none(), key: start, value, end });
+        self.ops.push(Position {
+            family,
+            is_delete: write.is_none(),
+            key: start,
+            value,
+            end,
+        });
     }
 
     /// Makes room for more changes, whose keys and values have `bytes` bytes in all.
@@ -70,7 +80,11 @@ impl Batch {
     pub(crate) fn ops_from(&self, skipped: usize) -> impl ExactSizeIterator<Item = Op<'_>> {
         self.ops[skipped..].iter().map(|at| match at.is_delete {
             true => Op::Delete(at.family, &self.bytes[at.key..at.value]),
-            false => Op::Put(at.family, &self.bytes[at.key..at.value], &self.bytes[at.value..at.end]),
+            false => Op::Put(
+                at.family,
+                &self.bytes[at.key..at.value],
+                &self.bytes[at.value..at.end],
+            ),
         })
     }
 

@@ -8,10 +8,14 @@ use std::io;
 pub enum EngineError {
     /// The disk has no space left. A buffered write changed nothing and may be retried. If the engine can't recover,
     /// the retry fails with [`EngineError::Failed`].
-    #[error("no space left on the disk ({0}): free some space, and restart if writes are still refused")]
+    #[error(
+        "no space left on the disk ({0}): free some space, and restart if writes are still refused"
+    )]
     Full(String),
     /// The process or the system has no file descriptor left. Retry as after [`EngineError::Full`].
-    #[error("out of file descriptors ({0}): raise the limit (ulimit -n, LimitNOFILE=), and restart")]
+    #[error(
+        "out of file descriptors ({0}): raise the limit (ulimit -n, LimitNOFILE=), and restart"
+    )]
     TooManyFiles(String),
     /// A read, write or sync failed.
     #[error("the disk failed ({0}): check the disk and the system's log, then restart")]
@@ -23,7 +27,9 @@ pub enum EngineError {
     #[error("the data is in use ({0}): stop the other process")]
     Locked(String),
     /// The data was written without a write-ahead log, and needs an external log to recover.
-    #[error("the data needs its separate log ({0}): open it with the program that maintains this log")]
+    #[error(
+        "the data needs its separate log ({0}): open it with the program that maintains this log"
+    )]
     NeedsLog(String),
     /// The data was written with a write-ahead log, and can't continue without it.
     #[error("the data has its own log ({0}): open it with the program that wrote it")]
@@ -59,9 +65,9 @@ impl EngineError {
     pub fn from_io(doing: &str, error: &io::Error) -> EngineError {
         let text = format!("{doing}: {error}");
         match error.kind() {
-            io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded | io::ErrorKind::FileTooLarge => {
-                EngineError::Full(text)
-            }
+            io::ErrorKind::StorageFull
+            | io::ErrorKind::QuotaExceeded
+            | io::ErrorKind::FileTooLarge => EngineError::Full(text),
             // `ErrorKind` has no variant for this error.
             _ if text.contains(TOO_MANY_FILES) => EngineError::TooManyFiles(text),
             _ => EngineError::Io(text),

@@ -15,7 +15,10 @@ use parking_lot::{Mutex, RwLock};
 use rpds::RedBlackTreeMapSync;
 
 use super::failure::Failure;
-use super::{Batch, BlobWriter, DamageSignal, Durability, Engine, EngineError, Entry, Family, Op, Read, Scan, Sizes};
+use super::{
+    Batch, BlobWriter, DamageSignal, Durability, Engine, EngineError, Entry, Family, Op, Read,
+    Scan, Sizes,
+};
 #[cfg(feature = "simulation")]
 pub use simulation::Fault;
 
@@ -114,7 +117,12 @@ impl Default for Inner {
 impl Inner {
     fn new(writing: Writing) -> Inner {
         let current = ArcSwap::new(writing.durable.clone());
-        Inner { current, writing: Mutex::new(writing), damaged: RwLock::default(), generation: AtomicU64::new(0) }
+        Inner {
+            current,
+            writing: Mutex::new(writing),
+            damaged: RwLock::default(),
+            generation: AtomicU64::new(0),
+        }
     }
 
     /// Makes the current content durable.
@@ -146,14 +154,20 @@ impl MemoryEngine {
     pub fn open(disk: &Disk) -> Result<MemoryEngine, EngineError> {
         let mut writing = disk.inner.writing.lock();
         if writing.in_use {
-            return Err(EngineError::Locked("an engine has this simulated disk open".to_owned()));
+            return Err(EngineError::Locked(
+                "an engine has this simulated disk open".to_owned(),
+            ));
         }
         if !Arc::ptr_eq(&writing.durable, &disk.inner.current.load()) {
             disk.inner.sync(&mut writing)?;
         }
         writing.in_use = true;
         let generation = disk.inner.generation.load(Ordering::SeqCst);
-        Ok(MemoryEngine { disk: disk.clone(), generation, failed: Failure::default() })
+        Ok(MemoryEngine {
+            disk: disk.clone(),
+            generation,
+            failed: Failure::default(),
+        })
     }
 
     fn alive(&self) -> Result<(), EngineError> {
@@ -164,7 +178,11 @@ impl MemoryEngine {
     }
 
     fn as_of(&self, maps: Arc<Maps>) -> MemoryView {
-        MemoryView { maps, disk: self.disk.clone(), failed: self.failed.clone() }
+        MemoryView {
+            maps,
+            disk: self.disk.clone(),
+            failed: self.failed.clone(),
+        }
     }
 
     fn now(&self) -> MemoryView {
@@ -172,7 +190,10 @@ impl MemoryEngine {
     }
 
     /// Runs a write unless an earlier one failed. Remembers failures.
-    fn writing<T>(&self, run: impl FnOnce(&Inner, &mut Writing) -> Result<T, EngineError>) -> Result<T, EngineError> {
+    fn writing<T>(
+        &self,
+        run: impl FnOnce(&Inner, &mut Writing) -> Result<T, EngineError>,
+    ) -> Result<T, EngineError> {
         let mut writing = self.disk.inner.writing.lock();
         self.alive()?;
         self.failed.check()?;
@@ -187,7 +208,11 @@ impl Default for MemoryEngine {
     fn default() -> MemoryEngine {
         let disk = Disk::new();
         disk.inner.writing.lock().in_use = true;
-        MemoryEngine { disk, generation: 0, failed: Failure::default() }
+        MemoryEngine {
+            disk,
+            generation: 0,
+            failed: Failure::default(),
+        }
     }
 }
 
@@ -206,7 +231,12 @@ impl Read for MemoryEngine {
         self.now().get(family, key)
     }
 
-    fn scan(&self, family: Family, from: &[u8], to: Option<&[u8]>) -> Result<Scan<'_>, EngineError> {
+    fn scan(
+        &self,
+        family: Family,
+        from: &[u8],
+        to: Option<&[u8]>,
+    ) -> Result<Scan<'_>, EngineError> {
         self.alive()?;
         Ok(self.now().entries(family, from, to))
     }
@@ -215,7 +245,9 @@ impl Read for MemoryEngine {
 impl Engine for MemoryEngine {
     fn write(&self, batch: Batch, durability: Durability) -> Result<(), EngineError> {
         self.writing(|inner, writing| {
-            let full = writing.is_full.then(|| EngineError::Full("simulated, during a write".to_owned()));
+            let full = writing
+                .is_full
+                .then(|| EngineError::Full("simulated, during a write".to_owned()));
             match full.or_else(|| writing.write_fault.take()) {
                 // The only failure after which writes may continue.
                 Some(full @ EngineError::Full(_)) if durability == Durability::Buffered => {
@@ -283,7 +315,11 @@ impl Engine for MemoryEngine {
     fn sizes(&self) -> Result<Sizes, EngineError> {
         self.alive()?;
         let bytes = self.disk.inner.current.load().bytes;
-        Ok(Sizes { total: bytes, live: bytes, memory: bytes })
+        Ok(Sizes {
+            total: bytes,
+            live: bytes,
+            memory: bytes,
+        })
     }
 }
 
@@ -303,9 +339,15 @@ impl MemoryView {
         let mut next = Some(Bound::Included(Bytes::copy_from_slice(from)));
         let chunks = iter::from_fn(move || {
             let rest = map.range((next.take()?, Bound::Unbounded));
-            let found = rest.take_while(|(key, _)| to.as_ref().is_none_or(|to| *key < to)).take(SCAN_CHUNK);
-            let chunk: Vec<Entry> = found.map(|(key, value)| (key.clone(), value.clone())).collect();
-            next = chunk.get(SCAN_CHUNK - 1).map(|(last, _)| Bound::Excluded(last.clone()));
+            let found = rest
+                .take_while(|(key, _)| to.as_ref().is_none_or(|to| *key < to))
+                .take(SCAN_CHUNK);
+            let chunk: Vec<Entry> = found
+                .map(|(key, value)| (key.clone(), value.clone()))
+                .collect();
+            next = chunk
+                .get(SCAN_CHUNK - 1)
+                .map(|(last, _)| Bound::Excluded(last.clone()));
             Some(chunk)
         });
         let mut is_intact = true;
@@ -322,7 +364,12 @@ impl MemoryView {
         if !cfg!(feature = "simulation") {
             return Ok(());
         }
-        let Some(key) = self.disk.inner.damaged.read()[family as usize].get(key).cloned() else { return Ok(()) };
+        let Some(key) = self.disk.inner.damaged.read()[family as usize]
+            .get(key)
+            .cloned()
+        else {
+            return Ok(());
+        };
         let error = EngineError::Corrupt(format!("simulated, {family:?} key {key:?}"));
         self.failed.set(&error);
         Err(error)
@@ -335,7 +382,12 @@ impl Read for MemoryView {
         Ok(self.maps.families[family as usize].get(key).cloned())
     }
 
-    fn scan(&self, family: Family, from: &[u8], to: Option<&[u8]>) -> Result<Scan<'_>, EngineError> {
+    fn scan(
+        &self,
+        family: Family,
+        from: &[u8],
+        to: Option<&[u8]>,
+    ) -> Result<Scan<'_>, EngineError> {
         Ok(self.clone().entries(family, from, to))
     }
 }

@@ -72,7 +72,8 @@ pub trait Read: Send + Sync {
     ///
     /// # Errors
     /// Returns the errors of [`Read::get`], also from the iterator.
-    fn scan(&self, family: Family, from: &[u8], to: Option<&[u8]>) -> Result<Scan<'_>, EngineError>;
+    fn scan(&self, family: Family, from: &[u8], to: Option<&[u8]>)
+    -> Result<Scan<'_>, EngineError>;
 
     /// Like [`Read::scan`], but lends the entries to `visitor` instead of copying them.
     ///
@@ -99,7 +100,12 @@ pub trait Read: Send + Sync {
     ///
     /// # Errors
     /// Returns the errors of [`Read::get`]. A single unreadable value fails the call.
-    fn visit_many(&self, family: Family, keys: &[[u8; 12]], visit: &mut VisitValue<'_>) -> Result<(), EngineError> {
+    fn visit_many(
+        &self,
+        family: Family,
+        keys: &[[u8; 12]],
+        visit: &mut VisitValue<'_>,
+    ) -> Result<(), EngineError> {
         let mut wanted = keys.len();
         for (position, key) in keys.iter().enumerate() {
             if position >= wanted {

@@ -15,7 +15,10 @@ pub struct ChangeId {
 impl ChangeId {
     /// Returns the lowest id above this one.
     pub fn next(self) -> ChangeId {
-        self.sub.checked_add(1).map_or_else(|| self.revision.next().into(), |sub| ChangeId { sub, ..self })
+        self.sub.checked_add(1).map_or_else(
+            || self.revision.next().into(),
+            |sub| ChangeId { sub, ..self },
+        )
     }
 
     /// Returns the key of the change's record in the engine. Keys have the same order as changes.

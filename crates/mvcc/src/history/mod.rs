@@ -38,11 +38,14 @@ mod timeline;
 mod tree;
 mod usage;
 
-pub use archive::{Archive, ArchiveDisk, ArchiveError, MemoryDisk, Retention, Space, Step, Unusable};
+pub use archive::{
+    Archive, ArchiveDisk, ArchiveError, MemoryDisk, Retention, Space, Step, Unusable,
+};
 pub use error::Error;
 pub use page::{PAGE_BYTES, Page};
 pub use stentor_proto::storagepb::ClockJump;
 pub use timeline::{
-    CLOCK_TOLERANCE_MS, Change, Difference, Match, Resolved, Search, Searched, Stamp, Timeline, TreeEntry,
+    CLOCK_TOLERANCE_MS, Change, Difference, Match, Resolved, Search, Searched, Stamp, Timeline,
+    TreeEntry,
 };
 pub use usage::{Breakdown, Figure, Precision, Usage, usage, watched};

@@ -32,7 +32,13 @@ pub(crate) struct PageBuilder<T> {
 impl<T> PageBuilder<T> {
     /// Starts a page of at most `limit` items, but at least one.
     pub(crate) fn new(limit: usize) -> PageBuilder<T> {
-        PageBuilder { items: Vec::new(), limit: limit.max(1), bytes: 0, examined: 0, read_bytes: 0 }
+        PageBuilder {
+            items: Vec::new(),
+            limit: limit.max(1),
+            bytes: 0,
+            examined: 0,
+            read_bytes: 0,
+        }
     }
 
     pub(crate) fn is_full(&self) -> bool {
@@ -54,11 +60,17 @@ impl<T> PageBuilder<T> {
     }
 
     pub(crate) fn finish<Position>(self, next: Option<Position>) -> Page<T, Position> {
-        Page { items: self.items, next }
+        Page {
+            items: self.items,
+            next,
+        }
     }
 }
 
 /// Returns the total size of some records' pairs, in bytes.
 pub(crate) fn size<'a>(records: impl IntoIterator<Item = &'a Record>) -> usize {
-    records.into_iter().map(|record| record.encoded_pair().len()).sum()
+    records
+        .into_iter()
+        .map(|record| record.encoded_pair().len())
+        .sum()
 }

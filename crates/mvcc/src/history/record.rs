@@ -68,20 +68,48 @@ const MAX_HEAD_BYTES: usize = 1 + 10 + 10 + 5 + 5;
 
 impl Record {
     /// Creates a record for a put. The pair's mod_revision must be `id.revision`.
-    pub fn put(id: ChangeId, time_unix_ms: u64, previous: Option<ChangeId>, pair: &KeyValue) -> Record {
+    pub fn put(
+        id: ChangeId,
+        time_unix_ms: u64,
+        previous: Option<ChangeId>,
+        pair: &KeyValue,
+    ) -> Record {
         Record::build(id, ChangeKind::Put, time_unix_ms, previous, pair)
     }
 
     /// Creates a record for a delete.
-    pub fn delete(id: ChangeId, time_unix_ms: u64, previous: Option<ChangeId>, key: Bytes) -> Record {
-        let pair = KeyValue { key, mod_revision: id.revision.get(), ..KeyValue::default() };
+    pub fn delete(
+        id: ChangeId,
+        time_unix_ms: u64,
+        previous: Option<ChangeId>,
+        key: Bytes,
+    ) -> Record {
+        let pair = KeyValue {
+            key,
+            mod_revision: id.revision.get(),
+            ..KeyValue::default()
+        };
         Record::build(id, ChangeKind::Delete, time_unix_ms, previous, &pair)
     }
 
-    fn build(id: ChangeId, kind: ChangeKind, time_unix_ms: u64, previous: Option<ChangeId>, pair: &KeyValue) -> Record {
+    fn build(
+        id: ChangeId,
+        kind: ChangeKind,
+        time_unix_ms: u64,
+        previous: Option<ChangeId>,
+        pair: &KeyValue,
+    ) -> Record {
         let key_start = 1 + encoded_len_varint(pair.key.len() as u64);
         let key_at = (key_start as u32, (key_start + pair.key.len()) as u32);
-        Record { id, kind, time_unix_ms, previous, user: None, pair: pair.encode_to_vec().into(), key_at }
+        Record {
+            id,
+            kind,
+            time_unix_ms,
+            previous,
+            user: None,
+            pair: pair.encode_to_vec().into(),
+            key_at,
+        }
     }
 
     /// Returns the changed key.
@@ -105,7 +133,8 @@ impl Record {
     /// # Errors
     /// Returns [`Error::Record`] if the pair is invalid.
     pub fn pair(&self) -> Result<KeyValue, Error> {
-        KeyValue::decode(self.pair.clone()).map_err(|_| Error::unreadable(self.id, RecordError::Pair))
+        KeyValue::decode(self.pair.clone())
+            .map_err(|_| Error::unreadable(self.id, RecordError::Pair))
     }
 
     /// Returns whether the key was deleted.
@@ -127,7 +156,13 @@ impl Record {
 
     /// Appends the encoded record.
     pub(crate) fn encode_to(&self, out: &mut Vec<u8>) {
-        encode_head(self.kind, self.time_unix_ms, self.previous, self.user.as_deref(), out);
+        encode_head(
+            self.kind,
+            self.time_unix_ms,
+            self.previous,
+            self.user.as_deref(),
+            out,
+        );
         out.extend_from_slice(&self.pair);
     }
 
@@ -136,10 +171,25 @@ impl Record {
     /// # Errors
     /// Returns a [`RecordError`] if the data is invalid.
     pub fn decode(id: ChangeId, mut bytes: Bytes) -> Result<Record, RecordError> {
-        let Parts { kind, time_unix_ms, previous, user, pair, key_at } = Parts::parse(&bytes)?;
+        let Parts {
+            kind,
+            time_unix_ms,
+            previous,
+            user,
+            pair,
+            key_at,
+        } = Parts::parse(&bytes)?;
         let user = user.map(|user| String::from_utf8_lossy(user).into());
         bytes.advance(bytes.len() - pair.len());
-        Ok(Record { id, kind, time_unix_ms, previous, user, pair: bytes, key_at })
+        Ok(Record {
+            id,
+            kind,
+            time_unix_ms,
+            previous,
+            user,
+            pair: bytes,
+            key_at,
+        })
     }
 
     /// Returns the encoded pair within an encoded record. Fails if [`Record::decode`] would.
@@ -180,10 +230,17 @@ impl<'a> Parts<'a> {
         let time_unix_ms = varint(&mut bytes)?;
         let revision = varint(&mut bytes)?;
         let previous = match Revision::new(revision) {
-            Some(revision) if revision > Revision::ZERO => Some(ChangeId { revision, sub: varint(&mut bytes)? }),
+            Some(revision) if revision > Revision::ZERO => Some(ChangeId {
+                revision,
+                sub: varint(&mut bytes)?,
+            }),
             _ => None,
         };
-        let user = if first & HAS_USER != 0 { Some(user(&mut bytes)?) } else { None };
+        let user = if first & HAS_USER != 0 {
+            Some(user(&mut bytes)?)
+        } else {
+            None
+        };
         Ok(Parts {
             kind,
             time_unix_ms,
@@ -197,7 +254,10 @@ impl<'a> Parts<'a> {
     /// Parses an entry of history in the engine.
     pub(crate) fn of_entry(key: &[u8], value: &'a [u8]) -> Result<(ChangeId, Parts<'a>), Error> {
         let id = id_of(key)?;
-        Ok((id, Parts::parse(value).map_err(|e| Error::unreadable(id, e))?))
+        Ok((
+            id,
+            Parts::parse(value).map_err(|e| Error::unreadable(id, e))?,
+        ))
     }
 
     /// Like [`Record::key`].
@@ -217,7 +277,8 @@ impl<'a> Parts<'a> {
 }
 
 fn id_of(key: &[u8]) -> Result<ChangeId, Error> {
-    ChangeId::from_bytes(key).ok_or_else(|| Error::inconsistent(format!("history has the key {}", key.escape_ascii())))
+    ChangeId::from_bytes(key)
+        .ok_or_else(|| Error::inconsistent(format!("history has the key {}", key.escape_ascii())))
 }
 
 /// Returns the [size](Record::logical_bytes) of a record with this encoded pair.
@@ -237,7 +298,11 @@ pub(crate) fn encode_head(
         ChangeKind::Put => PUT,
         ChangeKind::Delete => DELETE,
     };
-    out.push(if user.is_some() { kind | HAS_USER } else { kind });
+    out.push(if user.is_some() {
+        kind | HAS_USER
+    } else {
+        kind
+    });
     encode_varint(time_unix_ms, out);
     // Encodes a missing previous change as 0, since there are no changes at revision 0.
     let (revision, sub) = previous.map_or((0, 0), |p| (p.revision.get() as u64, p.sub));
@@ -261,7 +326,10 @@ pub(crate) fn encode_deleted_pair(key: &[u8], revision: Revision, out: &mut Vec<
 }
 
 fn varint<T: TryFrom<u64>>(bytes: &mut &[u8]) -> Result<T, RecordError> {
-    decode_varint(bytes).ok().and_then(|n| n.try_into().ok()).ok_or(RecordError::Short)
+    decode_varint(bytes)
+        .ok()
+        .and_then(|n| n.try_into().ok())
+        .ok_or(RecordError::Short)
 }
 
 fn user<'a>(bytes: &mut &'a [u8]) -> Result<&'a [u8], RecordError> {
@@ -273,7 +341,9 @@ fn user<'a>(bytes: &mut &'a [u8]) -> Result<&'a [u8], RecordError> {
 fn key_position(pair: &[u8]) -> Option<(u32, u32)> {
     let mut rest = pair.strip_prefix(&[KEY_TAG])?;
     // A corrupt length can have any value.
-    let len = varint::<usize>(&mut rest).ok().filter(|len| (1..=rest.len()).contains(len))?;
+    let len = varint::<usize>(&mut rest)
+        .ok()
+        .filter(|len| (1..=rest.len()).contains(len))?;
     let start = pair.len() - rest.len();
     Some((start.try_into().ok()?, (start + len).try_into().ok()?))
 }
@@ -283,7 +353,10 @@ mod tests {
     use super::*;
 
     fn id(revision: i64, sub: u32) -> ChangeId {
-        ChangeId { revision: Revision::new(revision).unwrap(), sub }
+        ChangeId {
+            revision: Revision::new(revision).unwrap(),
+            sub,
+        }
     }
 
     #[test]
@@ -299,12 +372,18 @@ mod tests {
         for record in [
             Record::put(id(9, 2), 1_700_000_000_000, Some(id(8, 0)), &pair),
             Record::put(id(9, 2), 0, None, &pair),
-            Record { user: Some("älice".into()), ..Record::put(id(9, 2), 0, None, &pair) },
+            Record {
+                user: Some("älice".into()),
+                ..Record::put(id(9, 2), 0, None, &pair)
+            },
             Record::delete(id(9, 2), 5, Some(id(9, 1)), "k".into()),
         ] {
             let back = Record::decode(record.id, record.encode()).unwrap();
             assert_eq!(back, record);
-            assert_eq!(Record::pair_in(&record.encode()), Ok(&record.encoded_pair()[..]));
+            assert_eq!(
+                Record::pair_in(&record.encode()),
+                Ok(&record.encoded_pair()[..])
+            );
             assert_eq!(back.key(), back.pair().unwrap().key);
         }
     }
@@ -312,14 +391,27 @@ mod tests {
     #[test]
     fn corrupt_records_are_errors() {
         let good = Record::delete(id(9, 2), 5, Some(id(9, 1)), "key".into());
-        let good = Record { user: Some("alice".into()), ..good }.encode();
+        let good = Record {
+            user: Some("alice".into()),
+            ..good
+        }
+        .encode();
         for len in 0..good.len() {
             // A pair that is truncated after its key is detected only when it is decoded.
             let cut = Record::decode(id(9, 2), good.slice(..len));
-            assert!(cut.is_err() || cut.is_ok_and(|r| r.key() == b"key"), "cut at {len}");
+            assert!(
+                cut.is_err() || cut.is_ok_and(|r| r.key() == b"key"),
+                "cut at {len}"
+            );
         }
-        assert_eq!(Record::decode(id(1, 0), Bytes::from_static(&[9, 0, 0])), Err(RecordError::UnknownKind(9)));
+        assert_eq!(
+            Record::decode(id(1, 0), Bytes::from_static(&[9, 0, 0])),
+            Err(RecordError::UnknownKind(9))
+        );
         let longest = [&[PUT, 0, 0, KEY_TAG][..], &[0xff; 9], &[1], b"key"].concat();
-        assert_eq!(Record::decode(id(1, 0), longest.into()), Err(RecordError::Pair));
+        assert_eq!(
+            Record::decode(id(1, 0), longest.into()),
+            Err(RecordError::Pair)
+        );
     }
 }

@@ -16,16 +16,30 @@ pub(crate) struct Child<'a> {
 impl<'a> Child<'a> {
     /// Returns the child that contains `key`, below its first `prefix_len` bytes.
     pub(crate) fn of(key: &'a [u8], prefix_len: usize) -> Child<'a> {
-        match key.iter().skip(prefix_len).position(|&byte| byte == SEPARATOR) {
-            Some(at) => Child { name: &key[..=prefix_len + at], is_prefix: true },
-            None => Child { name: key, is_prefix: false },
+        match key
+            .iter()
+            .skip(prefix_len)
+            .position(|&byte| byte == SEPARATOR)
+        {
+            Some(at) => Child {
+                name: &key[..=prefix_len + at],
+                is_prefix: true,
+            },
+            None => Child {
+                name: key,
+                is_prefix: false,
+            },
         }
     }
 
     /// Returns the keys that the child contains.
     pub(crate) fn range(self) -> KeyInterval {
         let name = Bytes::copy_from_slice(self.name);
-        if self.is_prefix { KeyInterval::prefix(name) } else { KeyInterval::key(name) }
+        if self.is_prefix {
+            KeyInterval::prefix(name)
+        } else {
+            KeyInterval::key(name)
+        }
     }
 
     /// Returns the lowest key after all of its keys.

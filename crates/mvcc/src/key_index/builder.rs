@@ -93,7 +93,8 @@ impl Builder {
         let next = Leaf::with_room_of(&self.leaf);
         let mut leaf = std::mem::replace(&mut self.leaf, next);
         leaf.fit();
-        self.leaves.push((std::mem::take(&mut self.leaf_low), Node::Leaf(leaf)));
+        self.leaves
+            .push((std::mem::take(&mut self.leaf_low), Node::Leaf(leaf)));
     }
 
     /// Returns the index of all added keys.
@@ -110,19 +111,29 @@ impl Builder {
             keys: self.keys,
             log: Log::new(self.log, self.summary.newest),
         };
-        KeyIndex { view, shape: self.shape }
+        KeyIndex {
+            view,
+            shape: self.shape,
+        }
     }
 }
 
 /// Splits the changes into the newest one and the others, after validating them.
-fn checked(changes: &[KeyChange], generation: Option<Generation>) -> Result<(&KeyChange, &[KeyChange]), BuildError> {
-    let [newest, before @ ..] = changes else { return Err(BuildError::ChangeOrder) };
+fn checked(
+    changes: &[KeyChange],
+    generation: Option<Generation>,
+) -> Result<(&KeyChange, &[KeyChange]), BuildError> {
+    let [newest, before @ ..] = changes else {
+        return Err(BuildError::ChangeOrder);
+    };
     if changes.windows(2).any(|pair| pair[0].id <= pair[1].id) {
         return Err(BuildError::ChangeOrder);
     }
     let possible = match generation {
         None => newest.tombstone,
-        Some(Generation { create, version }) => !newest.tombstone && version >= 1 && create <= newest.id.revision,
+        Some(Generation { create, version }) => {
+            !newest.tombstone && version >= 1 && create <= newest.id.revision
+        }
     };
     if !possible {
         return Err(BuildError::Generation);
@@ -144,5 +155,8 @@ fn level_above(nodes: Vec<Part>, shape: &Shape) -> Vec<Part> {
             }
         }
     }
-    above.into_iter().map(|(low, inner)| (low, Node::Inner(inner))).collect()
+    above
+        .into_iter()
+        .map(|(low, inner)| (low, Node::Inner(inner)))
+        .collect()
 }

@@ -18,7 +18,8 @@ pub(super) struct Changed {
 
 impl Changed {
     pub(super) fn was_live(&self) -> bool {
-        self.before.is_some_and(|(_, generation)| generation.is_some())
+        self.before
+            .is_some_and(|(_, generation)| generation.is_some())
     }
 
     pub(super) fn is_live(&self) -> bool {
@@ -36,7 +37,13 @@ impl Summary {
 }
 
 /// Adds a change to a key.
-pub(super) fn change(root: &mut Arc<Node>, key: &[u8], at: ChangeId, edit: Edit, shape: &Shape) -> Changed {
+pub(super) fn change(
+    root: &mut Arc<Node>,
+    key: &[u8],
+    at: ChangeId,
+    edit: Edit,
+    shape: &Shape,
+) -> Changed {
     let below = change_below(root, key, at, edit, shape);
     if !below.parts.is_empty() {
         let mut top = Inner::default();
@@ -59,7 +66,13 @@ struct Below {
     reshaped: bool,
 }
 
-fn change_below(link: &mut Arc<Node>, key: &[u8], at: ChangeId, edit: Edit, shape: &Shape) -> Below {
+fn change_below(
+    link: &mut Arc<Node>,
+    key: &[u8],
+    at: ChangeId,
+    edit: Edit,
+    shape: &Shape,
+) -> Below {
     let node = Arc::make_mut(link);
     let (changed, appended, reshaped) = match node {
         Node::Leaf(leaf) => {
@@ -68,19 +81,38 @@ fn change_below(link: &mut Arc<Node>, key: &[u8], at: ChangeId, edit: Edit, shap
         }
         Node::Inner(inner) => {
             let i = inner.route(key);
-            let Below { changed, parts, reshaped } = change_below(&mut inner.children[i].node, key, at, edit, shape);
+            let Below {
+                changed,
+                parts,
+                reshaped,
+            } = change_below(&mut inner.children[i].node, key, at, edit, shape);
             if !reshaped {
                 inner.children[i].summary.note(&changed, at);
-                return Below { changed, parts, reshaped };
+                return Below {
+                    changed,
+                    parts,
+                    reshaped,
+                };
             }
             let appended = i + 1 == inner.children.len();
             inner.take_split(i, parts, shape);
             (changed, appended, true)
         }
     };
-    let parts = node.split(shape, if appended { Growth::Appended } else { Growth::Inserted });
+    let parts = node.split(
+        shape,
+        if appended {
+            Growth::Appended
+        } else {
+            Growth::Inserted
+        },
+    );
     let reshaped = reshaped || !parts.is_empty();
-    Below { changed, parts, reshaped }
+    Below {
+        changed,
+        parts,
+        reshaped,
+    }
 }
 
 /// Keys in ascending order.
@@ -95,7 +127,11 @@ pub(super) fn delete_sorted(
     next: &mut ChangeId,
 ) -> bool {
     let node = Arc::make_mut(link);
-    while let Some(key) = keys.peek().copied().filter(|key| end.is_none_or(|end| *key < end)) {
+    while let Some(key) = keys
+        .peek()
+        .copied()
+        .filter(|key| end.is_none_or(|end| *key < end))
+    {
         let existed = match node {
             Node::Leaf(leaf) => {
                 keys.next();
@@ -104,7 +140,11 @@ pub(super) fn delete_sorted(
             }
             Node::Inner(inner) => {
                 let i = inner.route(key);
-                let end = if i + 1 < inner.lows.len() { Some(inner.lows.get(i + 1)) } else { end };
+                let end = if i + 1 < inner.lows.len() {
+                    Some(inner.lows.get(i + 1))
+                } else {
+                    end
+                };
                 let child = &mut inner.children[i];
                 let existed = delete_sorted(&mut child.node, end, keys, next);
                 child.summary = child.node.summary();
@@ -151,7 +191,9 @@ pub(super) fn compact(root: &mut Arc<Node>, key: &[u8], what: Compaction, shape:
 fn compact_below(link: &mut Arc<Node>, key: &[u8], what: Compaction, shape: &Shape) {
     match Arc::make_mut(link) {
         Node::Leaf(leaf) => {
-            let Ok(i) = leaf.keys.search(key) else { unreachable!("a key to compact is missing") };
+            let Ok(i) = leaf.keys.search(key) else {
+                unreachable!("a key to compact is missing")
+            };
             match what {
                 Compaction::Nothing => {}
                 Compaction::Trim(bound) => leaf.trim(i, bound),

@@ -38,8 +38,15 @@ pub(super) enum Compaction {
 
 impl Head {
     pub(super) fn new(at: ChangeId, generation: Option<Generation>, recent_end: u32) -> Head {
-        let (create, version) = generation.map_or((Revision::ZERO, 0), |life| (life.create, life.version));
-        Head { revision: at.revision, sub: at.sub, recent_end, create, version }
+        let (create, version) =
+            generation.map_or((Revision::ZERO, 0), |life| (life.create, life.version));
+        Head {
+            revision: at.revision,
+            sub: at.sub,
+            recent_end,
+            create,
+            version,
+        }
     }
 
     pub(super) fn is_live(&self) -> bool {
@@ -51,17 +58,30 @@ impl Head {
     }
 
     pub(super) fn generation(&self) -> Option<Generation> {
-        self.is_live().then_some(Generation { create: self.create, version: self.version })
+        self.is_live().then_some(Generation {
+            create: self.create,
+            version: self.version,
+        })
     }
 
     /// Returns this change if the key exists.
     pub(super) fn live(&self) -> Option<Newest> {
         let Generation { create, version } = self.generation()?;
-        Some(Newest { change: self.change().id, create, version })
+        Some(Newest {
+            change: self.change().id,
+            create,
+            version,
+        })
     }
 
     pub(super) fn change(&self) -> KeyChange {
-        KeyChange { id: ChangeId { revision: self.revision, sub: self.sub }, tombstone: !self.is_live() }
+        KeyChange {
+            id: ChangeId {
+                revision: self.revision,
+                sub: self.sub,
+            },
+            tombstone: !self.is_live(),
+        }
     }
 }
 
@@ -70,8 +90,14 @@ impl Edit {
     pub(super) fn apply(self, now: Option<Generation>, at: ChangeId) -> Option<Generation> {
         match (self, now) {
             (Edit::Set(generation), _) => generation,
-            (Edit::Put, Some(now)) => Some(Generation { version: now.version + 1, ..now }),
-            (Edit::Put, None) => Some(Generation { create: at.revision, version: 1 }),
+            (Edit::Put, Some(now)) => Some(Generation {
+                version: now.version + 1,
+                ..now
+            }),
+            (Edit::Put, None) => Some(Generation {
+                create: at.revision,
+                version: 1,
+            }),
         }
     }
 }
@@ -90,7 +116,10 @@ impl<'a> Entry<'a> {
     /// Returns the oldest change.
     pub(super) fn oldest(self) -> ChangeId {
         let recent = || self.recent.first().map(|change| change.id());
-        self.past.and_then(OlderChanges::oldest).or_else(recent).unwrap_or_else(|| self.head.change().id)
+        self.past
+            .and_then(OlderChanges::oldest)
+            .or_else(recent)
+            .unwrap_or_else(|| self.head.change().id)
     }
 
     /// Returns the newest change at or below `at`.
@@ -105,23 +134,33 @@ impl<'a> Entry<'a> {
     pub(super) fn find(self, at: Revision) -> Option<Found> {
         if self.head.revision <= at {
             let newest = self.head.generation()?;
-            return Some(Found { change: self.head.change().id, newest: Some(newest) });
+            return Some(Found {
+                change: self.head.change().id,
+                newest: Some(newest),
+            });
         }
         let change = self.change_at(at).filter(|change| !change.tombstone)?.id;
-        Some(Found { change, newest: None })
+        Some(Found {
+            change,
+            newest: None,
+        })
     }
 
     /// Iterates over all changes, newest first.
     pub(super) fn changes(self) -> impl Iterator<Item = KeyChange> + use<'a> {
         let recent = self.recent.iter().rev().map(|change| change.unpack());
         let past = self.past.into_iter().flat_map(OlderChanges::iter);
-        std::iter::once(self.head.change()).chain(recent).chain(past)
+        std::iter::once(self.head.change())
+            .chain(recent)
+            .chain(past)
     }
 
     /// Determines the effect of a compaction at `compact`. The remaining changes are always the newest ones, so a
     /// single bound is sufficient.
     pub(super) fn compaction(self, compact: Revision) -> Compaction {
-        let Some(bound) = oldest_needed(compact, |at| self.change_at(at)) else { return Compaction::Nothing };
+        let Some(bound) = oldest_needed(compact, |at| self.change_at(at)) else {
+            return Compaction::Nothing;
+        };
         if self.head.change().id < bound {
             Compaction::Remove
         } else if self.oldest() < bound {
@@ -134,13 +173,21 @@ impl<'a> Entry<'a> {
 
 /// Returns those changes of a key, given from newest to oldest, that remain after a compaction at `compact`.
 pub(crate) fn needed_changes(changes: &[KeyChange], compact: Revision) -> &[KeyChange] {
-    let bound = oldest_needed(compact, |at| changes.iter().copied().find(|change| change.id.revision <= at));
+    let bound = oldest_needed(compact, |at| {
+        changes
+            .iter()
+            .copied()
+            .find(|change| change.id.revision <= at)
+    });
     &changes[..changes.partition_point(|change| bound.is_none_or(|bound| change.id >= bound))]
 }
 
 /// Returns the id below which a compaction at `compact` removes the changes of a key, or `None` if all are newer.
 /// `change_at` returns its newest change at or below a revision.
-fn oldest_needed(compact: Revision, change_at: impl Fn(Revision) -> Option<KeyChange>) -> Option<ChangeId> {
+fn oldest_needed(
+    compact: Revision,
+    change_at: impl Fn(Revision) -> Option<KeyChange>,
+) -> Option<ChangeId> {
     Some(match change_at(compact)? {
         // A watch from `compact` delivers the changes of that revision and the values they replaced.
         last if last.id.revision == compact => match change_at(compact.previous()) {

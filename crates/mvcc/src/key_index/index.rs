@@ -49,8 +49,14 @@ impl KeyIndex {
     /// Adds a put at `at`, which must be above all earlier changes of the index. O(log n).
     pub fn put(&mut self, key: &[u8], at: ChangeId) -> Placed {
         let changed = self.change(key, at, Edit::Put);
-        let Some(Generation { create, version }) = changed.after else { unreachable!("a key was put and is missing") };
-        Placed { create, version, previous: changed.before.map(|(change, _)| change.id) }
+        let Some(Generation { create, version }) = changed.after else {
+            unreachable!("a key was put and is missing")
+        };
+        Placed {
+            create,
+            version,
+            previous: changed.before.map(|(change, _)| change.id),
+        }
     }
 
     /// Adds a tombstone at `at`, which must be above all earlier changes of the index, and returns the key's previous
@@ -65,8 +71,15 @@ impl KeyIndex {
     /// once, but counts below this revision have to scan afterwards. Returns false if a key didn't exist; the index
     /// must then be dropped.
     #[must_use]
-    pub(crate) fn delete_sorted(&mut self, keys: Box<dyn Iterator<Item = &[u8]> + '_>, first: ChangeId) -> bool {
-        let all_existed = edit::delete_sorted(&mut self.view.root, None, &mut keys.peekable(), &mut { first });
+    pub(crate) fn delete_sorted(
+        &mut self,
+        keys: Box<dyn Iterator<Item = &[u8]> + '_>,
+        first: ChangeId,
+    ) -> bool {
+        let all_existed =
+            edit::delete_sorted(&mut self.view.root, None, &mut keys.peekable(), &mut {
+                first
+            });
         self.view.summary = self.view.root.summary();
         self.view.log.restart(first.revision);
         all_existed
@@ -75,8 +88,15 @@ impl KeyIndex {
     /// Adds a change that was copied from another store: a put with a given generation, or a tombstone. The key may be
     /// unknown or deleted, because earlier changes were compacted. `at` must be above all earlier changes of the index.
     /// Returns the key's previous change.
-    pub fn replay(&mut self, key: &[u8], at: ChangeId, generation: Option<Generation>) -> Option<ChangeId> {
-        self.change(key, at, Edit::Set(generation)).before.map(|(change, _)| change.id)
+    pub fn replay(
+        &mut self,
+        key: &[u8],
+        at: ChangeId,
+        generation: Option<Generation>,
+    ) -> Option<ChangeId> {
+        self.change(key, at, Edit::Set(generation))
+            .before
+            .map(|(change, _)| change.id)
     }
 
     /// Removes the changes of `key` that are not needed after a compaction at `compact`: all changes before the newest
@@ -86,7 +106,9 @@ impl KeyIndex {
     ///
     /// Idempotent. O(log n).
     pub fn compact_key(&mut self, key: &[u8], compact: Revision) {
-        let Some(entry) = self.view.entry(key) else { return };
+        let Some(entry) = self.view.entry(key) else {
+            return;
+        };
         let what = entry.compaction(compact);
         if what == Compaction::Nothing {
             return;
@@ -97,7 +119,10 @@ impl KeyIndex {
     }
 
     fn change(&mut self, key: &[u8], at: ChangeId, edit: Edit) -> Changed {
-        debug_assert!(at.revision >= self.view.summary.newest, "{at} is below the newest change");
+        debug_assert!(
+            at.revision >= self.view.summary.newest,
+            "{at} is below the newest change"
+        );
         let changed = edit::change(&mut self.view.root, key, at, edit, &self.shape);
         self.view.summary.note(&changed, at);
         self.view.keys += u64::from(changed.before.is_none());

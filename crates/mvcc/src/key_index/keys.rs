@@ -10,10 +10,16 @@ pub(super) struct Keys {
 }
 
 impl Keys {
-    pub(super) const EMPTY: Keys = Keys { bytes: Vec::new(), ends: Vec::new() };
+    pub(super) const EMPTY: Keys = Keys {
+        bytes: Vec::new(),
+        ends: Vec::new(),
+    };
 
     pub(super) fn with_capacity(keys: usize, bytes: usize) -> Keys {
-        Keys { bytes: Vec::with_capacity(bytes), ends: Vec::with_capacity(keys) }
+        Keys {
+            bytes: Vec::with_capacity(bytes),
+            ends: Vec::with_capacity(keys),
+        }
     }
 
     pub(super) fn len(&self) -> usize {
@@ -40,7 +46,11 @@ impl Keys {
         let mut high = self.len();
         while low < high {
             let middle = low.midpoint(high);
-            if pred(self.get(middle)) { low = middle + 1 } else { high = middle }
+            if pred(self.get(middle)) {
+                low = middle + 1
+            } else {
+                high = middle
+            }
         }
         low
     }
@@ -102,7 +112,10 @@ impl Keys {
     pub(super) fn split_off(&mut self, i: usize) -> Keys {
         let start = self.bytes_before(i);
         let bytes = self.bytes[start..].to_vec();
-        let ends = self.ends[i..].iter().map(|end| end - start as u32).collect();
+        let ends = self.ends[i..]
+            .iter()
+            .map(|end| end - start as u32)
+            .collect();
         self.bytes.truncate(start);
         self.ends.truncate(i);
         self.fit();
@@ -133,7 +146,10 @@ impl Keys {
 impl Clone for Keys {
     /// Leaves some room, since the copy is about to be modified.
     fn clone(&self) -> Keys {
-        Keys { bytes: clone_with_room(&self.bytes), ends: clone_with_room(&self.ends) }
+        Keys {
+            bytes: clone_with_room(&self.bytes),
+            ends: clone_with_room(&self.ends),
+        }
     }
 }
 

@@ -44,8 +44,13 @@ impl Default for LeafId {
 }
 
 impl Leaf {
-    pub(super) const EMPTY: &Leaf =
-        &Leaf { id: LeafId(0), keys: Keys::EMPTY, heads: Vec::new(), recent: Vec::new(), past: None };
+    pub(super) const EMPTY: &Leaf = &Leaf {
+        id: LeafId(0),
+        keys: Keys::EMPTY,
+        heads: Vec::new(),
+        recent: Vec::new(),
+        past: None,
+    };
 
     /// Creates a leaf with the same capacity as `other`.
     pub(super) fn with_room_of(other: &Leaf) -> Leaf {
@@ -64,8 +69,16 @@ impl Leaf {
 
     /// Returns the positions of the keys in `range`.
     pub(super) fn span(&self, range: &KeyInterval, clip: Clip) -> (usize, usize) {
-        let from = if clip.left { self.keys.partition_point(|key| key < &range.start()[..]) } else { 0 };
-        let to = if clip.right { self.keys.partition_point(|key| !range.ends_before(key)) } else { self.keys.len() };
+        let from = if clip.left {
+            self.keys.partition_point(|key| key < &range.start()[..])
+        } else {
+            0
+        };
+        let to = if clip.right {
+            self.keys.partition_point(|key| !range.ends_before(key))
+        } else {
+            self.keys.len()
+        };
         (from, to.max(from))
     }
 
@@ -73,13 +86,23 @@ impl Leaf {
     pub(super) fn entry(&self, i: usize) -> Entry<'_> {
         let (from, to) = self.recent_span(i);
         let past = self.past.as_ref().map(|past| &past[i]);
-        Entry { head: &self.heads[i], recent: &self.recent[from..to], past }
+        Entry {
+            head: &self.heads[i],
+            recent: &self.recent[from..to],
+            past,
+        }
     }
 
     /// Returns the newest change of each existing key, or `None` if there are changes after `at`.
     pub(super) fn live_at(&self, at: Revision) -> Option<Vec<ChangeId>> {
         let is_newest = self.heads.iter().all(|head| head.revision() <= at);
-        is_newest.then(|| self.heads.iter().filter(|head| head.is_live()).map(|head| head.change().id).collect())
+        is_newest.then(|| {
+            self.heads
+                .iter()
+                .filter(|head| head.is_live())
+                .map(|head| head.change().id)
+                .collect()
+        })
     }
 
     /// Returns the changes that a read at `at` finds at these positions. Looks only at the heads if possible.
@@ -101,8 +124,15 @@ impl Leaf {
     }
 
     /// Iterates over the keys at these positions that have a change at or above `revision`.
-    pub(super) fn changed_since(&self, from: usize, to: usize, revision: Revision) -> impl Iterator<Item = Entry<'_>> {
-        (from..to).filter(move |i| self.heads[*i].revision() >= revision).map(|i| self.entry(i))
+    pub(super) fn changed_since(
+        &self,
+        from: usize,
+        to: usize,
+        revision: Revision,
+    ) -> impl Iterator<Item = Entry<'_>> {
+        (from..to)
+            .filter(move |i| self.heads[*i].revision() >= revision)
+            .map(|i| self.entry(i))
     }
 
     pub(super) fn find(&self, key: &[u8]) -> Option<Entry<'_>> {
@@ -113,11 +143,17 @@ impl Leaf {
         let entry = self.entry(i);
         let live = u64::from(entry.head.is_live());
         let newest = entry.head.revision();
-        Summary { live, newest, oldest: entry.oldest().revision }
+        Summary {
+            live,
+            newest,
+            oldest: entry.oldest().revision,
+        }
     }
 
     pub(super) fn summary(&self) -> Summary {
-        (0..self.len()).map(|i| self.summary_of(i)).fold(Summary::EMPTY, Summary::add)
+        (0..self.len())
+            .map(|i| self.summary_of(i))
+            .fold(Summary::EMPTY, Summary::add)
     }
 
     /// Adds a change. Also returns whether the key was appended at the end.
@@ -129,12 +165,24 @@ impl Leaf {
                 let after = edit.apply(generation, at);
                 self.push_recent(i, Packed::new(before));
                 self.heads[i] = Head::new(at, after, self.heads[i].recent_end);
-                (Changed { before: Some((before, generation)), after }, false)
+                (
+                    Changed {
+                        before: Some((before, generation)),
+                        after,
+                    },
+                    false,
+                )
             }
             Err(i) => {
                 let after = edit.apply(None, at);
                 self.insert(i, key, at, after);
-                (Changed { before: None, after }, i + 1 == self.len())
+                (
+                    Changed {
+                        before: None,
+                        after,
+                    },
+                    i + 1 == self.len(),
+                )
             }
         }
     }
@@ -143,7 +191,8 @@ impl Leaf {
         let recent_end = self.recent_before(i);
         self.keys.insert(i, key);
         make_room(&mut self.heads, 1);
-        self.heads.insert(i, Head::new(at, generation, recent_end as u32));
+        self.heads
+            .insert(i, Head::new(at, generation, recent_end as u32));
         if let Some(past) = &mut self.past {
             Arc::make_mut(past).insert(i, OlderChanges::default());
         }
@@ -151,7 +200,13 @@ impl Leaf {
 
     /// Appends a key, which must be above all others, with its newest change and the earlier ones from newest to
     /// oldest.
-    pub(super) fn push(&mut self, key: &[u8], at: ChangeId, generation: Option<Generation>, before: &[KeyChange]) {
+    pub(super) fn push(
+        &mut self,
+        key: &[u8],
+        at: ChangeId,
+        generation: Option<Generation>,
+        before: &[KeyChange],
+    ) {
         let i = self.len();
         self.insert(i, key, at, generation);
         for change in before.iter().rev() {
@@ -192,8 +247,17 @@ impl Leaf {
             head.recent_end -= start as u32;
         }
         let recent = self.recent.split_off(start);
-        let past = self.past.as_mut().map(|past| Arc::new(Arc::make_mut(past).split_off(at)));
-        let mut right = Leaf { id: LeafId::default(), keys, heads, recent, past };
+        let past = self
+            .past
+            .as_mut()
+            .map(|past| Arc::new(Arc::make_mut(past).split_off(at)));
+        let mut right = Leaf {
+            id: LeafId::default(),
+            keys,
+            heads,
+            recent,
+            past,
+        };
         right.tidy();
         self.tidy();
         self.fit();
@@ -203,8 +267,10 @@ impl Leaf {
     /// Appends all keys of `right`, which must be above.
     pub(super) fn append(&mut self, right: Leaf) {
         if self.past.is_some() || right.past.is_some() {
-            let more =
-                right.past.map_or_else(|| vec![OlderChanges::default(); right.heads.len()], Arc::unwrap_or_clone);
+            let more = right.past.map_or_else(
+                || vec![OlderChanges::default(); right.heads.len()],
+                Arc::unwrap_or_clone,
+            );
             self.past_mut().extend(more);
         }
         self.keys.append(&right.keys);
@@ -231,7 +297,8 @@ impl Leaf {
             self.drain_recent(i, RECENT);
         }
         make_room(&mut self.recent, 1);
-        self.recent.insert(self.heads[i].recent_end as usize, change);
+        self.recent
+            .insert(self.heads[i].recent_end as usize, change);
         for head in &mut self.heads[i..] {
             head.recent_end += 1;
         }
@@ -248,7 +315,11 @@ impl Leaf {
     }
 
     fn recent_before(&self, i: usize) -> usize {
-        if i == 0 { 0 } else { self.heads[i - 1].recent_end as usize }
+        if i == 0 {
+            0
+        } else {
+            self.heads[i - 1].recent_end as usize
+        }
     }
 
     fn recent_span(&self, i: usize) -> (usize, usize) {
@@ -257,15 +328,24 @@ impl Leaf {
 
     fn past_mut(&mut self) -> &mut Vec<OlderChanges> {
         let len = self.heads.len();
-        Arc::make_mut(self.past.get_or_insert_with(|| Arc::new(vec![OlderChanges::default(); len])))
+        Arc::make_mut(
+            self.past
+                .get_or_insert_with(|| Arc::new(vec![OlderChanges::default(); len])),
+        )
     }
 
     /// Releases unused memory if it is worth it.
     fn tidy(&mut self) {
-        if self.past.as_ref().is_some_and(|past| past.iter().all(OlderChanges::is_empty)) {
+        if self
+            .past
+            .as_ref()
+            .is_some_and(|past| past.iter().all(OlderChanges::is_empty))
+        {
             self.past = None;
         }
-        if self.heads.len() * 2 < self.heads.capacity() || self.recent.len() * 2 < self.recent.capacity() {
+        if self.heads.len() * 2 < self.heads.capacity()
+            || self.recent.len() * 2 < self.recent.capacity()
+        {
             self.fit();
         }
     }
@@ -279,10 +359,9 @@ impl Leaf {
 
     /// Returns the heap memory in bytes.
     pub(super) fn memory_bytes(&self) -> usize {
-        let past = self
-            .past
-            .as_ref()
-            .map_or(0, |past| heap_bytes(past) + past.iter().map(OlderChanges::memory_bytes).sum::<usize>());
+        let past = self.past.as_ref().map_or(0, |past| {
+            heap_bytes(past) + past.iter().map(OlderChanges::memory_bytes).sum::<usize>()
+        });
         self.keys.memory_bytes() + heap_bytes(&self.heads) + heap_bytes(&self.recent) + past
     }
 }
@@ -311,14 +390,21 @@ mod tests {
     fn leaf(changes: &[(char, i64, u32)]) -> Leaf {
         let mut leaf = Leaf::default();
         for &(kind, revision, sub) in changes {
-            let edit = if kind == 'p' { Edit::Put } else { Edit::Set(None) };
+            let edit = if kind == 'p' {
+                Edit::Put
+            } else {
+                Edit::Set(None)
+            };
             leaf.change(b"key", id(revision, sub), edit);
         }
         leaf
     }
 
     fn id(revision: i64, sub: u32) -> ChangeId {
-        ChangeId { revision: Revision::new(revision).unwrap(), sub }
+        ChangeId {
+            revision: Revision::new(revision).unwrap(),
+            sub,
+        }
     }
 
     /// Returns the changes that remain after a compaction.
@@ -330,19 +416,47 @@ mod tests {
             Compaction::Remove => return Vec::new(),
         }
         let kind = |change: &KeyChange| if change.tombstone { 'd' } else { 'p' };
-        let mut left: Vec<_> = leaf.entry(0).changes().map(|c| (kind(&c), c.id.revision.get(), c.id.sub)).collect();
+        let mut left: Vec<_> = leaf
+            .entry(0)
+            .changes()
+            .map(|c| (kind(&c), c.id.revision.get(), c.id.sub))
+            .collect();
         left.reverse();
         left
     }
 
     #[test]
     fn puts_after_a_tombstone_start_a_generation() {
-        let leaf = leaf(&[('p', 2, 0), ('p', 3, 0), ('d', 4, 0), ('p', 4, 1), ('p', 4, 2)]);
+        let leaf = leaf(&[
+            ('p', 2, 0),
+            ('p', 3, 0),
+            ('d', 4, 0),
+            ('p', 4, 1),
+            ('p', 4, 2),
+        ]);
         let entry = leaf.entry(0);
-        assert_eq!(entry.head.generation(), Some(Generation { create: id(4, 0).revision, version: 2 }));
-        assert_eq!(entry.find(Revision::new(3).unwrap()), Some(Found { change: id(3, 0), newest: None }));
+        assert_eq!(
+            entry.head.generation(),
+            Some(Generation {
+                create: id(4, 0).revision,
+                version: 2
+            })
+        );
+        assert_eq!(
+            entry.find(Revision::new(3).unwrap()),
+            Some(Found {
+                change: id(3, 0),
+                newest: None
+            })
+        );
         let newest = entry.head.generation();
-        assert_eq!(entry.find(Revision::new(4).unwrap()), Some(Found { change: id(4, 2), newest }));
+        assert_eq!(
+            entry.find(Revision::new(4).unwrap()),
+            Some(Found {
+                change: id(4, 2),
+                newest
+            })
+        );
         assert_eq!(entry.find(Revision::new(1).unwrap()), None);
     }
 
@@ -367,7 +481,14 @@ mod tests {
 
     #[test]
     fn compaction_keeps_changes_for_watches_from_its_revision() {
-        let changes = [('p', 2, 0), ('p', 3, 0), ('d', 4, 0), ('p', 4, 1), ('d', 4, 2), ('p', 9, 0)];
+        let changes = [
+            ('p', 2, 0),
+            ('p', 3, 0),
+            ('d', 4, 0),
+            ('p', 4, 1),
+            ('d', 4, 2),
+            ('p', 9, 0),
+        ];
         assert_eq!(compacted(&changes, 4), changes[1..]);
         assert_eq!(compacted(&changes, 5), changes[5..]);
         // The key didn't exist before, so there is no previous value.

@@ -36,7 +36,12 @@ pub(super) struct LogLimits {
 
 impl LogLimits {
     /// 32 transitions in the tail, then blocks of 32, 512 and 8,192; 131,072 in total.
-    pub(super) const DEFAULT: LogLimits = LogLimits { tail: 32, fan: 16, tail_bytes: 16 << 10, bytes: 32 << 20 };
+    pub(super) const DEFAULT: LogLimits = LogLimits {
+        tail: 32,
+        fan: 16,
+        tail_bytes: 16 << 10,
+        bytes: 32 << 20,
+    };
 }
 
 const LEVELS: usize = 3;
@@ -70,7 +75,12 @@ struct Block {
 impl Log {
     /// Creates an empty log for transitions above `floor`.
     pub(super) fn new(limits: LogLimits, floor: Revision) -> Log {
-        Log { limits, tail: Arc::default(), levels: Arc::default(), floor }
+        Log {
+            limits,
+            tail: Arc::default(),
+            levels: Arc::default(),
+            floor,
+        }
     }
 
     /// Drops all transitions. The log is complete again above `floor`.
@@ -88,7 +98,8 @@ impl Log {
         let tail = Arc::make_mut(&mut self.tail);
         tail.keys.push(key);
         tail.transitions.push((at, if live { 1 } else { -1 }));
-        let full = tail.transitions.len() >= self.limits.tail || tail.keys.bytes() >= self.limits.tail_bytes;
+        let full = tail.transitions.len() >= self.limits.tail
+            || tail.keys.bytes() >= self.limits.tail_bytes;
         if full {
             self.seal();
         }
@@ -108,17 +119,31 @@ impl Log {
                 levels.blocks[level + 1].push(Arc::new(Block::new(all)));
             }
         }
-        while levels.blocks[LEVELS - 1].len() > self.limits.fan || levels.bytes > self.limits.bytes {
-            let Some(oldest) = levels.drop_oldest() else { unreachable!("an empty log exceeds its limits") };
+        while levels.blocks[LEVELS - 1].len() > self.limits.fan || levels.bytes > self.limits.bytes
+        {
+            let Some(oldest) = levels.drop_oldest() else {
+                unreachable!("an empty log exceeds its limits")
+            };
             self.floor = self.floor.max(oldest.last);
         }
     }
 
     /// Returns the sum of all transitions of keys in `range` after `at`, which must not be below the floor.
     pub(super) fn sum_after(&self, range: &KeyInterval, at: Revision) -> i64 {
-        let newer = self.tail.iter().rev().take_while(|(_, revision, _)| *revision > at);
-        let mut sum: i64 = newer.filter(|(key, ..)| range.contains(key)).map(|(.., delta)| i64::from(delta)).sum();
-        let blocks = self.levels.blocks.iter().flat_map(|level| level.iter().rev());
+        let newer = self
+            .tail
+            .iter()
+            .rev()
+            .take_while(|(_, revision, _)| *revision > at);
+        let mut sum: i64 = newer
+            .filter(|(key, ..)| range.contains(key))
+            .map(|(.., delta)| i64::from(delta))
+            .sum();
+        let blocks = self
+            .levels
+            .blocks
+            .iter()
+            .flat_map(|level| level.iter().rev());
         for block in blocks.take_while(|block| block.last > at) {
             sum += block.sum_after(range, at);
         }
@@ -128,7 +153,11 @@ impl Log {
     /// Returns the heap memory in bytes.
     pub(super) fn memory_bytes(&self) -> usize {
         let blocks = self.levels.blocks.iter().flatten();
-        blocks.map(|block| block.keys.memory_bytes() + heap_bytes(&block.revisions) + heap_bytes(&block.sums)).sum()
+        blocks
+            .map(|block| {
+                block.keys.memory_bytes() + heap_bytes(&block.revisions) + heap_bytes(&block.sums)
+            })
+            .sum()
     }
 }
 
@@ -141,13 +170,20 @@ impl Tail {
 
 impl Clone for Tail {
     fn clone(&self) -> Tail {
-        Tail { keys: self.keys.clone(), transitions: clone_with_room(&self.transitions) }
+        Tail {
+            keys: self.keys.clone(),
+            transitions: clone_with_room(&self.transitions),
+        }
     }
 }
 
 impl Levels {
     fn drop_oldest(&mut self) -> Option<Arc<Block>> {
-        let level = self.blocks.iter_mut().rev().find(|level| !level.is_empty())?;
+        let level = self
+            .blocks
+            .iter_mut()
+            .rev()
+            .find(|level| !level.is_empty())?;
         let oldest = level.remove(0);
         self.bytes -= oldest.keys.bytes();
         reached(Point::BlockDropped);
@@ -172,25 +208,42 @@ impl Block {
             sum += delta;
             sums.push(sum);
         }
-        let revisions = transitions.iter().map(|(_, revision, _)| *revision).collect();
-        Block { keys, revisions, sums, first, last }
+        let revisions = transitions
+            .iter()
+            .map(|(_, revision, _)| *revision)
+            .collect();
+        Block {
+            keys,
+            revisions,
+            sums,
+            first,
+            last,
+        }
     }
 
     fn iter(&self) -> impl Iterator<Item = (&[u8], Revision, i32)> {
         let revisions = self.revisions.iter().enumerate();
-        revisions.map(|(i, &revision)| (self.keys.get(i), revision, self.sums[i + 1] - self.sums[i]))
+        revisions
+            .map(|(i, &revision)| (self.keys.get(i), revision, self.sums[i + 1] - self.sums[i]))
     }
 
     fn sum_after(&self, range: &KeyInterval, at: Revision) -> i64 {
         let from = self.keys.partition_point(|key| key < &range.start()[..]);
-        let to = self.keys.partition_point(|key| !range.ends_before(key)).max(from);
+        let to = self
+            .keys
+            .partition_point(|key| !range.ends_before(key))
+            .max(from);
         if self.first > at {
             reached(Point::BlockWhole);
             return i64::from(self.sums[to] - self.sums[from]);
         }
         // Runs at most once per count, since only one block can contain revisions on both sides of `at`.
         reached(Point::BlockPart);
-        let part = self.revisions[from..to].iter().zip(self.sums[from..=to].windows(2));
-        part.filter(|(revision, _)| **revision > at).map(|(_, sums)| i64::from(sums[1] - sums[0])).sum()
+        let part = self.revisions[from..to]
+            .iter()
+            .zip(self.sums[from..=to].windows(2));
+        part.filter(|(revision, _)| **revision > at)
+            .map(|(_, sums)| i64::from(sums[1] - sums[0]))
+            .sum()
     }
 }

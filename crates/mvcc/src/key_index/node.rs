@@ -20,7 +20,11 @@ pub(super) struct Shape {
 
 impl Shape {
     /// A compromise: every write copies a path, which favours small nodes, but large leaves have less overhead per key.
-    pub(super) const DEFAULT: Shape = Shape { leaf: 64, inner: 32, bytes: 16 << 10 };
+    pub(super) const DEFAULT: Shape = Shape {
+        leaf: 64,
+        inner: 32,
+        bytes: 16 << 10,
+    };
 }
 
 /// Minimum number of children for splitting an inner node because of the size of its keys. With fewer than two children
@@ -62,7 +66,11 @@ pub(super) struct Summary {
 }
 
 impl Summary {
-    pub(super) const EMPTY: Summary = Summary { live: 0, newest: Revision::ZERO, oldest: Revision::MAX };
+    pub(super) const EMPTY: Summary = Summary {
+        live: 0,
+        newest: Revision::ZERO,
+        oldest: Revision::MAX,
+    };
 
     /// Returns whether certainly no key exists at `at`.
     pub(super) fn nothing_at(&self, at: Revision) -> bool {
@@ -86,7 +94,10 @@ pub(super) struct Clip {
 }
 
 impl Clip {
-    pub(super) const BOTH: Clip = Clip { left: true, right: true };
+    pub(super) const BOTH: Clip = Clip {
+        left: true,
+        right: true,
+    };
 }
 
 /// Where a node has grown.
@@ -127,7 +138,11 @@ impl Node {
     pub(super) fn summary(&self) -> Summary {
         match self {
             Node::Leaf(leaf) => leaf.summary(),
-            Node::Inner(inner) => inner.children.iter().map(|child| child.summary).fold(Summary::EMPTY, Summary::add),
+            Node::Inner(inner) => inner
+                .children
+                .iter()
+                .map(|child| child.summary)
+                .fold(Summary::EMPTY, Summary::add),
         }
     }
 
@@ -145,7 +160,9 @@ impl Node {
         let len = self.len() + right.len();
         let bytes = self.keys().bytes() + right.keys().bytes();
         match (self, right) {
-            (Node::Leaf(_), Node::Leaf(_)) => len * 4 <= shape.leaf * 3 && bytes * 4 <= shape.bytes * 3,
+            (Node::Leaf(_), Node::Leaf(_)) => {
+                len * 4 <= shape.leaf * 3 && bytes * 4 <= shape.bytes * 3
+            }
             (Node::Inner(_), Node::Inner(_)) => {
                 let bytes = bytes + low.len();
                 len * 4 <= shape.inner * 3 && (bytes * 4 <= shape.bytes * 3 || len < MIN_SPLIT)
@@ -159,12 +176,23 @@ impl Node {
         if !self.is_overfull(shape) {
             return Vec::new();
         }
-        reached(if matches!(self, Node::Leaf(_)) { Point::LeafSplit } else { Point::InnerSplit });
-        let at = if growth == Growth::Appended { self.len() - 1 } else { self.middle(shape) };
+        reached(if matches!(self, Node::Leaf(_)) {
+            Point::LeafSplit
+        } else {
+            Point::InnerSplit
+        });
+        let at = if growth == Growth::Appended {
+            self.len() - 1
+        } else {
+            self.middle(shape)
+        };
         let (low, mut right) = match self {
             Node::Leaf(leaf) => {
                 let right = leaf.split_off(at);
-                (separator(leaf.keys.get(leaf.len() - 1), right.keys.get(0)), Node::Leaf(right))
+                (
+                    separator(leaf.keys.get(leaf.len() - 1), right.keys.get(0)),
+                    Node::Leaf(right),
+                )
             }
             Node::Inner(inner) => inner.split_off(at),
         };
@@ -196,7 +224,11 @@ impl Node {
             + match self {
                 Node::Leaf(leaf) => leaf.memory_bytes(),
                 Node::Inner(inner) => {
-                    let below: usize = inner.children.iter().map(|child| child.node.memory_bytes()).sum();
+                    let below: usize = inner
+                        .children
+                        .iter()
+                        .map(|child| child.node.memory_bytes())
+                        .sum();
                     inner.lows.memory_bytes() + heap_bytes(&inner.children) + below
                 }
             }
@@ -206,13 +238,23 @@ impl Node {
 impl Inner {
     /// Returns the position of the child that contains `key`, or would contain it.
     pub(super) fn route(&self, key: &[u8]) -> usize {
-        self.lows.partition_point(|low| low <= key).saturating_sub(1)
+        self.lows
+            .partition_point(|low| low <= key)
+            .saturating_sub(1)
     }
 
     /// Returns the positions of the children that may contain keys of `range`, which must not be empty.
     pub(super) fn span(&self, range: &KeyInterval, clip: Clip) -> (usize, usize) {
-        let from = if clip.left { self.route(range.start()) } else { 0 };
-        let to = if clip.right { self.lows.partition_point(|low| !range.ends_before(low)) } else { self.lows.len() };
+        let from = if clip.left {
+            self.route(range.start())
+        } else {
+            0
+        };
+        let to = if clip.right {
+            self.lows.partition_point(|low| !range.ends_before(low))
+        } else {
+            self.lows.len()
+        };
         (from, to.max(from))
     }
 
@@ -224,7 +266,13 @@ impl Inner {
         self.lows.insert(i, low);
         make_room(&mut self.children, 1);
         let summary = node.summary();
-        self.children.insert(i, Child { node: Arc::new(node), summary });
+        self.children.insert(
+            i,
+            Child {
+                node: Arc::new(node),
+                summary,
+            },
+        );
     }
 
     /// Returns whether another child should go into a new node, given a target of `most` children.
@@ -255,7 +303,11 @@ impl Inner {
     pub(super) fn settle(&mut self, first: usize, last: usize, shape: &Shape) {
         let mut i = last;
         loop {
-            if self.children.get(i).is_some_and(|child| child.node.is_empty()) {
+            if self
+                .children
+                .get(i)
+                .is_some_and(|child| child.node.is_empty())
+            {
                 reached(Point::NodeVanished);
                 self.remove(i);
             } else {
@@ -270,17 +322,29 @@ impl Inner {
     }
 
     fn merge_with_next(&mut self, i: usize, shape: &Shape) {
-        let Some([left, right]) = self.children.get(i..i + 2) else { return };
-        if !left.node.belongs_with(self.lows.get(i + 1), &right.node, shape) {
+        let Some([left, right]) = self.children.get(i..i + 2) else {
+            return;
+        };
+        if !left
+            .node
+            .belongs_with(self.lows.get(i + 1), &right.node, shape)
+        {
             return;
         }
-        reached(if matches!(*left.node, Node::Leaf(_)) { Point::LeafMerge } else { Point::InnerMerge });
+        reached(if matches!(*left.node, Node::Leaf(_)) {
+            Point::LeafMerge
+        } else {
+            Point::InnerMerge
+        });
         let low = self.lows.get(i + 1).to_vec();
         let right = self.children.remove(i + 1);
         self.lows.remove(i + 1);
         let left = &mut self.children[i];
         left.summary = left.summary.add(right.summary);
-        match (Arc::make_mut(&mut left.node), Arc::unwrap_or_clone(right.node)) {
+        match (
+            Arc::make_mut(&mut left.node),
+            Arc::unwrap_or_clone(right.node),
+        ) {
             (Node::Leaf(left), Node::Leaf(right)) => left.append(right),
             (Node::Inner(left), Node::Inner(right)) => left.append(&low, right, shape),
             _ => unreachable!("`belongs_with` ensures that siblings are of the same kind"),
@@ -302,7 +366,10 @@ impl Inner {
 
 impl Clone for Inner {
     fn clone(&self) -> Inner {
-        Inner { lows: self.lows.clone(), children: clone_with_room(&self.children) }
+        Inner {
+            lows: self.lows.clone(),
+            children: clone_with_room(&self.children),
+        }
     }
 }
 

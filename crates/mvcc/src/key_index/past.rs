@@ -33,15 +33,25 @@ pub(super) struct Packed {
 
 impl Packed {
     pub(super) fn new(change: KeyChange) -> Packed {
-        Packed { revision: change.id.revision, sub: change.id.sub, tombstone: change.tombstone }
+        Packed {
+            revision: change.id.revision,
+            sub: change.id.sub,
+            tombstone: change.tombstone,
+        }
     }
 
     pub(super) fn id(self) -> ChangeId {
-        ChangeId { revision: self.revision, sub: self.sub }
+        ChangeId {
+            revision: self.revision,
+            sub: self.sub,
+        }
     }
 
     pub(super) fn unpack(self) -> KeyChange {
-        KeyChange { id: self.id(), tombstone: self.tombstone }
+        KeyChange {
+            id: self.id(),
+            tombstone: self.tombstone,
+        }
     }
 }
 
@@ -69,14 +79,23 @@ impl OlderChanges {
                 // A key that has filled one chunk will probably fill another.
                 changes.reserve_exact(if before.is_some() { CHUNK / 4 } else { 1 });
                 changes.push(change);
-                *full = Some(Arc::new(Chunk { changes, oldest, before }));
+                *full = Some(Arc::new(Chunk {
+                    changes,
+                    oldest,
+                    before,
+                }));
             }
         }
     }
 
     /// Returns the newest change at or below `at`.
     pub(super) fn newest_at(&self, at: Revision) -> Option<KeyChange> {
-        let chunk = self.chunks().find(|chunk| chunk.changes.first().is_some_and(|first| first.revision <= at))?;
+        let chunk = self.chunks().find(|chunk| {
+            chunk
+                .changes
+                .first()
+                .is_some_and(|first| first.revision <= at)
+        })?;
         newest_at(&chunk.changes, at)
     }
 
@@ -91,7 +110,9 @@ impl OlderChanges {
 
     /// Iterates over all changes, newest first.
     pub(super) fn iter(&self) -> impl Iterator<Item = KeyChange> {
-        self.chunks().flat_map(|chunk| chunk.changes.iter().rev()).map(|change| change.unpack())
+        self.chunks()
+            .flat_map(|chunk| chunk.changes.iter().rev())
+            .map(|change| change.unpack())
     }
 
     /// Removes the changes below `bound`.
@@ -107,7 +128,11 @@ impl OlderChanges {
             }
             let chunk = Arc::make_mut(chunk);
             chunk.oldest = oldest;
-            if chunk.before.as_ref().is_some_and(|before| before.newest() < bound) {
+            if chunk
+                .before
+                .as_ref()
+                .is_some_and(|before| before.newest() < bound)
+            {
                 chunk.before = None;
             }
             if chunk.before.is_none() {
@@ -121,7 +146,10 @@ impl OlderChanges {
 
     /// Returns the first change at or above `bound`.
     fn first_from(&self, bound: ChangeId) -> Option<ChangeId> {
-        let chunk = self.chunks().take_while(|chunk| chunk.newest() >= bound).last()?;
+        let chunk = self
+            .chunks()
+            .take_while(|chunk| chunk.newest() >= bound)
+            .last()?;
         let below = chunk.changes.partition_point(|change| change.id() < bound);
         chunk.changes.get(below).map(|change| change.id())
     }
@@ -133,19 +161,27 @@ impl OlderChanges {
 
     /// Returns the heap memory in bytes.
     pub(super) fn memory_bytes(&self) -> usize {
-        self.chunks().map(|chunk| size_of::<Chunk>() + heap_bytes(&chunk.changes)).sum()
+        self.chunks()
+            .map(|chunk| size_of::<Chunk>() + heap_bytes(&chunk.changes))
+            .sum()
     }
 }
 
 impl Chunk {
     fn newest(&self) -> ChangeId {
-        self.changes.last().map_or(self.oldest, |change| change.id())
+        self.changes
+            .last()
+            .map_or(self.oldest, |change| change.id())
     }
 }
 
 impl Clone for Chunk {
     fn clone(&self) -> Chunk {
-        Chunk { changes: super::keys::clone_with_room(&self.changes), oldest: self.oldest, before: self.before.clone() }
+        Chunk {
+            changes: super::keys::clone_with_room(&self.changes),
+            oldest: self.oldest,
+            before: self.before.clone(),
+        }
     }
 }
 
@@ -164,15 +200,24 @@ mod tests {
     use super::*;
 
     fn id(revision: i64, sub: u32) -> ChangeId {
-        ChangeId { revision: Revision::new(revision).unwrap(), sub }
+        ChangeId {
+            revision: Revision::new(revision).unwrap(),
+            sub,
+        }
     }
 
     /// Creates changes 10/0, 10/1, 20/0, 20/1, and so on. The second one of each revision is a tombstone.
     fn past(revisions: i64) -> OlderChanges {
         let mut past = OlderChanges::default();
         for revision in 1..=revisions {
-            past.push(Packed::new(KeyChange { id: id(revision * 10, 0), tombstone: false }));
-            past.push(Packed::new(KeyChange { id: id(revision * 10, 1), tombstone: true }));
+            past.push(Packed::new(KeyChange {
+                id: id(revision * 10, 0),
+                tombstone: false,
+            }));
+            past.push(Packed::new(KeyChange {
+                id: id(revision * 10, 1),
+                tombstone: true,
+            }));
         }
         past
     }
@@ -184,7 +229,13 @@ mod tests {
         assert_eq!(past.newest_at(Revision::new(9).unwrap()), None);
         for n in 10..10_020 {
             let found = past.newest_at(Revision::new(n).unwrap()).unwrap();
-            assert_eq!(found, KeyChange { id: id((n / 10 * 10).min(10_000), 1), tombstone: true });
+            assert_eq!(
+                found,
+                KeyChange {
+                    id: id((n / 10 * 10).min(10_000), 1),
+                    tombstone: true
+                }
+            );
         }
     }
 
@@ -199,7 +250,10 @@ mod tests {
             assert_eq!(trimmed.oldest(), Some(all[keep - 1].id));
             assert_eq!(whole.iter().collect::<Vec<_>>(), all);
             assert_eq!(whole.oldest(), Some(id(10, 0)));
-            trimmed.push(Packed::new(KeyChange { id: id(5_000, 0), tombstone: false }));
+            trimmed.push(Packed::new(KeyChange {
+                id: id(5_000, 0),
+                tombstone: false,
+            }));
             assert_eq!(trimmed.iter().count(), keep + 1);
             trimmed.trim(id(6_000, 0));
             assert_eq!((trimmed.iter().count(), trimmed.oldest()), (0, None));
@@ -209,7 +263,11 @@ mod tests {
     #[test]
     fn older_changes_take_about_16_bytes() {
         let past = past(10_000);
-        assert!(past.memory_bytes() <= 20_000 * 18, "{}", past.memory_bytes());
+        assert!(
+            past.memory_bytes() <= 20_000 * 18,
+            "{}",
+            past.memory_bytes()
+        );
     }
 
     #[test]

@@ -43,19 +43,35 @@ impl IndexView {
 
     /// Returns the newest change of `key` below `id`, including tombstones.
     pub(crate) fn change_before(&self, key: &[u8], id: ChangeId) -> Option<ChangeId> {
-        self.entry(key)?.changes().map(|change| change.id).find(|change| *change < id)
+        self.entry(key)?
+            .changes()
+            .map(|change| change.id)
+            .find(|change| *change < id)
     }
 
     /// Iterates over the keys of `range` that exist at `at`, in ascending order. Starting costs O(log n). Each key
     /// costs O(1) unless many keys without relevant changes lie in between; subtrees in which no key exists at `at` are
     /// skipped.
-    pub fn range<'a>(&'a self, range: &KeyInterval, at: Revision) -> impl Iterator<Item = (&'a [u8], Found)> + use<'a> {
+    pub fn range<'a>(
+        &'a self,
+        range: &KeyInterval,
+        at: Revision,
+    ) -> impl Iterator<Item = (&'a [u8], Found)> + use<'a> {
         self.range_in(Direction::Ascending, range, Revision::ZERO..=at)
     }
 
     /// Like [`IndexView::range`], but returns the keys leaf by leaf.
-    pub(crate) fn leaves(&self, range: &KeyInterval, at: Revision) -> impl Iterator<Item = LeafRange<'_>> {
-        let mut walk = Walk::new(&self.root, range, Skip::Outside(Revision::ZERO, at), Direction::Ascending);
+    pub(crate) fn leaves(
+        &self,
+        range: &KeyInterval,
+        at: Revision,
+    ) -> impl Iterator<Item = LeafRange<'_>> {
+        let mut walk = Walk::new(
+            &self.root,
+            range,
+            Skip::Outside(Revision::ZERO, at),
+            Direction::Ascending,
+        );
         std::iter::from_fn(move || {
             let (leaf, from, to) = walk.next_leaf()?;
             Some(LeafRange { leaf, from, to, at })
@@ -64,7 +80,8 @@ impl IndexView {
 
     /// Iterates over the newest changes of the existing keys of `range`, in key order. Faster than [`IndexView::range`].
     pub(crate) fn newest(&self, range: &KeyInterval) -> impl Iterator<Item = Newest> {
-        self.leaves(range, Revision::MAX).flat_map(|part| part.leaf.newest_in(part.from, part.to))
+        self.leaves(range, Revision::MAX)
+            .flat_map(|part| part.leaf.newest_in(part.from, part.to))
     }
 
     /// Like [`IndexView::range`] at the end of `period`, in either direction. Skips the subtrees that haven't changed since
@@ -107,11 +124,16 @@ impl IndexView {
     }
 
     /// Visits all keys in order until `visit` fails, and releases each node as soon as it was visited.
-    pub(crate) fn drain(self, visit: &mut dyn FnMut(KeyEntry<'_>) -> io::Result<()>) -> io::Result<()> {
+    pub(crate) fn drain(
+        self,
+        visit: &mut dyn FnMut(KeyEntry<'_>) -> io::Result<()>,
+    ) -> io::Result<()> {
         let mut nodes = vec![self.root];
         while let Some(node) = nodes.pop() {
             match &*node {
-                Node::Inner(inner) => nodes.extend(inner.children.iter().rev().map(|child| child.node.clone())),
+                Node::Inner(inner) => {
+                    nodes.extend(inner.children.iter().rev().map(|child| child.node.clone()))
+                }
                 Node::Leaf(leaf) => entries_of(leaf).try_for_each(&mut *visit)?,
             }
         }
@@ -119,8 +141,12 @@ impl IndexView {
     }
 
     /// Iterates over the keys of `range` with all of their changes, in ascending order. Includes deleted keys.
-    pub fn entries_in<'a>(&'a self, range: &KeyInterval) -> impl Iterator<Item = KeyEntry<'a>> + use<'a> {
-        Walk::new(&self.root, range, Skip::Nothing, Direction::Ascending).map(|(key, entry)| KeyEntry { key, entry })
+    pub fn entries_in<'a>(
+        &'a self,
+        range: &KeyInterval,
+    ) -> impl Iterator<Item = KeyEntry<'a>> + use<'a> {
+        Walk::new(&self.root, range, Skip::Nothing, Direction::Ascending)
+            .map(|(key, entry)| KeyEntry { key, entry })
     }
 
     /// Returns the changes of `range` from revision `from` on, including tombstones, in no particular order. `from` must
@@ -128,13 +154,28 @@ impl IndexView {
     ///
     /// Visits only the ends of the range and the leaves with such changes. Gives up and returns `None` if there are more
     /// than `limit` changes, or if they are scattered over more than 8,192 leaves.
-    pub fn changes_since(&self, range: &KeyInterval, from: Revision, limit: usize) -> Option<Vec<ChangeId>> {
-        let mut walk = Walk::new(&self.root, range, Skip::OlderThan(from), Direction::Ascending);
+    pub fn changes_since(
+        &self,
+        range: &KeyInterval,
+        from: Revision,
+        limit: usize,
+    ) -> Option<Vec<ChangeId>> {
+        let mut walk = Walk::new(
+            &self.root,
+            range,
+            Skip::OlderThan(from),
+            Direction::Ascending,
+        );
         let mut found = Vec::new();
         for _ in 0..=MAX_CHANGED_LEAVES {
-            let Some((leaf, start, end)) = walk.next_leaf() else { return Some(found) };
+            let Some((leaf, start, end)) = walk.next_leaf() else {
+                return Some(found);
+            };
             for entry in leaf.changed_since(start, end, from) {
-                for change in entry.changes().take_while(|change| change.id.revision >= from) {
+                for change in entry
+                    .changes()
+                    .take_while(|change| change.id.revision >= from)
+                {
                     if found.len() == limit {
                         return None;
                     }
@@ -154,9 +195,18 @@ impl IndexView {
         period: Range<Revision>,
     ) -> impl Iterator<Item = Option<(&'a [u8], KeyChange)>> + use<'a> {
         let Range { start, end } = period;
-        let walk =
-            (!period.is_empty()).then(|| Walk::new(&self.root, range, Skip::OlderThan(start), Direction::Ascending));
-        let changed = walk.into_iter().flatten().filter(move |(_, entry)| entry.head.revision() >= start);
+        let walk = (!period.is_empty()).then(|| {
+            Walk::new(
+                &self.root,
+                range,
+                Skip::OlderThan(start),
+                Direction::Ascending,
+            )
+        });
+        let changed = walk
+            .into_iter()
+            .flatten()
+            .filter(move |(_, entry)| entry.head.revision() >= start);
         changed.map(move |(key, entry)| {
             let last = entry.change_at(end.previous())?;
             (last.id.revision >= start).then_some((key, last))
@@ -169,7 +219,9 @@ impl IndexView {
         loop {
             match node {
                 Node::Leaf(leaf) => {
-                    return entries_of(leaf).filter(|found| found.entry.head.is_live()).nth(usize::try_from(n).ok()?);
+                    return entries_of(leaf)
+                        .filter(|found| found.entry.head.is_live())
+                        .nth(usize::try_from(n).ok()?);
                 }
                 Node::Inner(inner) => {
                     let mut children = inner.children.iter();
@@ -213,7 +265,10 @@ impl IndexView {
 }
 
 fn entries_of(leaf: &Leaf) -> impl Iterator<Item = KeyEntry<'_>> {
-    (0..leaf.len()).map(|i| KeyEntry { key: leaf.keys.get(i), entry: leaf.entry(i) })
+    (0..leaf.len()).map(|i| KeyEntry {
+        key: leaf.keys.get(i),
+        entry: leaf.entry(i),
+    })
 }
 
 /// The keys of a range that are in the same leaf.
@@ -232,7 +287,12 @@ impl<'a> LeafRange<'a> {
 
     /// Iterates over the keys that exist at the revision of the read.
     pub(crate) fn keys(self) -> impl Iterator<Item = &'a [u8]> {
-        (self.from..self.to).filter_map(move |i| self.leaf.entry(i).find(self.at).map(|_| self.leaf.keys.get(i)))
+        (self.from..self.to).filter_map(move |i| {
+            self.leaf
+                .entry(i)
+                .find(self.at)
+                .map(|_| self.leaf.keys.get(i))
+        })
     }
 
     /// Returns the changes of the keys that exist at the revision of the read.
@@ -278,7 +338,9 @@ mod tests {
         /// Iterates over all keys, including the empty one.
         pub(in crate::key_index) fn entries(&self) -> impl Iterator<Item = KeyEntry<'_>> {
             let empty = self.entry(b"").map(|entry| KeyEntry { key: b"", entry });
-            empty.into_iter().chain(self.entries_in(&KeyInterval::all()))
+            empty
+                .into_iter()
+                .chain(self.entries_in(&KeyInterval::all()))
         }
     }
 }

@@ -45,9 +45,21 @@ struct Frame<'a> {
 }
 
 impl<'a> Walk<'a> {
-    pub(super) fn new(root: &'a Node, range: &KeyInterval, skip: Skip, direction: Direction) -> Walk<'a> {
-        let mut walk =
-            Walk { range: range.clone(), skip, direction, stack: Vec::new(), leaf: Leaf::EMPTY, from: 0, to: 0 };
+    pub(super) fn new(
+        root: &'a Node,
+        range: &KeyInterval,
+        skip: Skip,
+        direction: Direction,
+    ) -> Walk<'a> {
+        let mut walk = Walk {
+            range: range.clone(),
+            skip,
+            direction,
+            stack: Vec::new(),
+            leaf: Leaf::EMPTY,
+            from: 0,
+            to: 0,
+        };
         if !range.is_empty() {
             walk.enter(root, Clip::BOTH);
         }
@@ -64,7 +76,12 @@ impl<'a> Walk<'a> {
             }
             Node::Inner(inner) => {
                 let (from, to) = inner.span(&self.range, clip);
-                self.stack.push(Frame { inner, from, to, clip });
+                self.stack.push(Frame {
+                    inner,
+                    from,
+                    to,
+                    clip,
+                });
             }
         }
     }
@@ -89,7 +106,9 @@ impl<'a> Walk<'a> {
             };
             let is_skipped = match self.skip {
                 Skip::Nothing => false,
-                Skip::Outside(since, at) => child.summary.newest < since || child.summary.nothing_at(at),
+                Skip::Outside(since, at) => {
+                    child.summary.newest < since || child.summary.nothing_at(at)
+                }
                 Skip::OlderThan(from) => child.summary.newest < from,
             };
             if is_skipped {
@@ -116,11 +135,23 @@ impl<'a> Frame<'a> {
         if direction == Direction::Descending {
             self.to -= 1;
             self.clip.right = false;
-            Some((self.inner.children.get(self.to)?, Clip { left: left && only, right }))
+            Some((
+                self.inner.children.get(self.to)?,
+                Clip {
+                    left: left && only,
+                    right,
+                },
+            ))
         } else {
             self.from += 1;
             self.clip.left = false;
-            Some((self.inner.children.get(self.from - 1)?, Clip { left, right: right && only }))
+            Some((
+                self.inner.children.get(self.from - 1)?,
+                Clip {
+                    left,
+                    right: right && only,
+                },
+            ))
         }
     }
 }

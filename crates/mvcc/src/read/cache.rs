@@ -59,14 +59,21 @@ impl Weighter<Key, Entry> for ByBytes {
 impl Period {
     fn new(bytes: u64) -> Arc<Period> {
         // An entry must fit into a shard. The library gives each shard at least 32 of the expected entries, so 4 MiB.
-        let entries = quick_cache::sync::Cache::with_weighter((bytes >> 17).max(1) as usize, bytes, ByBytes);
-        Arc::new(Period { entries, read: (0..=bytes >> 11).map(|_| AtomicU64::new(0)).collect() })
+        let entries =
+            quick_cache::sync::Cache::with_weighter((bytes >> 17).max(1) as usize, bytes, ByBytes);
+        Arc::new(Period {
+            entries,
+            read: (0..=bytes >> 11).map(|_| AtomicU64::new(0)).collect(),
+        })
     }
 
     /// Returns the word and the bit of a key in `read`.
     fn bit(&self, key: Key) -> (&AtomicU64, u64) {
         let hash = BuildHasherDefault::<DefaultHasher>::default().hash_one(key);
-        (&self.read[(hash / 64) as usize % self.read.len()], 1 << (hash % 64))
+        (
+            &self.read[(hash / 64) as usize % self.read.len()],
+            1 << (hash % 64),
+        )
     }
 
     /// Records a read, and returns whether it probably isn't the first one.
@@ -76,7 +83,9 @@ impl Period {
     }
 
     fn get(&self, key: Key) -> Option<Entry> {
-        self.entries.get(&key).inspect(|_| _ = self.is_repeated(key))
+        self.entries
+            .get(&key)
+            .inspect(|_| _ = self.is_repeated(key))
     }
 }
 
@@ -104,7 +113,9 @@ impl Cache {
     }
 
     pub(crate) fn record(&self, id: ChangeId) -> Option<Record> {
-        let Entry::Record(record) = self.0.load().get(Key::Record(id))? else { return None };
+        let Entry::Record(record) = self.0.load().get(Key::Record(id))? else {
+            return None;
+        };
         Some(Record::clone(&record))
     }
 
@@ -112,8 +123,13 @@ impl Cache {
     /// takes any record, so that the keys of a small store aren't all missed twice.
     pub(crate) fn offer(&self, record: &Record) {
         let period = self.0.load();
-        if period.is_repeated(Key::Record(record.id)) || period.entries.weight() < period.entries.capacity() / 8 {
-            period.entries.insert(Key::Record(record.id), Entry::Record(Arc::new(record.clone())));
+        if period.is_repeated(Key::Record(record.id))
+            || period.entries.weight() < period.entries.capacity() / 8
+        {
+            period.entries.insert(
+                Key::Record(record.id),
+                Entry::Record(Arc::new(record.clone())),
+            );
         }
     }
 
@@ -121,16 +137,23 @@ impl Cache {
     pub(crate) fn update(&self, records: &[Record]) {
         let entries = &self.0.load().entries;
         for record in records {
-            let was_cached = record.previous.is_some_and(|previous| entries.remove(&Key::Record(previous)).is_some());
+            let was_cached = record
+                .previous
+                .is_some_and(|previous| entries.remove(&Key::Record(previous)).is_some());
             if was_cached && !record.is_delete() {
-                entries.insert(Key::Record(record.id), Entry::Record(Arc::new(record.clone())));
+                entries.insert(
+                    Key::Record(record.id),
+                    Entry::Record(Arc::new(record.clone())),
+                );
             }
         }
     }
 
     /// Returns pairs of a leaf, in key order. Some may be missing or outdated.
     pub(super) fn leaf(&self, id: LeafId) -> Option<Arc<EncodedPairs>> {
-        let Entry::Leaf(pairs) = self.0.load().get(Key::Leaf(id))? else { return None };
+        let Entry::Leaf(pairs) = self.0.load().get(Key::Leaf(id))? else {
+            return None;
+        };
         Some(pairs)
     }
 
@@ -140,6 +163,9 @@ impl Cache {
     }
 
     pub(super) fn insert_leaf(&self, id: LeafId, pairs: EncodedPairs) {
-        self.0.load().entries.insert(Key::Leaf(id), Entry::Leaf(Arc::new(pairs)));
+        self.0
+            .load()
+            .entries
+            .insert(Key::Leaf(id), Entry::Leaf(Arc::new(pairs)));
     }
 }

@@ -91,12 +91,19 @@ impl Cursor {
     /// Returns a cursor over the pair of one change, which may be newer than `view`.
     pub(crate) fn change(view: View, field: Field, change: ChangeId) -> Cursor {
         let selection = Selection::new(&RangeRequest::default(), view.revision());
-        Cursor { only: Some(change), ..Cursor::new(view, field, selection) }
+        Cursor {
+            only: Some(change),
+            ..Cursor::new(view, field, selection)
+        }
     }
 
     fn new(view: View, field: Field, selection: Selection) -> Cursor {
-        let revisions = view.revision().get().abs_diff(view.compacted().unwrap_or_default().get());
-        let pair_bytes = (view.logical_bytes() / view.index().keys().max(revisions).max(1)) as usize;
+        let revisions = view
+            .revision()
+            .get()
+            .abs_diff(view.compacted().unwrap_or_default().get());
+        let pair_bytes =
+            (view.logical_bytes() / view.index().keys().max(revisions).max(1)) as usize;
         Cursor {
             view,
             is_within_revision: false,
@@ -114,7 +121,8 @@ impl Cursor {
 
     /// Guesses the number of bytes that are read.
     pub(super) fn estimate(&self) -> u64 {
-        self.selection.estimate(self.view.index(), self.pair_bytes as u64)
+        self.selection
+            .estimate(self.view.index(), self.pair_bytes as u64)
     }
 
     /// Returns whether a later view has the same pairs.
@@ -132,7 +140,12 @@ impl Cursor {
 
     pub(super) fn shrink_to(&mut self, bytes: usize) {
         if self.memory_bytes() > bytes {
-            self.sorted = self.sorted_ahead().iter().copied().take(bytes / size_of::<ChangeId>()).collect();
+            self.sorted = self
+                .sorted_ahead()
+                .iter()
+                .copied()
+                .take(bytes / size_of::<ChangeId>())
+                .collect();
             self.sorted_from = self.position.pairs;
             self.is_all_sorted = false;
         }
@@ -159,8 +172,14 @@ impl Cursor {
     /// Returns the fields of a range that follow its pairs, all of which must have been read.
     pub(super) fn totals(&self) -> RangeResponse {
         let more = self.position.end == Some(End::Limit);
-        let count = self.selection.count(self.view.index(), (!more).then_some(self.position.pairs));
-        RangeResponse { more, count, ..RangeResponse::default() }
+        let count = self
+            .selection
+            .count(self.view.index(), (!more).then_some(self.position.pairs));
+        RangeResponse {
+            more,
+            count,
+            ..RangeResponse::default()
+        }
     }
 
     /// Reads about as many pairs as fit into `max_bytes`, or at least one. After an error, the position is unchanged.
@@ -172,12 +191,18 @@ impl Cursor {
             encode_head(self.field.number(), pair.len() as u64, &mut head);
             piece.push(head.into());
             piece.push(pair);
-            self.position = Position { pairs: 1, last_key: None, end: Some(End::Range) };
+            self.position = Position {
+                pairs: 1,
+                last_key: None,
+                end: Some(End::Range),
+            };
             return Ok(piece);
         }
         self.selection.check_work(&**self.view.state())?;
         let left = self.selection.limit - self.position.pairs;
-        let wanted = (max_bytes / (self.pair_bytes + READ_OVERHEAD)).max(1).min(left);
+        let wanted = (max_bytes / (self.pair_bytes + READ_OVERHEAD))
+            .max(1)
+            .min(left);
         let range = self.selection.after(self.position.last_key.as_ref());
         let read = if self.selection.is_plain() && self.field == Field::Kvs {
             self.read_leaves(&range, wanted, &mut piece)?
@@ -186,13 +211,22 @@ impl Cursor {
         };
         self.pair_bytes = piece.len / read.pairs.max(1);
         let end = read.end.or((read.pairs == left).then_some(End::Limit));
-        self.position = Position { pairs: self.position.pairs + read.pairs, end, ..read };
+        self.position = Position {
+            pairs: self.position.pairs + read.pairs,
+            end,
+            ..read
+        };
         Ok(piece)
     }
 
     /// Reads up to `wanted` whole pairs in key order. Those that aren't cached are read in one pass over history, since
     /// each pass may have to read all blocks in which the range has pairs.
-    fn read_leaves(&self, range: &KeyInterval, wanted: usize, piece: &mut Piece) -> Result<Position, Error> {
+    fn read_leaves(
+        &self,
+        range: &KeyInterval,
+        wanted: usize,
+        piece: &mut Piece,
+    ) -> Result<Position, Error> {
         let state = self.view.state();
         let nothing = EncodedPairs::default();
         let mut parts = Vec::new();
@@ -208,9 +242,14 @@ impl Cursor {
             let known = cached.as_deref().unwrap_or(&nothing);
             if known.changes != changes {
                 let pairs = changes.iter().zip(known.find(&changes));
-                missing.extend(pairs.filter_map(|(change, pair)| pair.is_none().then_some(*change)));
+                missing
+                    .extend(pairs.filter_map(|(change, pair)| pair.is_none().then_some(*change)));
             }
-            parts.extend((!changes.is_empty()).then_some(Part { leaf, changes, cached }));
+            parts.extend((!changes.is_empty()).then_some(Part {
+                leaf,
+                changes,
+                cached,
+            }));
             if found > wanted {
                 break;
             }
@@ -226,8 +265,13 @@ impl Cursor {
                 let missing = known.find(&part.changes).filter(Option::is_none).count();
                 let read: Vec<Bytes> = read.by_ref().take(missing).collect();
                 let mut fresh = read.iter().map(|pair| &pair[..]);
-                let joined = known.find(&part.changes).map_while(|pair| pair.or_else(|| fresh.next()));
-                let joined = EncodedPairs::new(self.field.number(), part.changes.iter().copied().zip(joined));
+                let joined = known
+                    .find(&part.changes)
+                    .map_while(|pair| pair.or_else(|| fresh.next()));
+                let joined = EncodedPairs::new(
+                    self.field.number(),
+                    part.changes.iter().copied().zip(joined),
+                );
                 let appended = piece.append(&joined);
                 if self.fills_cache && missing > 0 {
                     self.offer(part, joined);
@@ -240,8 +284,14 @@ impl Cursor {
                 break;
             }
         }
-        let last_key = last.and_then(|(leaf, n)| leaf.keys().nth(n)).map(Bytes::copy_from_slice);
-        Ok(Position { pairs, last_key, end: (pairs == found).then_some(End::Range) })
+        let last_key = last
+            .and_then(|(leaf, n)| leaf.keys().nth(n))
+            .map(Bytes::copy_from_slice);
+        Ok(Position {
+            pairs,
+            last_key,
+            end: (pairs == found).then_some(End::Range),
+        })
     }
 
     /// Reads the pairs for a piece. The second pass caches only a pair that is sent in parts, for which it has no room.
@@ -257,21 +307,31 @@ impl Cursor {
     /// Adds pairs that were read to the cached ones of their leaf, unless they were read for the first time.
     fn offer(&self, part: &Part<'_>, mut read: EncodedPairs) {
         let cache = &self.view.state().cache;
-        if part.cached.is_none() && (read.changes.len() < MIN_LIST || !cache.is_repeated_list(read.changes[0])) {
+        if part.cached.is_none()
+            && (read.changes.len() < MIN_LIST || !cache.is_repeated_list(read.changes[0]))
+        {
             return;
         }
         // A read at an old revision must not replace newer pairs.
-        let Some(whole) = part.leaf.whole_leaf() else { return };
+        let Some(whole) = part.leaf.whole_leaf() else {
+            return;
+        };
         if let Some(cached) = part.cached.as_ref().filter(|_| read.changes != whole) {
             let pairs = whole.iter().zip(read.find(&whole).zip(cached.find(&whole)));
-            let pairs = pairs.filter_map(|(change, (read, cached))| Some((*change, read.or(cached)?)));
+            let pairs =
+                pairs.filter_map(|(change, (read, cached))| Some((*change, read.or(cached)?)));
             read = EncodedPairs::new(self.field.number(), pairs);
         }
         cache.insert_leaf(part.leaf.leaf_id(), read);
     }
 
     /// Reads up to `wanted` pairs of any selection.
-    fn read_selected(&mut self, range: &KeyInterval, wanted: usize, piece: &mut Piece) -> Result<Position, Error> {
+    fn read_selected(
+        &mut self,
+        range: &KeyInterval,
+        wanted: usize,
+        piece: &mut Piece,
+    ) -> Result<Position, Error> {
         let state = self.view.state();
         // One more than is wanted shows whether the range ends.
         let found: Vec<Candidate<'_>> = if self.selection.is_sorted() {
@@ -280,9 +340,17 @@ impl Cursor {
                 self.is_all_sorted = true;
                 self.sorted_from = 0;
             }
-            self.sorted_ahead().iter().copied().take(wanted + 1).map(Candidate::from).collect()
+            self.sorted_ahead()
+                .iter()
+                .copied()
+                .take(wanted + 1)
+                .map(Candidate::from)
+                .collect()
         } else {
-            self.selection.matching(state, range).take(wanted + 1).collect::<Result<_, _>>()?
+            self.selection
+                .matching(state, range)
+                .take(wanted + 1)
+                .collect::<Result<_, _>>()?
         };
         // Keys alone can exceed the piece.
         let mut key_bytes = 0;
@@ -290,17 +358,38 @@ impl Cursor {
             key_bytes += candidate.key.map_or(0, <[u8]>::len);
             key_bytes > piece.room()
         };
-        let fitting = found.iter().position(overflows).map_or(found.len(), |fitting| fitting.max(1));
+        let fitting = found
+            .iter()
+            .position(overflows)
+            .map_or(found.len(), |fitting| fitting.max(1));
         let wanted = &found[..wanted.min(fitting)];
         let changes = wanted.iter().map(|candidate| candidate.change);
         let read = if self.selection.is_keys_only() {
-            self.selection.pairs(state, wanted)?.iter().map(|pair| pair.encode_to_vec().into()).collect()
+            self.selection
+                .pairs(state, wanted)?
+                .iter()
+                .map(|pair| pair.encode_to_vec().into())
+                .collect()
         } else {
             self.first_pairs(&changes.clone().collect::<Vec<_>>(), piece)?
         };
-        let encoded = EncodedPairs::new(self.field.number(), changes.zip(read.iter().map(|pair| &pair[..])));
-        let pairs = if read.is_empty() { 0 } else { piece.append(&encoded) };
-        let last_key = found[..pairs].last().and_then(|last| last.key).map(Bytes::copy_from_slice);
-        Ok(Position { pairs, last_key, end: (pairs == found.len()).then_some(End::Range) })
+        let encoded = EncodedPairs::new(
+            self.field.number(),
+            changes.zip(read.iter().map(|pair| &pair[..])),
+        );
+        let pairs = if read.is_empty() {
+            0
+        } else {
+            piece.append(&encoded)
+        };
+        let last_key = found[..pairs]
+            .last()
+            .and_then(|last| last.key)
+            .map(Bytes::copy_from_slice);
+        Ok(Position {
+            pairs,
+            last_key,
+            end: (pairs == found.len()).then_some(End::Range),
+        })
     }
 }

@@ -84,13 +84,21 @@ enum Part {
 
 impl Step {
     fn cursor(&mut self) -> Option<&mut Cursor> {
-        if let Step::Pairs(cursor) = self { Some(cursor) } else { None }
+        if let Step::Pairs(cursor) = self {
+            Some(cursor)
+        } else {
+            None
+        }
     }
 }
 
 impl Part {
     fn cursor(&mut self) -> Option<&mut Cursor> {
-        if let Part::Unread(cursor, _) = self { Some(cursor) } else { None }
+        if let Part::Unread(cursor, _) = self {
+            Some(cursor)
+        } else {
+            None
+        }
     }
 }
 
@@ -110,7 +118,11 @@ impl FirstPairs {
     ///
     /// # Errors
     /// Returns the errors of [`View::range`].
-    pub fn read(view: &View, request: &RangeRequest, max_bytes: usize) -> Result<FirstPairs, Error> {
+    pub fn read(
+        view: &View,
+        request: &RangeRequest,
+        max_bytes: usize,
+    ) -> Result<FirstPairs, Error> {
         let mut cursor = Box::new(Cursor::range(view.clone(), Field::Kvs, request)?);
         let mut piece = cursor.read(max_bytes)?;
         while cursor.position.end.is_none() && piece.len < piece.room() {
@@ -120,15 +132,35 @@ impl FirstPairs {
                 cursor.position = before;
                 break;
             }
-            more.buffers.into_iter().for_each(|buffer| piece.push(buffer));
+            more.buffers
+                .into_iter()
+                .for_each(|buffer| piece.push(buffer));
         }
         let keys = cursor.position.pairs;
-        let continues_after = cursor.position.last_key.take().filter(|_| cursor.position.end != Some(End::Range));
+        let continues_after = cursor
+            .position
+            .last_key
+            .take()
+            .filter(|_| cursor.position.end != Some(End::Range));
         cursor.selection.limit = keys;
         cursor.rewind();
-        let parts = piece.buffers.into_iter().map(Part::Read).chain([Part::Unread(cursor, 0)]).collect();
-        let encoder = Encoder { parts, remaining: piece.len as u64, read_bytes: piece.len, ..Encoder::default() };
-        Ok(FirstPairs { encoder, keys, continues_after })
+        let parts = piece
+            .buffers
+            .into_iter()
+            .map(Part::Read)
+            .chain([Part::Unread(cursor, 0)])
+            .collect();
+        let encoder = Encoder {
+            parts,
+            remaining: piece.len as u64,
+            read_bytes: piece.len,
+            ..Encoder::default()
+        };
+        Ok(FirstPairs {
+            encoder,
+            keys,
+            continues_after,
+        })
     }
 }
 
@@ -139,11 +171,23 @@ impl Encoder {
     ///
     /// # Errors
     /// Returns the errors of [`View::range`].
-    pub fn range(view: &View, request: &RangeRequest, header: &ResponseHeader) -> Result<Encoder, Error> {
-        let header = Some(ResponseHeader { revision: view.revision().get(), ..*header });
+    pub fn range(
+        view: &View,
+        request: &RangeRequest,
+        header: &ResponseHeader,
+    ) -> Result<Encoder, Error> {
+        let header = Some(ResponseHeader {
+            revision: view.revision().get(),
+            ..*header
+        });
         let mut encoder = Encoder::default();
-        encoder.add_fields(&RangeResponse { header, ..RangeResponse::default() });
-        encoder.steps.extend(txn::cursor(view, request)?.map(|cursor| Step::Pairs(Box::new(cursor))));
+        encoder.add_fields(&RangeResponse {
+            header,
+            ..RangeResponse::default()
+        });
+        encoder
+            .steps
+            .extend(txn::cursor(view, request)?.map(|cursor| Step::Pairs(Box::new(cursor))));
         Ok(encoder)
     }
 
@@ -174,9 +218,19 @@ impl Encoder {
     /// far off, so use it only to order a queue.
     pub fn estimate(&self) -> u64 {
         if let Some(Part::Unread(cursor, _)) = self.parts.front() {
-            return if cursor.needs_sorting(CHUNK) { cursor.estimate() } else { 0 };
+            return if cursor.needs_sorting(CHUNK) {
+                cursor.estimate()
+            } else {
+                0
+            };
         }
-        let estimate = |step: &Step| if let Step::Pairs(cursor) = step { cursor.estimate() } else { 0 };
+        let estimate = |step: &Step| {
+            if let Step::Pairs(cursor) = step {
+                cursor.estimate()
+            } else {
+                0
+            }
+        };
         self.steps.iter().map(estimate).fold(0, u64::saturating_add)
     }
 
@@ -228,14 +282,21 @@ impl Encoder {
                     self.push_fields(Vec::new());
                 }
                 Some(Step::Close(field)) => {
-                    let (place, start) = self.open.pop().ok_or_else(|| Error::bug("a message ends twice"))?;
+                    let (place, start) = self
+                        .open
+                        .pop()
+                        .ok_or_else(|| Error::bug("a message ends twice"))?;
                     let mut head = Vec::new();
                     encode_head(field, self.remaining - start, &mut head);
                     self.remaining += head.len() as u64;
                     self.parts[place] = Part::Fields(head);
                 }
                 Some(Step::Pairs(mut cursor)) => {
-                    let totals = if cursor.field == Field::Kvs { cursor.totals().encode_to_vec() } else { Vec::new() };
+                    let totals = if cursor.field == Field::Kvs {
+                        cursor.totals().encode_to_vec()
+                    } else {
+                        Vec::new()
+                    };
                     cursor.rewind();
                     self.cursor_bytes = 0;
                     self.parts.push_back(Part::Unread(cursor, 0));
@@ -250,7 +311,10 @@ impl Encoder {
     pub fn shrink_to(&mut self, max_bytes: usize) {
         if self.read_bytes > max_bytes && !self.is_settled {
             // The parts keep their places, to which `open` refers.
-            let read = self.parts.iter_mut().filter(|part| matches!(part, Part::Read(_)));
+            let read = self
+                .parts
+                .iter_mut()
+                .filter(|part| matches!(part, Part::Read(_)));
             read.for_each(|part| *part = Part::Fields(Vec::new()));
             self.read_bytes = 0;
             self.has_forgotten = true;
@@ -281,7 +345,10 @@ impl Encoder {
 
     /// Appends up to `max_bytes` of a measured message to `out`, as far as they are in memory.
     pub fn take(&mut self, max_bytes: usize, out: &mut Vec<u8>) {
-        assert!(self.is_measured(), "a message is taken before it was measured");
+        assert!(
+            self.is_measured(),
+            "a message is taken before it was measured"
+        );
         self.is_settled = true;
         let mut room = max_bytes;
         loop {
@@ -322,7 +389,9 @@ impl Encoder {
                     ready.push(other);
                     continue;
                 }
-                None if length == 0 && ready.is_empty() => return Err(Error::bug("a response ends before its length")),
+                None if length == 0 && ready.is_empty() => {
+                    return Err(Error::bug("a response ends before its length"));
+                }
                 None => break,
             };
             let room = max_bytes - length;
@@ -344,7 +413,10 @@ impl Encoder {
                 self.parts.push_front(Part::Unread(cursor, sent));
             }
         }
-        ready.into_iter().rev().for_each(|part| self.parts.push_front(part));
+        ready
+            .into_iter()
+            .rev()
+            .for_each(|part| self.parts.push_front(part));
         Ok(())
     }
 
@@ -360,11 +432,19 @@ impl Encoder {
         let mut shared = None;
         for cursor in measured.chain(others) {
             // The engine is pinned while the first view still keeps compaction from deleting its records.
-            let pin = || Arc::new(Pinned::new(cursor.view.state().engine.clone(), |engine| engine.view()));
+            let pin = || {
+                Arc::new(Pinned::new(cursor.view.state().engine.clone(), |engine| {
+                    engine.view()
+                }))
+            };
             let pinned = &*self.pinned.get_or_insert_with(pin);
             let detached = |view: &View| {
                 let state = PublishedState::clone(view.state());
-                View::new(PublishedState { pinned: Some(pinned.clone()), epoch: Arc::new(Epoch), ..state })
+                View::new(PublishedState {
+                    pinned: Some(pinned.clone()),
+                    epoch: Arc::new(Epoch),
+                    ..state
+                })
             };
             if cursor.can_read(newest) {
                 cursor.view = shared.get_or_insert_with(|| detached(newest)).clone();

@@ -50,7 +50,11 @@ pub struct KvHash {
 ///
 /// # Errors
 /// Returns [`Canceled`](EtcdError::Canceled) if it gives up, and the errors of [`View::hash`].
-pub fn hash_while(view: &View, hashed: Hashed, is_wanted: &dyn Fn() -> bool) -> Result<KvHash, Error> {
+pub fn hash_while(
+    view: &View,
+    hashed: Hashed,
+    is_wanted: &dyn Fn() -> bool,
+) -> Result<KvHash, Error> {
     let progress = ProgressLog::new("hashing the store", "bytes", view.logical_bytes());
     let mut unreported = 0;
     let on_read = &mut |bytes: u64| {
@@ -59,9 +63,14 @@ pub fn hash_while(view: &View, hashed: Hashed, is_wanted: &dyn Fn() -> bool) -> 
             return Ok(());
         }
         progress.add(std::mem::take(&mut unreported));
-        if is_wanted() { Ok(()) } else { Err(EtcdError::Canceled) }
+        if is_wanted() {
+            Ok(())
+        } else {
+            Err(EtcdError::Canceled)
+        }
     };
-    let readable = |revision: Option<Revision>| view.state().readable(revision.map_or(0, Revision::get));
+    let readable =
+        |revision: Option<Revision>| view.state().readable(revision.map_or(0, Revision::get));
     match hashed {
         Hashed::Pairs(revision) => {
             let at = readable(revision)?;
@@ -74,7 +83,10 @@ pub fn hash_while(view: &View, hashed: Hashed, is_wanted: &dyn Fn() -> bool) -> 
             let is_readable = &mut |id: ChangeId, key: &[u8]| match id.revision.cmp(&compacted) {
                 Ordering::Less => live.contains(id),
                 // A watch from here also reads the tombstones.
-                Ordering::Equal => view.index().change_at(key, compacted).is_some_and(|newest| newest.id == id),
+                Ordering::Equal => view
+                    .index()
+                    .change_at(key, compacted)
+                    .is_some_and(|newest| newest.id == id),
                 Ordering::Greater => true,
             };
             view.hash_changes(readable(revision)?, on_read, is_readable)
@@ -123,14 +135,25 @@ impl View {
             Some(&ChangeId::from(at.next()).to_bytes()),
             &mut |key, value| {
                 result = add(key, value);
-                if result.is_ok() { ControlFlow::Continue(()) } else { ControlFlow::Break(()) }
+                if result.is_ok() {
+                    ControlFlow::Continue(())
+                } else {
+                    ControlFlow::Break(())
+                }
             },
         )?;
         result?;
-        Ok(KvHash { hash: if hash == 0 { EMPTY } else { hash }, compacted: self.compacted(), revision: at })
+        Ok(KvHash {
+            hash: if hash == 0 { EMPTY } else { hash },
+            compacted: self.compacted(),
+            revision: at,
+        })
     }
 
-    fn hash_engine(&self, on_read: &mut dyn FnMut(u64) -> Result<(), EtcdError>) -> Result<KvHash, Error> {
+    fn hash_engine(
+        &self,
+        on_read: &mut dyn FnMut(u64) -> Result<(), EtcdError>,
+    ) -> Result<KvHash, Error> {
         let engine = self.state().engine.view();
         let mut hash = 0;
         for family in [Family::History, Family::Meta] {
@@ -142,7 +165,11 @@ impl View {
                 hash = crc32c::crc32c_append(hash, &value);
             }
         }
-        Ok(KvHash { hash, compacted: self.compacted(), revision: self.revision() })
+        Ok(KvHash {
+            hash,
+            compacted: self.compacted(),
+            revision: self.revision(),
+        })
     }
 }
 
@@ -159,7 +186,13 @@ struct LivePuts<'a> {
 
 impl LivePuts<'_> {
     fn new(index: &IndexView, at: Revision, at_a_time: usize) -> LivePuts<'_> {
-        LivePuts { index, at, at_a_time, next: Vec::new(), end: Revision::ZERO.into() }
+        LivePuts {
+            index,
+            at,
+            at_a_time,
+            next: Vec::new(),
+            end: Revision::ZERO.into(),
+        }
     }
 
     /// Changes must be asked for in ascending order.
@@ -167,7 +200,11 @@ impl LivePuts<'_> {
         if id >= self.end {
             self.next.clear();
             self.end = Revision::MAX.into();
-            for put in self.index.leaves(&KeyInterval::all(), self.at).flat_map(|leaf| leaf.changes()) {
+            for put in self
+                .index
+                .leaves(&KeyInterval::all(), self.at)
+                .flat_map(|leaf| leaf.changes())
+            {
                 if (id..self.end).contains(&put) {
                     self.next.push(put);
                 }
@@ -194,13 +231,22 @@ mod tests {
     fn live_puts_are_found_in_several_passes() {
         let store = Store::open(MemoryEngine::default(), Default::default()).unwrap();
         for n in 0..100 {
-            store.put(PutRequest { key: (n * 7 % 30).to_string().into(), ..Default::default() }).unwrap();
+            store
+                .put(PutRequest {
+                    key: (n * 7 % 30).to_string().into(),
+                    ..Default::default()
+                })
+                .unwrap();
         }
         let view = store.view();
         let revision = |number| Revision::new(number).unwrap();
         for at_a_time in [1, 4, 100] {
             let mut live = LivePuts::new(view.index(), revision(80), at_a_time);
-            assert!((2..=101).filter(|number| live.contains(revision(*number).into())).eq(51..=80));
+            assert!(
+                (2..=101)
+                    .filter(|number| live.contains(revision(*number).into()))
+                    .eq(51..=80)
+            );
         }
     }
 
@@ -208,7 +254,13 @@ mod tests {
     fn a_hash_that_is_no_longer_wanted_ends() {
         let store: Store = Store::open(MemoryEngine::default(), Default::default()).unwrap();
         let value = vec![0; STEP_BYTES as usize].into();
-        store.put(PutRequest { key: "k".into(), value, ..Default::default() }).unwrap();
+        store
+            .put(PutRequest {
+                key: "k".into(),
+                value,
+                ..Default::default()
+            })
+            .unwrap();
         for hashed in [Hashed::Pairs(None), Hashed::History(None), Hashed::Engine] {
             assert!(store.view().hash(hashed).is_ok());
             let unwanted = hash_while(&store.view(), hashed, &|| false);

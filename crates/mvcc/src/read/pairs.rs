@@ -24,10 +24,16 @@ pub(super) fn encode_head(field: u32, length: u64, out: &mut Vec<u8>) {
 }
 
 impl EncodedPairs {
-    pub(super) fn new<'a>(field: u32, pairs: impl Iterator<Item = (ChangeId, &'a [u8])>) -> EncodedPairs {
+    pub(super) fn new<'a>(
+        field: u32,
+        pairs: impl Iterator<Item = (ChangeId, &'a [u8])>,
+    ) -> EncodedPairs {
         let (mut changes, pairs): (Vec<ChangeId>, Vec<&[u8]>) = pairs.unzip();
         changes.shrink_to_fit();
-        let length = pairs.iter().map(|pair| 1 + encoded_len_varint(pair.len() as u64) + pair.len()).sum();
+        let length = pairs
+            .iter()
+            .map(|pair| 1 + encoded_len_varint(pair.len() as u64) + pair.len())
+            .sum();
         let mut bytes = Vec::with_capacity(length);
         let append = |pair: &&[u8]| {
             encode_head(field, pair.len() as u64, &mut bytes);
@@ -35,7 +41,11 @@ impl EncodedPairs {
             bytes.len() - pair.len()..bytes.len()
         };
         let spans = pairs.iter().map(append).collect();
-        EncodedPairs { changes, spans, bytes: bytes.into() }
+        EncodedPairs {
+            changes,
+            spans,
+            bytes: bytes.into(),
+        }
     }
 
     pub(super) fn memory_bytes(&self) -> usize {
@@ -43,10 +53,16 @@ impl EncodedPairs {
     }
 
     /// Returns the pair of each change, or `None` if it isn't here. `changes` must be in the same order as these pairs.
-    pub(super) fn find<'a>(&'a self, changes: &'a [ChangeId]) -> impl Iterator<Item = Option<&'a [u8]>> {
+    pub(super) fn find<'a>(
+        &'a self,
+        changes: &'a [ChangeId],
+    ) -> impl Iterator<Item = Option<&'a [u8]>> {
         let mut next = 0;
         changes.iter().map(move |wanted| {
-            let found = next + self.changes[next..].iter().position(|change| change == wanted)?;
+            let found = next
+                + self.changes[next..]
+                    .iter()
+                    .position(|change| change == wanted)?;
             next = found + 1;
             Some(&self.bytes[self.spans[found].clone()])
         })
@@ -62,7 +78,11 @@ pub(super) struct Piece {
 
 impl Piece {
     pub(super) fn new(max_bytes: usize) -> Piece {
-        Piece { buffers: Vec::new(), len: 0, max_bytes }
+        Piece {
+            buffers: Vec::new(),
+            len: 0,
+            max_bytes,
+        }
     }
 
     pub(super) fn room(&self) -> usize {
@@ -88,7 +108,9 @@ impl Piece {
 
     /// Appends the pairs that fit, and returns their number.
     pub(super) fn append(&mut self, EncodedPairs { spans, bytes, .. }: &EncodedPairs) -> usize {
-        let count = spans.partition_point(|span| span.end <= self.room()).max(usize::from(self.len == 0));
+        let count = spans
+            .partition_point(|span| span.end <= self.room())
+            .max(usize::from(self.len == 0));
         match spans[..count].last() {
             Some(_) if count == spans.len() => self.push(bytes.clone()),
             // A slice would keep the other pairs in memory.

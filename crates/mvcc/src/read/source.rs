@@ -65,5 +65,7 @@ pub(crate) fn keys_of(ids: &[ChangeId]) -> Vec<[u8; 12]> {
 /// Decodes a record that was read from an engine, and counts the work.
 pub(crate) fn decode(engine: &dyn Engine, id: ChangeId, value: Bytes) -> Result<Record, Error> {
     work::add_record(value.len());
-    Record::decode(id, value).map_err(|e| Error::unreadable(id, e)).inspect_err(|error| engine.damage().raise(error))
+    Record::decode(id, value)
+        .map_err(|e| Error::unreadable(id, e))
+        .inspect_err(|error| engine.damage().raise(error))
 }

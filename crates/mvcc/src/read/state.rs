@@ -66,7 +66,9 @@ impl PublishedState {
     }
 
     fn history(&self) -> &dyn Read {
-        self.pinned.as_ref().map_or(&*self.engine, |pinned| &**pinned.borrow_dependent())
+        self.pinned
+            .as_ref()
+            .map_or(&*self.engine, |pinned| &**pinned.borrow_dependent())
     }
 
     /// Returns a record, and offers it to the cache if its pair has at least `min_cached_bytes`.
@@ -91,7 +93,11 @@ impl PublishedState {
     }
 
     /// Returns the encoded pairs of changes in the index. Ends early after the one with which they exceed `max_bytes`.
-    pub(crate) fn first_pairs(&self, ids: &[ChangeId], max_bytes: usize) -> Result<Vec<Bytes>, Error> {
+    pub(crate) fn first_pairs(
+        &self,
+        ids: &[ChangeId],
+        max_bytes: usize,
+    ) -> Result<Vec<Bytes>, Error> {
         if ids.len() > FEW_PAIRS {
             return self.first_pairs_uncached(ids, max_bytes);
         }
@@ -106,26 +112,31 @@ impl PublishedState {
     }
 
     /// Like [`PublishedState::first_pairs`], in one pass over history.
-    pub(crate) fn first_pairs_uncached(&self, ids: &[ChangeId], max_bytes: usize) -> Result<Vec<Bytes>, Error> {
+    pub(crate) fn first_pairs_uncached(
+        &self,
+        ids: &[ChangeId],
+        max_bytes: usize,
+    ) -> Result<Vec<Bytes>, Error> {
         let mut pairs = vec![Bytes::new(); ids.len()];
         let mut bytes = 0;
         let mut unreadable = None;
         // Work is counted by thread, and the engine may call from others.
         let mut done = 0;
         let most = work::left();
-        self.history().visit_many(Family::History, &keys_of(ids), &mut |position, value| {
-            done += work::RECORD + work::KEY + 2 * work::of_bytes(value.len());
-            match Record::pair_in(value) {
-                Ok(pair) => pairs[position] = Bytes::copy_from_slice(pair),
-                Err(error) => unreadable = Some(Error::unreadable(ids[position], error)),
-            }
-            // Pairs arrive in the order of their writing, so later ones may have to make room.
-            bytes += pairs[position].len();
-            while let Some(last) = pairs.pop_if(|last| bytes - last.len() > max_bytes) {
-                bytes -= last.len();
-            }
-            if done > most { 0 } else { pairs.len() }
-        })?;
+        self.history()
+            .visit_many(Family::History, &keys_of(ids), &mut |position, value| {
+                done += work::RECORD + work::KEY + 2 * work::of_bytes(value.len());
+                match Record::pair_in(value) {
+                    Ok(pair) => pairs[position] = Bytes::copy_from_slice(pair),
+                    Err(error) => unreadable = Some(Error::unreadable(ids[position], error)),
+                }
+                // Pairs arrive in the order of their writing, so later ones may have to make room.
+                bytes += pairs[position].len();
+                while let Some(last) = pairs.pop_if(|last| bytes - last.len() > max_bytes) {
+                    bytes -= last.len();
+                }
+                if done > most { 0 } else { pairs.len() }
+            })?;
         work::add(done);
         work::check(0)?;
         let missing = || Some(Error::missing(ids[pairs.iter().position(Bytes::is_empty)?]));

@@ -3,7 +3,9 @@ use prost::Message;
 use rand::rngs::StdRng;
 use rand::{Rng, SeedableRng};
 use stentor_proto::etcdserverpb::range_request::{SortOrder, SortTarget};
-use stentor_proto::etcdserverpb::{DeleteRangeRequest, PutRequest, RangeRequest, RangeResponse, ResponseHeader};
+use stentor_proto::etcdserverpb::{
+    DeleteRangeRequest, PutRequest, RangeRequest, RangeResponse, ResponseHeader,
+};
 
 use crate::engine::memory::MemoryEngine;
 use crate::internal::{Encoder, FirstPairs};
@@ -14,15 +16,28 @@ fn key(n: u32) -> Bytes {
 }
 
 fn all() -> RangeRequest {
-    RangeRequest { key: "k".into(), range_end: "l".into(), ..Default::default() }
+    RangeRequest {
+        key: "k".into(),
+        range_end: "l".into(),
+        ..Default::default()
+    }
 }
 
 fn put(store: &Store, n: u32, value: Vec<u8>) {
-    store.put(PutRequest { key: key(n), value: value.into(), ..Default::default() }).unwrap();
+    store
+        .put(PutRequest {
+            key: key(n),
+            value: value.into(),
+            ..Default::default()
+        })
+        .unwrap();
 }
 
 fn filled(keys: u32, cache_bytes: usize) -> Store {
-    let options = Options { cache_bytes, ..Options::default() };
+    let options = Options {
+        cache_bytes,
+        ..Options::default()
+    };
     let store = Store::open(MemoryEngine::default(), options).unwrap();
     (0..keys).for_each(|n| put(&store, n, vec![b'v'; 100]));
     store
@@ -44,8 +59,17 @@ fn a_response_is_the_same_in_any_memory_whatever_happens_meanwhile() {
     let mut whole = 0;
     for _ in 0..1_000 {
         let newest = store.view().revision().get();
-        let readable = store.view().compacted().map_or(1, |compacted| compacted.get())..=newest;
-        let mut sometimes = |range| if rng.random_ratio(1, 5) { rng.random_range(range) } else { 0 };
+        let readable = store
+            .view()
+            .compacted()
+            .map_or(1, |compacted| compacted.get())..=newest;
+        let mut sometimes = |range| {
+            if rng.random_ratio(1, 5) {
+                rng.random_range(range)
+            } else {
+                0
+            }
+        };
         let request = RangeRequest {
             key: key(sometimes(0..=300) as u32),
             limit: sometimes(1..=200),
@@ -78,15 +102,27 @@ fn a_response_is_the_same_in_any_memory_whatever_happens_meanwhile() {
             let n = rng.random_range(0..300);
             match rng.random_range(0..100) {
                 // This would never end if the encoder had a view.
-                0 if store.compact(store.view().revision()).is_ok() => store.finish_compactions().unwrap(),
-                1..4 => drop(store.delete_range(DeleteRangeRequest { key: key(n), ..Default::default() }).unwrap()),
+                0 if store.compact(store.view().revision()).is_ok() => {
+                    store.finish_compactions().unwrap()
+                }
+                1..4 => drop(
+                    store
+                        .delete_range(DeleteRangeRequest {
+                            key: key(n),
+                            ..Default::default()
+                        })
+                        .unwrap(),
+                ),
                 4..15 => put(&store, n, vec![rng.random(); 1 << rng.random_range(0..12)]),
                 _ => {}
             }
         }
         assert!(message == expected, "{request:?} in {room} bytes");
     }
-    assert!(overtaken > 1_000 && whole > 100 && store.cache_bytes() > 0, "{overtaken}, {whole}");
+    assert!(
+        overtaken > 1_000 && whole > 100 && store.cache_bytes() > 0,
+        "{overtaken}, {whole}"
+    );
 }
 
 #[test]
@@ -98,8 +134,14 @@ fn first_pairs_continue_where_they_ended() {
         loop {
             let first = FirstPairs::read(&store.view(), &rest, max_bytes).unwrap();
             assert!(first.keys == 1 || first.encoder.remaining() <= max_bytes as u64);
-            pairs.extend(RangeResponse::decode(&first.encoder.into_vec().unwrap()[..]).unwrap().kvs);
-            let Some(last) = first.continues_after else { break };
+            pairs.extend(
+                RangeResponse::decode(&first.encoder.into_vec().unwrap()[..])
+                    .unwrap()
+                    .kvs,
+            );
+            let Some(last) = first.continues_after else {
+                break;
+            };
             rest.key = [&last[..], b"\0"].concat().into();
         }
         assert_eq!(pairs, list(&store, &all()).kvs);
@@ -118,9 +160,22 @@ fn values_that_exceed_the_memory_for_sorting_are_sorted() {
     }
     let mut expected = list(&store, &all()).kvs;
     expected.sort_by(|a, b| b.value.cmp(&a.value));
-    let sorted = RangeRequest { sort_target: SortTarget::Value.into(), sort_order: SortOrder::Descend.into(), ..all() };
+    let sorted = RangeRequest {
+        sort_target: SortTarget::Value.into(),
+        sort_order: SortOrder::Descend.into(),
+        ..all()
+    };
     for limit in [40, 100] {
-        assert!(list(&store, &RangeRequest { limit, ..sorted.clone() }).kvs == expected[..limit as usize]);
+        assert!(
+            list(
+                &store,
+                &RangeRequest {
+                    limit,
+                    ..sorted.clone()
+                }
+            )
+            .kvs == expected[..limit as usize]
+        );
     }
 }
 
@@ -128,7 +183,10 @@ fn values_that_exceed_the_memory_for_sorting_are_sorted() {
 fn a_filter_skips_the_subtrees_without_recent_changes() {
     let store = filled(9_000, 0);
     put(&store, 4_000, Vec::new());
-    let recent = RangeRequest { min_mod_revision: store.view().revision().get(), ..all() };
+    let recent = RangeRequest {
+        min_mod_revision: store.view().revision().get(),
+        ..all()
+    };
     let (found, work) = work::measure(|| list(&store, &recent));
     assert_eq!((found.kvs.len(), found.count), (1, 9_000));
     assert!(work < 500 * work::KEY, "{work}");
@@ -136,13 +194,34 @@ fn a_filter_skips_the_subtrees_without_recent_changes() {
 
 #[test]
 fn the_cache_keeps_only_what_is_read_again_and_again() {
-    let pages = (0..10).map(|page| RangeRequest { key: key(page * 100), limit: 100, ..all() });
-    let gets = (0..1_000).map(|n| RangeRequest { key: key(n), ..Default::default() });
-    for (requests, max_bytes) in [(Vec::from_iter(pages), 20_000), (Vec::from_iter(gets), 150_000)] {
+    let pages = (0..10).map(|page| RangeRequest {
+        key: key(page * 100),
+        limit: 100,
+        ..all()
+    });
+    let gets = (0..1_000).map(|n| RangeRequest {
+        key: key(n),
+        ..Default::default()
+    });
+    for (requests, max_bytes) in [
+        (Vec::from_iter(pages), 20_000),
+        (Vec::from_iter(gets), 150_000),
+    ] {
         let store = filled(1_000, 1 << 20);
-        let scan = || work::measure(|| requests.iter().for_each(|request| drop(list(&store, request)))).1;
+        let scan = || {
+            work::measure(|| {
+                requests
+                    .iter()
+                    .for_each(|request| drop(list(&store, request)))
+            })
+            .1
+        };
         let uncached = scan();
-        assert!(store.cache_bytes() < max_bytes, "a scan has left {} bytes", store.cache_bytes());
+        assert!(
+            store.cache_bytes() < max_bytes,
+            "a scan has left {} bytes",
+            store.cache_bytes()
+        );
         scan();
         assert!(scan() < uncached / 4);
         store.expire_cache();
@@ -156,5 +235,9 @@ fn the_cache_keeps_only_what_is_read_again_and_again() {
 fn the_cache_is_bounded() {
     let store = filled(2_000, 64 << 10);
     (0..3).for_each(|_| drop(list(&store, &all())));
-    assert!((32 << 10..=64 << 10).contains(&store.cache_bytes()), "{}", store.cache_bytes());
+    assert!(
+        (32 << 10..=64 << 10).contains(&store.cache_bytes()),
+        "{}",
+        store.cache_bytes()
+    );
 }

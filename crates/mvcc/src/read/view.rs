@@ -33,7 +33,9 @@ pub struct View {
 
 impl View {
     pub(crate) fn new(state: impl Into<Arc<PublishedState>>) -> View {
-        View { state: state.into() }
+        View {
+            state: state.into(),
+        }
     }
 
     pub(crate) fn state(&self) -> &Arc<PublishedState> {
@@ -54,7 +56,9 @@ impl View {
     /// Returns the revision from which all changes, and the pairs that they have replaced, are still in the engine,
     /// even if they are compacted.
     pub fn complete_from(&self) -> Revision {
-        self.state.compaction_finished.max(self.state.compaction_begun)
+        self.state
+            .compaction_finished
+            .max(self.state.compaction_begun)
     }
 
     /// Returns the position of the last applied log entry.
@@ -72,7 +76,9 @@ impl View {
     /// [records](crate::Group::put_record), and have the same newest and compacted revisions, have the same checksum.
     /// Snapshots carry it.
     pub fn checksum(&self) -> u64 {
-        self.state.sums.checksum(self.state.revision, self.state.compacted)
+        self.state
+            .sums
+            .checksum(self.state.revision, self.state.compacted)
     }
 
     /// Returns the size in bytes of all keys and values in history, including older revisions.
@@ -85,7 +91,9 @@ impl View {
     /// watches from that revision. If they counted, a store that is full could not accept writes again even after all
     /// of its keys were deleted.
     pub fn counted_bytes(&self) -> u64 {
-        self.state.logical_bytes.saturating_sub(self.state.retained_bytes)
+        self.state
+            .logical_bytes
+            .saturating_sub(self.state.retained_bytes)
     }
 
     /// Returns the number of keys.
@@ -119,7 +127,9 @@ impl View {
     /// # Errors
     /// Returns an error if the storage engine fails.
     pub fn pair_at(&self, key: &[u8], at: Revision) -> Result<Option<KeyValue>, Error> {
-        let Some(found) = self.state.index.get(key, at) else { return Ok(None) };
+        let Some(found) = self.state.index.get(key, at) else {
+            return Ok(None);
+        };
         let record = match self.is_compacted(at) {
             true => self.state.replaced_record(found.change)?,
             false => self.state.record(found.change)?,
@@ -128,7 +138,8 @@ impl View {
     }
 
     fn is_compacted(&self, revision: Revision) -> bool {
-        self.compacted().is_some_and(|compacted| revision < compacted)
+        self.compacted()
+            .is_some_and(|compacted| revision < compacted)
     }
 
     /// Returns the state of a changed key at the end of the previous revision. Like [`View::pair_at`], but equally fast
@@ -137,12 +148,16 @@ impl View {
     /// # Errors
     /// Returns an error if the storage engine fails.
     pub fn pair_before(&self, change: &Record) -> Result<Option<KeyValue>, Error> {
-        let Some(before) = change.previous.filter(|before| before.revision < change.id.revision) else {
+        let Some(before) = change
+            .previous
+            .filter(|before| before.revision < change.id.revision)
+        else {
             return self.pair_at(change.key(), change.id.revision.previous());
         };
         let record = self.state.replaced_record(before).inspect_err(|error| {
             // Compaction keeps the put that a readable change has replaced, but not a tombstone.
-            let replaces_put = change.is_delete() || change.pair().is_ok_and(|pair| pair.version > 1);
+            let replaces_put =
+                change.is_delete() || change.pair().is_ok_and(|pair| pair.version > 1);
             if replaces_put && !self.is_compacted(change.id.revision) {
                 self.state.engine.damage().raise(error);
             }
@@ -161,14 +176,25 @@ impl View {
     ///
     /// # Errors
     /// Returns an error if the storage engine fails.
-    pub fn pairs_before(&self, changes: &[&Record], max_bytes: usize) -> Result<Vec<Option<Bytes>>, Error> {
+    pub fn pairs_before(
+        &self,
+        changes: &[&Record],
+        max_bytes: usize,
+    ) -> Result<Vec<Option<Bytes>>, Error> {
         let mut pairs = vec![None; changes.len()];
         let mut positions = Vec::new();
         let mut keys = Vec::new();
         for (at, change) in changes.iter().enumerate() {
-            let Some(before) = change.previous.filter(|before| before.revision < change.id.revision) else { continue };
+            let Some(before) = change
+                .previous
+                .filter(|before| before.revision < change.id.revision)
+            else {
+                continue;
+            };
             match self.state.cache.record(before) {
-                Some(record) => pairs[at] = (!record.is_delete()).then(|| record.encoded_pair().clone()),
+                Some(record) => {
+                    pairs[at] = (!record.is_delete()).then(|| record.encoded_pair().clone())
+                }
                 None => {
                     positions.push(at);
                     keys.push(before.to_bytes());
@@ -177,12 +203,17 @@ impl View {
         }
         let mut records = 0;
         let mut bytes = 0;
-        self.state.engine.visit_many(Family::History, &keys, &mut |n, value| {
-            pairs[positions[n]] = Parts::parse(value).ok().and_then(|parts| parts.put()).map(Bytes::copy_from_slice);
-            records += 1;
-            bytes += value.len();
-            if bytes > max_bytes { 0 } else { usize::MAX }
-        })?;
+        self.state
+            .engine
+            .visit_many(Family::History, &keys, &mut |n, value| {
+                pairs[positions[n]] = Parts::parse(value)
+                    .ok()
+                    .and_then(|parts| parts.put())
+                    .map(Bytes::copy_from_slice);
+                records += 1;
+                bytes += value.len();
+                if bytes > max_bytes { 0 } else { usize::MAX }
+            })?;
         work::add(records * work::RECORD + work::of_bytes(bytes));
         Ok(pairs)
     }
@@ -223,17 +254,21 @@ impl View {
         let mut values = vec![None; ids.len()];
         let mut wanted = ids.len();
         let mut bytes = 0;
-        self.state.engine.visit_many(Family::History, &keys_of(ids), &mut |position, value| {
-            values[position] = Some(Bytes::copy_from_slice(value));
-            bytes += size_of::<Record>() + value.len();
-            if bytes > max_bytes {
-                // Values may arrive out of order, and the result must have no gaps.
-                wanted = wanted.min(position + 1);
-            }
-            wanted
-        })?;
+        self.state
+            .engine
+            .visit_many(Family::History, &keys_of(ids), &mut |position, value| {
+                values[position] = Some(Bytes::copy_from_slice(value));
+                bytes += size_of::<Record>() + value.len();
+                if bytes > max_bytes {
+                    // Values may arrive out of order, and the result must have no gaps.
+                    wanted = wanted.min(position + 1);
+                }
+                wanted
+            })?;
         let records = ids.iter().zip(values).take(wanted).map(|(id, value)| {
-            let value = self.state.signal_damage(value.ok_or_else(|| Error::missing(*id)))?;
+            let value = self
+                .state
+                .signal_damage(value.ok_or_else(|| Error::missing(*id)))?;
             decode(&*self.state.engine, *id, value)
         });
         records.collect()
@@ -260,7 +295,10 @@ impl View {
         before: ChangeId,
         cpu: Cpu,
     ) -> Result<impl Iterator<Item = Result<Record, Error>> + Send + '_, Error> {
-        let scan = self.state.engine.scan(Family::History, &from.to_bytes(), Some(&before.to_bytes()))?;
+        let scan =
+            self.state
+                .engine
+                .scan(Family::History, &from.to_bytes(), Some(&before.to_bytes()))?;
         Ok(scan.enumerate().map(move |(n, entry)| {
             if cpu == Cpu::Yield && n % RECORDS_PER_YIELD == RECORDS_PER_YIELD - 1 {
                 thread::yield_now();
@@ -284,21 +322,41 @@ mod tests {
     fn pairs_that_are_read_together_equal_single_ones() {
         let options = Options::default();
         let store = Store::open(MemoryEngine::default(), options).unwrap();
-        let put = PutRequest { key: "k".into(), value: vec![1; 100].into(), ..Default::default() };
-        let delete = DeleteRangeRequest { key: "k".into(), ..Default::default() };
+        let put = PutRequest {
+            key: "k".into(),
+            value: vec![1; 100].into(),
+            ..Default::default()
+        };
+        let delete = DeleteRangeRequest {
+            key: "k".into(),
+            ..Default::default()
+        };
         (0..2).for_each(|_| drop(store.put(put.clone()).unwrap()));
         store.delete_range(delete.clone()).unwrap();
         store.put(put.clone()).unwrap();
         store.delete_range(delete).unwrap();
 
         let view = store.view();
-        let records: Vec<_> = view.history(view.complete_from(), view.revision()).unwrap().flatten().collect();
+        let records: Vec<_> = view
+            .history(view.complete_from(), view.revision())
+            .unwrap()
+            .flatten()
+            .collect();
         let changes: Vec<_> = records.iter().collect();
-        let single = |change| view.pair_before(change).unwrap().map(|pair| pair.encode_to_vec().into());
+        let single = |change| {
+            view.pair_before(change)
+                .unwrap()
+                .map(|pair| pair.encode_to_vec().into())
+        };
         let pairs = view.pairs_before(&changes, usize::MAX).unwrap();
         assert_eq!(pairs, records.iter().map(single).collect::<Vec<_>>());
         assert_eq!(pairs.iter().flatten().count(), 3);
-        let within_limit = view.pairs_before(&changes, 50).unwrap().into_iter().flatten().count();
+        let within_limit = view
+            .pairs_before(&changes, 50)
+            .unwrap()
+            .into_iter()
+            .flatten()
+            .count();
         assert_eq!(within_limit, 1);
     }
 }

@@ -38,7 +38,10 @@ impl<R: Read> SnapshotContents<R> {
     /// # Errors
     /// The data is not a snapshot, or reading failed.
     pub fn open(reader: R) -> Result<SnapshotContents<R>, RestoreError> {
-        Ok(SnapshotContents { frames: FrameReader::open(reader, None)?, has_failed: false })
+        Ok(SnapshotContents {
+            frames: FrameReader::open(reader, None)?,
+            has_failed: false,
+        })
     }
 
     /// Returns the header of the snapshot.
@@ -104,8 +107,15 @@ pub(super) struct FrameReader<R> {
 }
 
 impl<R: Read> FrameReader<R> {
-    pub(super) fn open(reader: R, trailer: Option<Trailer>) -> Result<FrameReader<R>, RestoreError> {
-        let mut source = Source { reader, position: 0, trailer };
+    pub(super) fn open(
+        reader: R,
+        trailer: Option<Trailer>,
+    ) -> Result<FrameReader<R>, RestoreError> {
+        let mut source = Source {
+            reader,
+            position: 0,
+            trailer,
+        };
         let header = read_header(&mut source)?;
         let counts = SnapshotEnd::default();
         Ok(FrameReader {
@@ -150,7 +160,8 @@ impl<R: Read> FrameReader<R> {
             self.payload = payload;
             return Ok(());
         }
-        if SnapshotEnd::decode(payload).map_err(|_| damaged("its end is malformed"))? != self.counts {
+        if SnapshotEnd::decode(payload).map_err(|_| damaged("its end is malformed"))? != self.counts
+        {
             return Err(damaged("entries are missing"));
         }
         self.source.finish()?;
@@ -160,7 +171,9 @@ impl<R: Read> FrameReader<R> {
 
     fn check_change(&mut self, key: &[u8], value: Bytes) -> Result<Record, RestoreError> {
         let id = ChangeId::from_bytes(key).ok_or_else(|| damaged("a change without a revision"))?;
-        if self.last_change.is_some_and(|last| id <= last) || id.revision.get() > self.header.revision {
+        if self.last_change.is_some_and(|last| id <= last)
+            || id.revision.get() > self.header.revision
+        {
             return Err(damaged(format!("change {id} is out of place")));
         }
         self.last_change = Some(id);
@@ -212,11 +225,16 @@ impl<R: Read> Source<R> {
     fn finish(&mut self) -> Result<(), RestoreError> {
         let mut padding = Vec::new();
         let missing = self.position.next_multiple_of(BLOCK) - self.position;
-        self.by_ref().take(missing).read_to_end(&mut padding).map_err(read_error)?;
+        self.by_ref()
+            .take(missing)
+            .read_to_end(&mut padding)
+            .map_err(read_error)?;
         if padding.len() < missing as usize || padding.iter().any(|byte| *byte != 0) {
             return Err(damaged("its end is cut short or overwritten"));
         }
-        let Some(trailer) = self.trailer.take() else { return Ok(()) };
+        let Some(trailer) = self.trailer.take() else {
+            return Ok(());
+        };
         if self.array::<32>()? != trailer.finish() {
             return Err(damaged("its SHA-256 is another one"));
         }

@@ -39,9 +39,16 @@ impl Encoder {
     /// Begins with the header and these records of [`Family::Meta`].
     pub(super) fn new(header: &SnapshotHeader, mut records: Vec<(Vec<u8>, Vec<u8>)>) -> Encoder {
         let bytes = BytesMut::from(&encode_header(header)[..]);
-        let mut encoder = Encoder { bytes, open: None, taken: 0, counts: SnapshotEnd::default() };
+        let mut encoder = Encoder {
+            bytes,
+            open: None,
+            taken: 0,
+            counts: SnapshotEnd::default(),
+        };
         records.sort_unstable();
-        records.iter().for_each(|(key, value)| encoder.entry(Family::Meta, key, value));
+        records
+            .iter()
+            .for_each(|(key, value)| encoder.entry(Family::Meta, key, value));
         encoder.finish_frame();
         encoder
     }
@@ -89,7 +96,8 @@ impl Encoder {
         self.bytes.put_slice(&self.counts.encode_to_vec());
         self.finish_frame();
         let len = self.taken + self.bytes.len() as u64;
-        self.bytes.put_bytes(0, (len.next_multiple_of(BLOCK) - len) as usize);
+        self.bytes
+            .put_bytes(0, (len.next_multiple_of(BLOCK) - len) as usize);
     }
 
     /// Returns the number of bytes that can be taken.
@@ -133,9 +141,17 @@ pub(super) fn parse_head(head: [u8; HEAD]) -> Result<(Kind, u32), RestoreError> 
     }
 }
 
-pub(super) fn check(head: [u8; HEAD], payload: &[u8], sum: [u8; CHECKSUM]) -> Result<(), RestoreError> {
+pub(super) fn check(
+    head: [u8; HEAD],
+    payload: &[u8],
+    sum: [u8; CHECKSUM],
+) -> Result<(), RestoreError> {
     let crc = crc32c::crc32c_append(crc32c::crc32c(&head), payload);
-    if crc == u32::from_be_bytes(sum) { Ok(()) } else { Err(damaged("the checksum of a frame is wrong")) }
+    if crc == u32::from_be_bytes(sum) {
+        Ok(())
+    } else {
+        Err(damaged("the checksum of a frame is wrong"))
+    }
 }
 
 /// Takes the first entry from a payload: its family, key and value.
@@ -149,7 +165,10 @@ pub(super) fn take_entry(payload: &mut Bytes) -> Result<(Family, Bytes, Bytes), 
     let key_len = decode_varint(payload).map_err(|_| short())?;
     let value_len = decode_varint(payload).map_err(|_| short())?;
     let mut take = |len: u64| {
-        let len = usize::try_from(len).ok().filter(|len| *len <= payload.len()).ok_or_else(short)?;
+        let len = usize::try_from(len)
+            .ok()
+            .filter(|len| *len <= payload.len())
+            .ok_or_else(short)?;
         Ok::<Bytes, RestoreError>(payload.split_to(len))
     };
     Ok((family, take(key_len)?, take(value_len)?))

@@ -62,7 +62,12 @@ impl<E: Extension> Store<E> {
     ) -> Result<SnapshotReader, Error> {
         let compacted = view.compacted();
         // The snapshot omits everything that reclaiming space would delete.
-        records.extend(compacted.map(|at| (meta::COMPACTION.to_vec(), meta::encode_compaction(at, at, at))));
+        records.extend(compacted.map(|at| {
+            (
+                meta::COMPACTION.to_vec(),
+                meta::encode_compaction(at, at, at),
+            )
+        }));
         let header = SnapshotHeader {
             format: FORMAT,
             revision: view.revision().get(),
@@ -96,7 +101,10 @@ impl<E: Extension> Store<E> {
         records: Vec<(Vec<u8>, Vec<u8>)>,
     ) -> Result<SnapshotReader, Error> {
         let summary_bytes = Some(self.options.delete_summary_bytes);
-        Ok(SnapshotReader { summary_bytes, ..self.snapshot_with(server_version, view, records)? })
+        Ok(SnapshotReader {
+            summary_bytes,
+            ..self.snapshot_with(server_version, view, records)?
+        })
     }
 }
 
@@ -129,7 +137,10 @@ impl SnapshotReader {
     /// Returns an error if the storage engine fails.
     pub fn next_chunk(&mut self, max: usize) -> Result<Option<Bytes>, Error> {
         let max = max.max(1);
-        if let Some(from) = self.next.filter(|_| self.encoder.taken() > 0 && self.encoder.ready() < max) {
+        if let Some(from) = self
+            .next
+            .filter(|_| self.encoder.taken() > 0 && self.encoder.ready() < max)
+        {
             let stepped = self.step(from, max.max(STEP_BYTES));
             self.view.state().signal_damage(stepped)?;
         }
@@ -141,26 +152,35 @@ impl SnapshotReader {
         let engine = self.view.state().engine.clone();
         // Asks the engine, since reclaiming continues while the view is held.
         let finished = meta::compaction(&*engine)?.map_or(0, |compaction| compaction.finished);
-        let unreclaimed = self.view.compacted().filter(|compacted| compacted.get() > finished);
+        let unreclaimed = self
+            .view
+            .compacted()
+            .filter(|compacted| compacted.get() > finished);
         let end = ChangeId::from(self.view.revision().next());
-        self.encoder.reserve(self.unread_bytes.min(wanted as u64) as usize + 2 * FRAME_BYTES);
+        self.encoder
+            .reserve(self.unread_bytes.min(wanted as u64) as usize + 2 * FRAME_BYTES);
         let unread_bytes = self.unread_bytes;
         let mut records = 0;
         let mut done = 0;
         let mut stopped = None;
-        engine.visit(Family::History, &from.to_bytes(), Some(&end.to_bytes()), &mut |key, value| {
-            let (added, work) = work::measure(|| self.add(key, value, unreclaimed));
-            records += 1;
-            done += work;
-            if records % RECORDS_PER_YIELD == 0 {
-                thread::yield_now();
-            }
-            if added.is_ok() && done < STEP_WORK && self.encoder.ready() < wanted {
-                return ControlFlow::Continue(());
-            }
-            stopped = Some(added);
-            ControlFlow::Break(())
-        })?;
+        engine.visit(
+            Family::History,
+            &from.to_bytes(),
+            Some(&end.to_bytes()),
+            &mut |key, value| {
+                let (added, work) = work::measure(|| self.add(key, value, unreclaimed));
+                records += 1;
+                done += work;
+                if records % RECORDS_PER_YIELD == 0 {
+                    thread::yield_now();
+                }
+                if added.is_ok() && done < STEP_WORK && self.encoder.ready() < wanted {
+                    return ControlFlow::Continue(());
+                }
+                stopped = Some(added);
+                ControlFlow::Break(())
+            },
+        )?;
         self.progress.add(unread_bytes - self.unread_bytes);
         match stopped.transpose()? {
             None => self.end(),
@@ -172,13 +192,24 @@ impl SnapshotReader {
     }
 
     /// Adds an entry of history, unless reclaiming the space of the compaction at `unreclaimed` would delete it.
-    fn add(&mut self, key: &[u8], value: &[u8], unreclaimed: Option<Revision>) -> Result<(), Error> {
+    fn add(
+        &mut self,
+        key: &[u8],
+        value: &[u8],
+        unreclaimed: Option<Revision>,
+    ) -> Result<(), Error> {
         work::add_record(value.len());
         let (id, record) = Parts::of_entry(key, value)?;
-        let is_kept = unreclaimed.filter(|compacted| id.revision < *compacted).is_none_or(|compacted| {
-            let last = self.view.state().index.change_at(record.key(), compacted.previous());
-            last.is_some_and(|last| last.id == id && !last.tombstone)
-        });
+        let is_kept = unreclaimed
+            .filter(|compacted| id.revision < *compacted)
+            .is_none_or(|compacted| {
+                let last = self
+                    .view
+                    .state()
+                    .index
+                    .change_at(record.key(), compacted.previous());
+                last.is_some_and(|last| last.id == id && !last.tombstone)
+            });
         if is_kept {
             self.encoder.entry(Family::History, key, value);
             self.kept_bytes += record.logical_bytes();
@@ -194,13 +225,23 @@ impl SnapshotReader {
         if let Some(max_bytes) = self.summary_bytes {
             // The snapshot omits even the deletes whose space was not reclaimed yet.
             let compacted = view.compacted().unwrap_or_default();
-            for (key, value) in view.state().discarded.extended(view.index(), compacted, max_bytes).records() {
+            for (key, value) in view
+                .state()
+                .discarded
+                .extended(view.index(), compacted, max_bytes)
+                .records()
+            {
                 self.encoder.entry(Family::Meta, key, &value);
             }
         }
         let sums = view.state().sums;
-        let progress =
-            meta::encode_progress(view.revision(), self.kept_bytes, view.applied(), view.latest_unix_ms(), sums);
+        let progress = meta::encode_progress(
+            view.revision(),
+            self.kept_bytes,
+            view.applied(),
+            view.latest_unix_ms(),
+            sums,
+        );
         self.encoder.entry(Family::Meta, meta::PROGRESS, &progress);
         self.encoder.end();
         self.next = None;

@@ -97,8 +97,15 @@ pub fn restore_with(
     action: impl Fn(&[u8]) -> RecordAction,
 ) -> Result<Restored, RestoreError> {
     refuse_unless_empty(engine)?;
-    let mut frames = FrameReader::open(reader as &mut dyn Read, options.trailer.then(Trailer::default))?;
-    frames.log = Some(ProgressLog::new("restoring a snapshot", "bytes", frames.header.logical_bytes));
+    let mut frames = FrameReader::open(
+        reader as &mut dyn Read,
+        options.trailer.then(Trailer::default),
+    )?;
+    frames.log = Some(ProgressLog::new(
+        "restoring a snapshot",
+        "bytes",
+        frames.header.logical_bytes,
+    ));
     // Sync the marker first: loaded history may survive a crash that earlier buffered writes don't.
     let mut batch = Batch::default();
     batch.put(Family::Meta, meta::RESTORING, &[][..]);
@@ -133,7 +140,12 @@ struct Restorer<'a> {
 impl Restorer<'_> {
     fn load_history(&mut self, engine: &dyn Engine) -> Result<(), RestoreError> {
         let mut failed = None;
-        let changes = iter::from_fn(|| self.next_change().map_err(|error| failed = Some(error)).ok().flatten());
+        let changes = iter::from_fn(|| {
+            self.next_change()
+                .map_err(|error| failed = Some(error))
+                .ok()
+                .flatten()
+        });
         let loaded = engine.load_history(&mut changes.fuse());
         failed.map_or(loaded.map_err(RestoreError::from), Err)
     }
@@ -142,7 +154,10 @@ impl Restorer<'_> {
         while let Some(Entry { key, value, change }) = self.frames.next_entry()? {
             match (change, &key[..]) {
                 (Some(record), _) => {
-                    if self.progress.is_some_and(|progress| progress.history_sum == 0) {
+                    if self
+                        .progress
+                        .is_some_and(|progress| progress.history_sum == 0)
+                    {
                         self.converted.add_change(&record);
                     }
                     self.sorter.add(&record)?;
@@ -150,11 +165,19 @@ impl Restorer<'_> {
                 }
                 (None, meta::PROGRESS) => self.progress = Some(decode(value)?),
                 (None, meta::COMPACTION) => self.compaction = Some(decode(value)?),
-                (None, meta::DISCARDED | meta::DISCARDED_DELETES) => self.records.put(Family::Meta, key, value),
+                (None, meta::DISCARDED | meta::DISCARDED_DELETES) => {
+                    self.records.put(Family::Meta, key, value)
+                }
                 (None, other) => match (self.action)(other) {
-                    RecordAction::Restore if !meta::is_own(other) => self.records.put(Family::Meta, key, value),
+                    RecordAction::Restore if !meta::is_own(other) => {
+                        self.records.put(Family::Meta, key, value)
+                    }
                     RecordAction::Skip => {}
-                    _ => return Err(RestoreError::UnknownRecord(other.escape_ascii().to_string())),
+                    _ => {
+                        return Err(RestoreError::UnknownRecord(
+                            other.escape_ascii().to_string(),
+                        ));
+                    }
                 },
             }
         }
@@ -162,8 +185,20 @@ impl Restorer<'_> {
     }
 
     /// Writes the records that make the engine a valid store.
-    fn complete(self, engine: &dyn Engine, options: &RestoreOptions) -> Result<Restored, RestoreError> {
-        let Restorer { frames, records: mut batch, progress, compaction, converted, sorter, .. } = self;
+    fn complete(
+        self,
+        engine: &dyn Engine,
+        options: &RestoreOptions,
+    ) -> Result<Restored, RestoreError> {
+        let Restorer {
+            frames,
+            records: mut batch,
+            progress,
+            compaction,
+            converted,
+            sorter,
+            ..
+        } = self;
         let header = frames.header;
         let mut progress = progress.ok_or_else(|| damaged("it has no revision"))?;
         progress.history_sum = progress.history_sum.wrapping_add(converted.history);
@@ -171,17 +206,27 @@ impl Restorer<'_> {
             return Err(damaged("its revisions contradict each other"));
         }
         let bump = options.bump_revision;
-        let beyond = || RestoreError::Bump { revision: header.revision, bump };
-        progress.revision = progress.revision.checked_add_unsigned(bump).ok_or_else(beyond)?;
+        let beyond = || RestoreError::Bump {
+            revision: header.revision,
+            bump,
+        };
+        progress.revision = progress
+            .revision
+            .checked_add_unsigned(bump)
+            .ok_or_else(beyond)?;
         if let Some(LogPosition { term, index }) = options.applied {
             progress.applied_term = term;
             progress.applied_index = index;
         }
         let compaction = match options.mark_compacted {
-            true => Some(Compaction { revision: progress.revision, ..compaction.unwrap_or_default() }),
+            true => Some(Compaction {
+                revision: progress.revision,
+                ..compaction.unwrap_or_default()
+            }),
             false => compaction,
         };
-        let revision = |number| Revision::new(number).ok_or_else(|| damaged("a revision is negative"));
+        let revision =
+            |number| Revision::new(number).ok_or_else(|| damaged("a revision is negative"));
         let checkpoint = Header {
             revision: revision(progress.revision)?,
             compacted: revision(compaction.unwrap_or_default().revision)?,
@@ -202,12 +247,20 @@ impl Restorer<'_> {
         engine.write(batch, Durability::Synced)?;
         engine.flush()?;
         let applied = meta::applied(progress);
-        Ok(Restored { revision: revision(progress.revision)?, applied, header })
+        Ok(Restored {
+            revision: revision(progress.revision)?,
+            applied,
+            header,
+        })
     }
 }
 
 fn refuse_unless_empty(engine: &dyn Engine) -> Result<(), RestoreError> {
-    let is_empty = engine.scan(Family::History, &[], None)?.next().transpose()?.is_none();
+    let is_empty = engine
+        .scan(Family::History, &[], None)?
+        .next()
+        .transpose()?
+        .is_none();
     for own in meta::OWN {
         if !is_empty || engine.get(Family::Meta, own)?.is_some() {
             return Err(RestoreError::NotEmpty);

@@ -34,7 +34,12 @@ impl<F: Borrow<File>> Uncached<F> {
             #[cfg(target_os = "linux")]
             if let Ok(position) = self.file.borrow().stream_position() {
                 use rustix::fs::{Advice, fadvise};
-                let _ = fadvise(self.file.borrow(), 0, position.try_into().ok(), Advice::DontNeed);
+                let _ = fadvise(
+                    self.file.borrow(),
+                    0,
+                    position.try_into().ok(),
+                    Advice::DontNeed,
+                );
             }
         }
     }
@@ -42,13 +47,19 @@ impl<F: Borrow<File>> Uncached<F> {
 
 impl<F: Borrow<File>> Read for Uncached<F> {
     fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
-        self.file.borrow().read(buffer).inspect(|len| self.pass(*len))
+        self.file
+            .borrow()
+            .read(buffer)
+            .inspect(|len| self.pass(*len))
     }
 }
 
 impl<F: Borrow<File>> Write for Uncached<F> {
     fn write(&mut self, data: &[u8]) -> io::Result<usize> {
-        self.file.borrow().write(data).inspect(|len| self.pass(*len))
+        self.file
+            .borrow()
+            .write(data)
+            .inspect(|len| self.pass(*len))
     }
 
     fn flush(&mut self) -> io::Result<()> {

@@ -25,8 +25,14 @@ impl<W: Write> SnapshotWriter<W> {
     ///
     /// # Errors
     /// Writing failed.
-    pub fn new(out: W, header: &SnapshotHeader, mut records: Vec<(Vec<u8>, Vec<u8>)>) -> io::Result<SnapshotWriter<W>> {
-        let revision = |number| Revision::new(number).ok_or_else(|| invalid("the header has a negative revision"));
+    pub fn new(
+        out: W,
+        header: &SnapshotHeader,
+        mut records: Vec<(Vec<u8>, Vec<u8>)>,
+    ) -> io::Result<SnapshotWriter<W>> {
+        let revision = |number| {
+            Revision::new(number).ok_or_else(|| invalid("the header has a negative revision"))
+        };
         // The sums are computed when the snapshot is restored.
         let progress = meta::encode_progress(
             revision(header.revision)?,
@@ -37,12 +43,18 @@ impl<W: Write> SnapshotWriter<W> {
         );
         records.push((meta::PROGRESS.to_vec(), progress));
         if header.compacted_revision >= 0 {
-            let compaction =
-                meta::encode_compaction(revision(header.compacted_revision)?, Revision::ZERO, Revision::ZERO);
+            let compaction = meta::encode_compaction(
+                revision(header.compacted_revision)?,
+                Revision::ZERO,
+                Revision::ZERO,
+            );
             records.push((meta::COMPACTION.to_vec(), compaction));
         }
-        let mut writer =
-            SnapshotWriter { out, encoder: Encoder::new(header, records), missing_bytes: header.logical_bytes };
+        let mut writer = SnapshotWriter {
+            out,
+            encoder: Encoder::new(header, records),
+            missing_bytes: header.logical_bytes,
+        };
         writer.write()?;
         Ok(writer)
     }
@@ -53,8 +65,10 @@ impl<W: Write> SnapshotWriter<W> {
     /// Writing failed, or the records are larger than the header says.
     pub fn put(&mut self, record: &Record) -> io::Result<()> {
         let missing = self.missing_bytes.checked_sub(record.logical_bytes());
-        self.missing_bytes = missing.ok_or_else(|| invalid("the records are larger than the header says"))?;
-        self.encoder.entry(Family::History, &record.id.to_bytes(), &record.encode());
+        self.missing_bytes =
+            missing.ok_or_else(|| invalid("the records are larger than the header says"))?;
+        self.encoder
+            .entry(Family::History, &record.id.to_bytes(), &record.encode());
         self.write()
     }
 

@@ -125,12 +125,21 @@ impl Pace {
 
 impl Compactor {
     pub(crate) fn resume_at(finished: Revision, is_counted: bool) -> Compactor {
-        Compactor { finished, is_counted, held: Revision::MAX, garbage: u64::MAX, ..Compactor::default() }
+        Compactor {
+            finished,
+            is_counted,
+            held: Revision::MAX,
+            garbage: u64::MAX,
+            ..Compactor::default()
+        }
     }
 
     /// Continues with the compactor of other content of the store. Held history remains held.
     pub(crate) fn replace(&mut self, other: Compactor) {
-        *self = Compactor { held: self.held, ..other };
+        *self = Compactor {
+            held: self.held,
+            ..other
+        };
     }
 }
 
@@ -167,7 +176,10 @@ impl<E: Extension> Store<E> {
             let finished = compactor.finished;
             return self.finish_compaction(&mut compactor, &view, finished);
         };
-        let start = ChangeId { revision: compactor.finished, sub: 0 };
+        let start = ChangeId {
+            revision: compactor.finished,
+            sub: 0,
+        };
         let (target, from) = *compactor.current.get_or_insert((compacted, start));
         // Check after choosing the target. In the other order, a compaction that arrived in between would be reclaimed
         // while views from before it still read its records.
@@ -187,9 +199,16 @@ impl<E: Extension> Store<E> {
             self.summarize_deletes(&view, target)?;
         }
         let end = ChangeId::from(target.min(compactor.held)).max(from);
-        let mut pace =
-            compactor.pace.unwrap_or(Pace { begun_at: self.history_cost(), revision: view.revision(), scanned: 0 });
-        let cpu = if pace.yields(self.history_cost()) { Cpu::Yield } else { Cpu::Keep };
+        let mut pace = compactor.pace.unwrap_or(Pace {
+            begun_at: self.history_cost(),
+            revision: view.revision(),
+            scanned: 0,
+        });
+        let cpu = if pace.yields(self.history_cost()) {
+            Cpu::Yield
+        } else {
+            Cpu::Keep
+        };
         let records = some_records(view.scan(from, end, cpu)?, max_records.max(1))?;
         let Some(last) = records.last() else {
             if compactor.held < target {
@@ -202,8 +221,14 @@ impl<E: Extension> Store<E> {
         // A failed step drops the sizes: when it is repeated, some of these records are already gone.
         let mut scanned = mem::take(&mut compactor.scanned);
         // Tombstones are left out, since they may be deleted before their successor is scanned.
-        records.iter().filter(|record| !record.is_delete()).for_each(|put| scanned.push(put.id, put.logical_bytes()));
-        let cost = replay_cost(records.len() as u64, records.iter().map(Record::logical_bytes).sum());
+        records
+            .iter()
+            .filter(|record| !record.is_delete())
+            .for_each(|put| scanned.push(put.id, put.logical_bytes()));
+        let cost = replay_cost(
+            records.len() as u64,
+            records.iter().map(Record::logical_bytes).sum(),
+        );
         pace.scanned += cost;
         let lead = if cpu == Cpu::Yield {
             CompactionLead::Ahead
@@ -211,12 +236,16 @@ impl<E: Extension> Store<E> {
             CompactionLead::Behind
         } else {
             CompactionLead::Overtaken {
-                revisions: cost.div_ceil(pace.cost_per_revision(self.history_cost(), view.revision())),
+                revisions: cost
+                    .div_ceil(pace.cost_per_revision(self.history_cost(), view.revision())),
             }
         };
         let sizes = replaced_sizes(&view, &records, &scanned, cpu)?;
         let mut deleted = 0;
-        for (records, sizes) in records.chunks(DELETED_AT_ONCE).zip(sizes.chunks(DELETED_AT_ONCE)) {
+        for (records, sizes) in records
+            .chunks(DELETED_AT_ONCE)
+            .zip(sizes.chunks(DELETED_AT_ONCE))
+        {
             if cpu == Cpu::Yield {
                 thread::yield_now();
             }
@@ -224,7 +253,9 @@ impl<E: Extension> Store<E> {
             // The engine inserts neighbours faster.
             obsolete.sort_unstable();
             // The first put of a key leaves nothing to remove from the index.
-            let replacing = records.iter().filter(|record| record.previous.is_some() || record.is_delete());
+            let replacing = records
+                .iter()
+                .filter(|record| record.previous.is_some() || record.is_delete());
             let mut keys: Vec<_> = replacing.map(Record::key_bytes).collect();
             // Looks up each key only once, since this is expensive for a key with many versions.
             keys.sort_unstable();
@@ -236,13 +267,19 @@ impl<E: Extension> Store<E> {
             failpoints::AFTER_COMPACTION_STEP.hit();
             obsolete.iter().for_each(|(id, _)| scanned.remove(*id));
             deleted += obsolete.len();
-            compactor.garbage = compactor.garbage.saturating_add(obsolete.iter().map(|(_, bytes)| bytes).sum());
+            compactor.garbage = compactor
+                .garbage
+                .saturating_add(obsolete.iter().map(|(_, bytes)| bytes).sum());
         }
         // Advance only after all deletions. A failed step is repeated, since no later pass scans these records.
         compactor.current = Some((target, next));
         compactor.scanned = scanned;
         compactor.pace = Some(pace);
-        Ok(CompactionStep::Worked { scanned: records.len(), deleted, lead })
+        Ok(CompactionStep::Worked {
+            scanned: records.len(),
+            deleted,
+            lead,
+        })
     }
 
     /// Keeps the changes from revision `from` on, and the pairs that they have replaced, even if they are compacted.
@@ -258,11 +295,22 @@ impl<E: Extension> Store<E> {
         view: &View,
         target: Revision,
     ) -> Result<CompactionStep, Error> {
-        let counted = compactor.retained.take().filter(|counted| counted.next.revision == target);
-        let retained = counted.unwrap_or(Retained::new(target)).count(view, &compactor.scanned, RETAINED_PER_STEP)?;
+        let counted = compactor
+            .retained
+            .take()
+            .filter(|counted| counted.next.revision == target);
+        let retained = counted.unwrap_or(Retained::new(target)).count(
+            view,
+            &compactor.scanned,
+            RETAINED_PER_STEP,
+        )?;
         if !retained.is_all {
             compactor.retained = Some(retained);
-            return Ok(CompactionStep::Worked { scanned: RETAINED_PER_STEP, deleted: 0, lead: CompactionLead::Ahead });
+            return Ok(CompactionStep::Worked {
+                scanned: RETAINED_PER_STEP,
+                deleted: 0,
+                lead: CompactionLead::Ahead,
+            });
         }
         // A restart resumes at the finished revision, so this record comes after the last deletion. It needs no sync:
         // it can't survive a crash without the batches before it.
@@ -292,7 +340,9 @@ impl<E: Extension> Store<E> {
         let limit = (view.logical_bytes() / 2).max(MIN_GARBAGE);
         if compactor.garbage > limit {
             // The result is too high if records name long users. What was deleted keeps that from causing rewrites.
-            let measured = engine.uncompressed_history_bytes()?.saturating_sub(view.logical_bytes());
+            let measured = engine
+                .uncompressed_history_bytes()?
+                .saturating_sub(view.logical_bytes());
             compactor.garbage = compactor.garbage.min(measured);
         }
         if compactor.garbage <= limit {
@@ -303,7 +353,9 @@ impl<E: Extension> Store<E> {
         let end = ChangeId::from(view.compacted().unwrap_or_default()).to_bytes();
         // The view would keep a copy of the index, and later compactions would wait for it.
         drop((compactor, view));
-        Ok(engine.reclaim(Family::History, Some(&end)).inspect_err(|_| self.compactor.lock().garbage = u64::MAX)?)
+        Ok(engine
+            .reclaim(Family::History, Some(&end))
+            .inspect_err(|_| self.compactor.lock().garbage = u64::MAX)?)
     }
 
     /// Reclaims all space of compacted history, for programs without a background task. Returns only after all
@@ -341,17 +393,29 @@ pub(crate) struct Retained {
 impl Retained {
     /// Starts to count at the first change of a revision.
     pub(crate) fn new(at: Revision) -> Retained {
-        Retained { bytes: 0, is_all: false, next: at.into() }
+        Retained {
+            bytes: 0,
+            is_all: false,
+            next: at.into(),
+        }
     }
 
     /// Counts about `most` more changes.
-    pub(super) fn count(mut self, view: &View, scanned: &ScannedSizes, most: usize) -> Result<Retained, Error> {
+    pub(super) fn count(
+        mut self,
+        view: &View,
+        scanned: &ScannedSizes,
+        most: usize,
+    ) -> Result<Retained, Error> {
         let mut records = view.records_between(self.next, self.next.revision.next().into())?;
         let mut seen = 0;
         loop {
             let some = some_records(records.by_ref(), RETAINED_AT_ONCE)?;
             let Some(last) = some.last().filter(|_| seen < most) else {
-                return Ok(Retained { is_all: some.is_empty(), ..self });
+                return Ok(Retained {
+                    is_all: some.is_empty(),
+                    ..self
+                });
             };
             let sizes = replaced_sizes(view, &some, scanned, Cpu::Yield)?;
             self.bytes += obsolete(&some, &sizes).map(|(_, bytes)| bytes).sum::<u64>();
@@ -362,11 +426,16 @@ impl Retained {
 }
 
 /// Returns up to `most` of the next records; fewer if they are large.
-fn some_records(mut records: impl Iterator<Item = Result<Record, Error>>, most: usize) -> Result<Vec<Record>, Error> {
+fn some_records(
+    mut records: impl Iterator<Item = Result<Record, Error>>,
+    most: usize,
+) -> Result<Vec<Record>, Error> {
     let mut some = Vec::new();
     let mut bytes = 0;
     while some.len() < most && bytes < STEP_BYTES {
-        let Some(record) = records.next().transpose()? else { break };
+        let Some(record) = records.next().transpose()? else {
+            break;
+        };
         bytes += record.encoded_pair().len();
         some.push(record);
     }
@@ -381,11 +450,17 @@ fn replaced_sizes(
     scanned: &ScannedSizes,
     cpu: Cpu,
 ) -> Result<Vec<Option<u64>>, Error> {
-    let is_own_tombstone = |id| records.binary_search_by_key(&id, |r| r.id).is_ok_and(|at| records[at].is_delete());
+    let is_own_tombstone = |id| {
+        records
+            .binary_search_by_key(&id, |r| r.id)
+            .is_ok_and(|at| records[at].is_delete())
+    };
     let mut sizes = vec![None; records.len()];
     let mut unknown = Vec::new();
     for (at, record) in records.iter().enumerate() {
-        let Some(id) = record.previous.filter(|id| !is_own_tombstone(*id)) else { continue };
+        let Some(id) = record.previous.filter(|id| !is_own_tombstone(*id)) else {
+            continue;
+        };
         sizes[at] = scanned.get(id);
         if sizes[at].is_none() {
             unknown.push((at, id));
@@ -407,14 +482,25 @@ fn replaced_sizes(
         }
         usize::MAX
     })?;
-    view.state().signal_damage(unreadable.map_or(Ok(sizes), Err))
+    view.state()
+        .signal_damage(unreadable.map_or(Ok(sizes), Err))
 }
 
 /// Iterates over the changes that the records make obsolete, with their sizes: what they have replaced, and tombstones.
-fn obsolete(records: &[Record], replaced_sizes: &[Option<u64>]) -> impl Iterator<Item = (ChangeId, u64)> {
-    records.iter().zip(replaced_sizes).flat_map(|(record, size)| {
-        record.previous.zip(*size).into_iter().chain(record.is_delete().then(|| (record.id, record.logical_bytes())))
-    })
+fn obsolete(
+    records: &[Record],
+    replaced_sizes: &[Option<u64>],
+) -> impl Iterator<Item = (ChangeId, u64)> {
+    records
+        .iter()
+        .zip(replaced_sizes)
+        .flat_map(|(record, size)| {
+            record.previous.zip(*size).into_iter().chain(
+                record
+                    .is_delete()
+                    .then(|| (record.id, record.logical_bytes())),
+            )
+        })
 }
 
 #[cfg(test)]
@@ -427,9 +513,22 @@ mod tests {
     #[test]
     fn reclaiming_yields_only_while_it_is_well_ahead_of_writes() {
         let store = Store::open(MemoryEngine::default(), Default::default()).unwrap();
-        let put =
-            |times| (0..times).for_each(|_| drop(store.put(PutRequest { key: "k".into(), ..Default::default() })));
-        let yields = || store.compactor.lock().pace.unwrap().yields(store.history_cost());
+        let put = |times| {
+            (0..times).for_each(|_| {
+                drop(store.put(PutRequest {
+                    key: "k".into(),
+                    ..Default::default()
+                }))
+            })
+        };
+        let yields = || {
+            store
+                .compactor
+                .lock()
+                .pace
+                .unwrap()
+                .yields(store.history_cost())
+        };
         put(100);
         store.compact(store.view().revision()).unwrap();
         store.compact_step(10).unwrap();
@@ -446,16 +545,29 @@ mod tests {
         };
         assert_eq!(lead(), CompactionLead::Behind);
         store.compact(store.view().revision()).unwrap();
-        assert!(matches!(lead(), CompactionLead::Overtaken { revisions: 10..=11 }));
+        assert!(matches!(
+            lead(),
+            CompactionLead::Overtaken { revisions: 10..=11 }
+        ));
         store.finish_compactions().unwrap();
-        assert!(store.compactor.lock().pace.is_none(), "writes between two compactions don't count");
+        assert!(
+            store.compactor.lock().pace.is_none(),
+            "writes between two compactions don't count"
+        );
     }
 
     #[test]
     fn scanned_records_are_deleted_without_reading_them_again() {
         let disk = Disk::new();
         let store = Store::open(MemoryEngine::open(&disk).unwrap(), Default::default()).unwrap();
-        let put = || store.put(PutRequest { key: "k".into(), ..Default::default() }).unwrap();
+        let put = || {
+            store
+                .put(PutRequest {
+                    key: "k".into(),
+                    ..Default::default()
+                })
+                .unwrap()
+        };
         let compact = || {
             store.compact(store.view().revision()).unwrap();
             store.finish_compactions().unwrap();
@@ -463,7 +575,12 @@ mod tests {
         put();
         let first = ChangeId::from(store.view().revision());
         let bytes = store.view().logical_bytes();
-        store.put(PutRequest { key: "l".into(), ..Default::default() }).unwrap();
+        store
+            .put(PutRequest {
+                key: "l".into(),
+                ..Default::default()
+            })
+            .unwrap();
         compact();
         disk.damage(Family::History, &first.to_bytes());
         // The first compaction only counts the record as retained, and the second one deletes it.

@@ -56,14 +56,16 @@ impl<E: Extension> Store<E> {
         // A restart then spends about as long on history as on the checkpoint, and checkpoints remain a small part of
         // what is written to disk.
         let due = MIN_COST.max(replay_cost(keys / 4, 0)).max(4 * last.bytes);
-        let is_missing = self.index_checkpoint().is_none() && replay_cost(keys, view.logical_bytes()) >= MIN_COST;
+        let is_missing = self.index_checkpoint().is_none()
+            && replay_cost(keys, view.logical_bytes()) >= MIN_COST;
         is_missing || self.history_cost().saturating_sub(last.cost) >= due
     }
 
     /// Returns the revision of the checkpoint that would be used when opening the store.
     pub fn index_checkpoint(&self) -> Option<Revision> {
         let last = *self.checkpoint.lock();
-        last.revision.filter(|at| is_usable(*at, self.view().complete_from()))
+        last.revision
+            .filter(|at| is_usable(*at, self.view().complete_from()))
     }
 
     /// Writes a checkpoint of the current index. Opening the store then reads only the checkpoint and later changes.
@@ -75,7 +77,10 @@ impl<E: Extension> Store<E> {
 
     /// Returns whether reclaiming the space of a compaction would make the checkpoint useless.
     pub(crate) fn outdates_checkpoint(&self, compacted: Revision) -> bool {
-        self.checkpoint.lock().revision.is_some_and(|at| !is_usable(at, compacted))
+        self.checkpoint
+            .lock()
+            .revision
+            .is_some_and(|at| !is_usable(at, compacted))
     }
 
     /// Replaces a checkpoint that a compaction [outdates](Store::outdates_checkpoint), or else gives it up.
@@ -98,7 +103,11 @@ impl<E: Extension> Store<E> {
         let revision = state.revision;
         let attachments = state.attachments.clone();
         let compacted = state.compacted.unwrap_or_default();
-        let header = Header { revision, compacted, history_sum: state.sums.history };
+        let header = Header {
+            revision,
+            compacted,
+            history_sum: state.sums.history,
+        };
         // The view would keep the old copy of every node that changes meanwhile.
         let mut index = Some(state.index.clone());
         drop(view);
@@ -108,13 +117,19 @@ impl<E: Extension> Store<E> {
         }
         let mut bytes = 0;
         engine.save_blob(NAME, &mut |out| {
-            let index = index.take().ok_or_else(|| io::Error::other("the index was written already"))?;
+            let index = index
+                .take()
+                .ok_or_else(|| io::Error::other("the index was written already"))?;
             write(header, index, &attachments, out).map(|written| bytes = written)
         })?;
         let mut last = self.checkpoint.lock();
         // If the store was replaced meanwhile, the checkpoint belongs to the old engine.
         if Arc::ptr_eq(&engine, &self.engine()) {
-            *last = LastCheckpoint { revision: Some(revision), cost, bytes };
+            *last = LastCheckpoint {
+                revision: Some(revision),
+                cost,
+                bytes,
+            };
         }
         Ok(())
     }
@@ -137,7 +152,12 @@ pub(crate) struct Header {
 impl Header {
     fn write(self, keys: u64, out: &mut dyn Write) -> io::Result<()> {
         let mut block = Vec::new();
-        for n in [self.revision.get() as u64, keys, self.compacted.get() as u64, self.history_sum] {
+        for n in [
+            self.revision.get() as u64,
+            keys,
+            self.compacted.get() as u64,
+            self.history_sum,
+        ] {
             encode_varint(n, &mut block);
         }
         out.write_all(MAGIC)?;
@@ -146,17 +166,27 @@ impl Header {
 }
 
 /// Writes a checkpoint for a store that isn't open. The sorter must have all of its history.
-pub(crate) fn save_sorted(engine: &dyn Engine, sorter: Sorter, header: Header) -> Result<(), Error> {
+pub(crate) fn save_sorted(
+    engine: &dyn Engine,
+    sorter: Sorter,
+    header: Header,
+) -> Result<(), Error> {
     let (mut run, _) = merged(sorter.finish())?;
     Ok(engine.save_blob(NAME, &mut |out| {
         header.write(run.keys, out)?;
-        run.blocks.try_for_each(|block| write_block(out, &block.map_err(io::Error::other)?))?;
+        run.blocks
+            .try_for_each(|block| write_block(out, &block.map_err(io::Error::other)?))?;
         write_block(out, &[])
     })?)
 }
 
 /// Returns the size of the keys' blocks in bytes.
-fn write(header: Header, index: IndexView, attachments: &Attachments, out: &mut dyn Write) -> io::Result<u64> {
+fn write(
+    header: Header,
+    index: IndexView,
+    attachments: &Attachments,
+    out: &mut dyn Write,
+) -> io::Result<u64> {
     header.write(index.keys(), out)?;
     let mut encoder = Encoder::default();
     let mut changes = Vec::new();
@@ -168,8 +198,12 @@ fn write(header: Header, index: IndexView, attachments: &Attachments, out: &mut 
     index.drain(&mut |entry| {
         changes.clear();
         changes.extend(entry.changes());
-        let live = entry.generation().map(|generation| (generation, attachments.lease_of(entry.key())));
-        encoder.push(entry.key(), &changes, live).map_or(Ok(()), &mut write_keys)
+        let live = entry
+            .generation()
+            .map(|generation| (generation, attachments.lease_of(entry.key())));
+        encoder
+            .push(entry.key(), &changes, live)
+            .map_or(Ok(()), &mut write_keys)
     })?;
     encoder.finish().map_or(Ok(()), write_keys)?;
     write_block(out, &[])?;
@@ -177,7 +211,8 @@ fn write(header: Header, index: IndexView, attachments: &Attachments, out: &mut 
 }
 
 fn write_block(out: &mut dyn Write, block: &[u8]) -> io::Result<()> {
-    let len = u32::try_from(block.len()).map_err(|_| io::Error::other("a block of the index is too long"))?;
+    let len = u32::try_from(block.len())
+        .map_err(|_| io::Error::other("a block of the index is too long"))?;
     out.write_all(&len.to_be_bytes())?;
     out.write_all(&crc32c::crc32c(block).to_be_bytes())?;
     out.write_all(block)
@@ -241,7 +276,14 @@ pub(crate) fn read(
         Ok(block) => (!block.is_empty()).then_some(Ok(block)),
         Err(_) => Some(Err(Malformed)),
     };
-    Ok(Checkpoint { revision: at, history_sum, run: Run { blocks: Box::new(std::iter::from_fn(next)), keys } })
+    Ok(Checkpoint {
+        revision: at,
+        history_sum,
+        run: Run {
+            blocks: Box::new(std::iter::from_fn(next)),
+            keys,
+        },
+    })
 }
 
 fn read_block(blob: &mut dyn Read) -> Result<Vec<u8>, Unusable> {

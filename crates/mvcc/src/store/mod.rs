@@ -29,7 +29,10 @@ use crate::read::state::{Epoch, PublishedState};
 use crate::store::compaction::Compactor;
 use crate::store::index_checkpoint::{LastCheckpoint, replay_cost};
 use crate::store::observer::LargeDeleteKeys;
-use crate::{Commit, Error, Extension, Group, Observer, Options, Published, Responses, View, check, failpoints, meta};
+use crate::{
+    Commit, Error, Extension, Group, Observer, Options, Published, Responses, View, check,
+    failpoints, meta,
+};
 
 /// Room for the record of the progress in a batch, in bytes.
 const PROGRESS_BYTES: usize = 96;
@@ -69,13 +72,19 @@ struct Writer {
 
 impl Writer {
     fn new(index: KeyIndex) -> Writer {
-        Writer { index, retired: Vec::new(), failed: None, is_unfinished: false }
+        Writer {
+            index,
+            retired: Vec::new(),
+            failed: None,
+            is_unfinished: false,
+        }
     }
 
     /// Refuses all writes after a failed one. Only a buffered write without disk space may be retried: if the engine
     /// can't recover, the retry fails with another error.
     fn fail(&mut self, error: EngineError, durability: Durability) -> Error {
-        let is_transient = durability == Durability::Buffered && matches!(error, EngineError::Full(_));
+        let is_transient =
+            durability == Durability::Buffered && matches!(error, EngineError::Full(_));
         let error = Error::from(error);
         if !is_transient {
             self.failed = Some(error.clone());
@@ -101,7 +110,10 @@ impl Drop for ResponseGuard<'_> {
     fn drop(&mut self) {
         // Release the lock before calling observers, so that the next group need not wait.
         let observers = self.0.lock().clone();
-        observers.iter().filter_map(Weak::upgrade).for_each(|observer| observer.responded());
+        observers
+            .iter()
+            .filter_map(Weak::upgrade)
+            .for_each(|observer| observer.responded());
     }
 }
 
@@ -132,7 +144,9 @@ where
             Err(Error::Refused(error)) => Err(error),
             Err(error) => return Err(error),
         };
-        self.response.set(response).map_err(|_| Error::bug("a write was evaluated twice"))
+        self.response
+            .set(response)
+            .map_err(|_| Error::bug("a write was evaluated twice"))
     }
 
     fn finish(&self, committed: &Result<(), Error>) {
@@ -200,7 +214,10 @@ impl<E: Extension> Store<E> {
     }
 
     fn publish(&self, state: PublishedState, extension: E) {
-        self.published.store(Arc::new(Published { view: View::new(state), extension }));
+        self.published.store(Arc::new(Published {
+            view: View::new(state),
+            extension,
+        }));
     }
 
     /// Registers an observer for all following groups, until it is dropped. Returns the state just before the first
@@ -213,7 +230,10 @@ impl<E: Extension> Store<E> {
 
     /// Like [`Store::observe`], for an observer that must know that state before its first group. Writes wait for
     /// `create`, so it must not write to the store.
-    pub fn observe_with<O: Observer + 'static>(&self, create: impl FnOnce(View) -> Arc<O>) -> Arc<O> {
+    pub fn observe_with<O: Observer + 'static>(
+        &self,
+        create: impl FnOnce(View) -> Arc<O>,
+    ) -> Arc<O> {
         let _no_group_between = self.writer();
         let observer = create(self.view());
         self.add_observer(&observer);
@@ -231,7 +251,9 @@ impl<E: Extension> Store<E> {
     /// not block or use the store. Replaces an earlier listener.
     pub fn on_damage(&self, listener: impl Fn(&Error) + Send + Sync + 'static) {
         let _no_replacement_between = self.writer();
-        self.engine().damage().set_listener(Some(Arc::new(listener)));
+        self.engine()
+            .damage()
+            .set_listener(Some(Arc::new(listener)));
     }
 
     /// Evaluates a group of writes and commits them: in a single batch with a single sync (if the store is responsible
@@ -254,7 +276,10 @@ impl<E: Extension> Store<E> {
     ///
     /// # Errors
     /// Returns the error of `evaluate`, or an error of the storage engine. The group then has no visible effect.
-    pub fn write<T>(&self, evaluate: impl FnOnce(&mut Group<'_, E>) -> Result<T, Error>) -> Result<T, Error> {
+    pub fn write<T>(
+        &self,
+        evaluate: impl FnOnce(&mut Group<'_, E>) -> Result<T, Error>,
+    ) -> Result<T, Error> {
         self.write_locked(&mut self.writer(), evaluate)
     }
 
@@ -282,16 +307,23 @@ impl<E: Extension> Store<E> {
             unfinished::roll_back(&*base.engine)?;
         }
         // Work on a copy, which is free. If the group fails or panics, the index remains unchanged.
-        let mut group =
-            Group::new(base, published.extension.clone(), writer.index.clone(), self.options.tombstone_bytes);
+        let mut group = Group::new(
+            base,
+            published.extension.clone(),
+            writer.index.clone(),
+            self.options.tombstone_bytes,
+        );
         let evaluated = evaluate(&mut group)?;
         if group.is_incomplete {
-            return Err(Error::bug("a group was to be committed although one of its writes had failed"));
+            return Err(Error::bug(
+                "a group was to be committed although one of its writes had failed",
+            ));
         }
         group.sum_up();
         // Set before the commit, which may fail after it has written some of the tombstones.
         writer.is_unfinished = !group.large_deletes.is_empty();
-        self.commit(&mut group, base).map_err(|error| writer.fail(error, self.options.durability))?;
+        self.commit(&mut group, base)
+            .map_err(|error| writer.fail(error, self.options.durability))?;
         writer.is_unfinished = false;
         // Publish only what was written. Readers fetch the records that the index names from the engine, and a watcher
         // can't take back the event of a write that has failed.
@@ -312,10 +344,16 @@ impl<E: Extension> Store<E> {
         // the revision never survives without all of its changes.
         if !group.large_deletes.is_empty() {
             let batch_bytes = self.options.tombstone_bytes / unfinished::BATCHES;
-            unfinished::write(&*base.engine, &group.large_deletes, &group.index, batch_bytes)?;
+            unfinished::write(
+                &*base.engine,
+                &group.large_deletes,
+                &group.index,
+                batch_bytes,
+            )?;
             group.batch.delete(Family::Meta, meta::UNFINISHED);
         }
-        base.engine.write(batch_of(group, base), self.options.durability)?;
+        base.engine
+            .write(batch_of(group, base), self.options.durability)?;
         if is_compaction {
             failpoints::AFTER_COMPACTION_COMMIT.hit();
         }
@@ -334,9 +372,23 @@ impl<E: Extension> Store<E> {
         } else {
             base.epoch.clone()
         };
-        let tombstones: u64 = group.large_deletes.iter().map(|delete| u64::from(delete.len)).sum();
-        let Group { extension, applied, index, attachments, revision, compacted, logical_bytes, records, sums, .. } =
-            group;
+        let tombstones: u64 = group
+            .large_deletes
+            .iter()
+            .map(|delete| u64::from(delete.len))
+            .sum();
+        let Group {
+            extension,
+            applied,
+            index,
+            attachments,
+            revision,
+            compacted,
+            logical_bytes,
+            records,
+            sums,
+            ..
+        } = group;
         base.cache.update(&records);
         let state = PublishedState {
             engine: base.engine.clone(),
@@ -358,12 +410,19 @@ impl<E: Extension> Store<E> {
         };
         self.publish(state, extension);
         writer.index = index;
-        let cost = replay_cost(records.len() as u64 + tombstones, logical_bytes.saturating_sub(base.logical_bytes));
+        let cost = replay_cost(
+            records.len() as u64 + tombstones,
+            logical_bytes.saturating_sub(base.logical_bytes),
+        );
         self.history_cost.fetch_add(cost, Ordering::Relaxed);
         // Notify after publishing: a watcher that learns of a revision reads it from the store's current view. The
         // writer is still locked, which keeps the commits in order.
         if revision != base.revision || compacting {
-            let large_deletes = group.large_deletes.into_iter().map(|delete| LargeDeleteKeys(delete.keys)).collect();
+            let large_deletes = group
+                .large_deletes
+                .into_iter()
+                .map(|delete| LargeDeleteKeys(delete.keys))
+                .collect();
             self.notify(&Commit {
                 records: records.into(),
                 revision,
@@ -386,7 +445,11 @@ impl<E: Extension> Store<E> {
         }
         if is_any_gone {
             let mut observers = self.observers.lock();
-            *observers = observers.iter().filter(|observer| observer.strong_count() > 0).cloned().collect();
+            *observers = observers
+                .iter()
+                .filter(|observer| observer.strong_count() > 0)
+                .cloned()
+                .collect();
         }
     }
 
@@ -397,7 +460,10 @@ impl<E: Extension> Store<E> {
     /// Returns an error if the storage engine fails.
     pub fn change_extension(&self, change: impl FnOnce(&mut E, &mut Batch)) -> Result<(), Error> {
         let _no_group_between = self.writer();
-        let Published { view, mut extension } = Published::clone(&self.published());
+        let Published {
+            view,
+            mut extension,
+        } = Published::clone(&self.published());
         let mut batch = Batch::default();
         change(&mut extension, &mut batch);
         let state = view.state();
@@ -449,7 +515,10 @@ impl<E: Extension> Store<E> {
             large_deletes: Vec::new(),
         };
         // Damage of the old content no longer matters.
-        view.state().engine.damage().set_listener(self.engine().damage().set_listener(None));
+        view.state()
+            .engine
+            .damage()
+            .set_listener(self.engine().damage().set_listener(None));
         self.published.store(Arc::new(opened.published));
         self.notify(&commit);
         Ok(())
@@ -467,7 +536,11 @@ impl Store {
             group.begin(time_unix_ms, Responses::Awaited);
             write(group)
         };
-        let own = Arc::new(SingleWrite { evaluate, response: OnceLock::new(), committed: OnceLock::new() });
+        let own = Arc::new(SingleWrite {
+            evaluate,
+            response: OnceLock::new(),
+            committed: OnceLock::new(),
+        });
         self.queue.lock().push(own.clone());
         // Declared before the lock, so that observers do their less urgent work after it is released.
         let _responding = ResponseGuard::new(self);
@@ -475,7 +548,8 @@ impl Store {
         let mut writer = self.writer();
         if own.committed.get().is_none() {
             let queued = mem::take(&mut *self.queue.lock());
-            let evaluate = |group: &mut Group<'_>| queued.iter().try_for_each(|write| write.evaluate(group));
+            let evaluate =
+                |group: &mut Group<'_>| queued.iter().try_for_each(|write| write.evaluate(group));
             let committed = self.write_locked(&mut writer, evaluate);
             // Before unlocking: the other callers look for their result as soon as they get the lock.
             queued.iter().for_each(|write| write.finish(&committed));
@@ -485,7 +559,9 @@ impl Store {
             (Some(Err(error)), _) => Err(error.clone()),
             (Some(Ok(())), Some(response)) => Ok(response.clone()?),
             // The thread that had taken this write from the queue has panicked.
-            _ => Err(Error::Bug { detail: "another write of the same group has panicked".to_owned() }),
+            _ => Err(Error::Bug {
+                detail: "another write of the same group has panicked".to_owned(),
+            }),
         }
     }
 
@@ -505,7 +581,8 @@ impl Store {
     /// Fails if the key is empty, or if the storage engine fails.
     pub fn delete_range(&self, request: DeleteRangeRequest) -> Result<DeleteRangeResponse, Error> {
         check::delete_range(&request)?;
-        self.execute(move |group| group.delete_range(&request))?.read()
+        self.execute(move |group| group.delete_range(&request))?
+            .read()
     }
 
     /// Runs a transaction.
@@ -530,13 +607,23 @@ impl Store {
 /// Creates the batch that persists a group.
 fn batch_of<E>(group: &mut Group<'_, E>, base: &PublishedState) -> Batch {
     let mut batch = mem::take(&mut group.batch);
-    let bytes: usize = group.records.iter().map(|record| size_of::<[u8; 12]>() + record.max_encoded_len()).sum();
+    let bytes: usize = group
+        .records
+        .iter()
+        .map(|record| size_of::<[u8; 12]>() + record.max_encoded_len())
+        .sum();
     batch.reserve(group.records.len() + 1, bytes + PROGRESS_BYTES);
     for record in &group.records {
-        batch.put_with(Family::History, &record.id.to_bytes(), &|out| record.encode_to(out));
+        batch.put_with(Family::History, &record.id.to_bytes(), &|out| {
+            record.encode_to(out)
+        });
     }
-    if let Some(compacted) = group.compacted.filter(|_| group.compacted != base.compacted) {
-        let compaction = meta::encode_compaction(compacted, base.compaction_finished, base.compaction_begun);
+    if let Some(compacted) = group
+        .compacted
+        .filter(|_| group.compacted != base.compacted)
+    {
+        let compaction =
+            meta::encode_compaction(compacted, base.compaction_finished, base.compaction_begun);
         batch.put(Family::Meta, meta::COMPACTION, compaction);
     }
     // A compacted store without this record would know nothing of its past.
@@ -546,8 +633,13 @@ fn batch_of<E>(group: &mut Group<'_, E>, base: &PublishedState) -> Batch {
     }
     // The log position shares the batch of the changes. Otherwise a crash between the two would make the log repeat or
     // skip entries.
-    let progress =
-        meta::encode_progress(group.revision, group.logical_bytes, group.applied, group.latest_unix_ms, group.sums);
+    let progress = meta::encode_progress(
+        group.revision,
+        group.logical_bytes,
+        group.applied,
+        group.latest_unix_ms,
+        group.sums,
+    );
     batch.put(Family::Meta, meta::PROGRESS, progress);
     batch
 }

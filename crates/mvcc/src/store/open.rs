@@ -42,20 +42,30 @@ pub(crate) fn load<E: Extension>(
     }
     // Before building the index, which takes changes beyond the store's revision for damage.
     super::unfinished::roll_back(&*engine)?;
-    let progress =
-        meta::progress(&*engine)?.unwrap_or(Progress { revision: Revision::FIRST.get(), ..Progress::default() });
+    let progress = meta::progress(&*engine)?.unwrap_or(Progress {
+        revision: Revision::FIRST.get(),
+        ..Progress::default()
+    });
     let stored = meta::compaction(&*engine)?;
     let last = stored.unwrap_or_default();
-    let checked =
-        |number, what| Revision::new(number).ok_or_else(|| Error::inconsistent(format!("{what} is negative")));
-    let compacted = stored.map(|stored| checked(stored.revision, "the compacted revision")).transpose()?;
+    let checked = |number, what| {
+        Revision::new(number).ok_or_else(|| Error::inconsistent(format!("{what} is negative")))
+    };
+    let compacted = stored
+        .map(|stored| checked(stored.revision, "the compacted revision"))
+        .transpose()?;
     let compaction_finished = checked(last.finished, "the finished compaction")?;
     let compaction_begun = checked(last.begun, "the begun compaction")?;
     let revision = checked(progress.revision, "the revision")?;
     let logical_bytes = progress.logical_bytes;
-    let sums = Sums { history: progress.history_sum, extension: progress.extension_sum };
+    let sums = Sums {
+        history: progress.history_sum,
+        extension: progress.extension_sum,
+    };
     if compacted > Some(revision) {
-        return Err(Error::inconsistent(format!("history is compacted beyond the store's revision {revision}")));
+        return Err(Error::inconsistent(format!(
+            "history is compacted beyond the store's revision {revision}"
+        )));
     }
     let extension = E::load(&*engine)?;
     let complete_from = compaction_finished.max(compaction_begun);
@@ -71,7 +81,12 @@ pub(crate) fn load<E: Extension>(
         has_lease: &|lease| extension.has_lease(lease),
         is_stopping,
     };
-    let Rebuilt { index, attachments, checkpoint, cost } = source.rebuild()?;
+    let Rebuilt {
+        index,
+        attachments,
+        checkpoint,
+        cost,
+    } = source.rebuild()?;
     let state = PublishedState {
         index: index.view(),
         attachments,
@@ -91,15 +106,28 @@ pub(crate) fn load<E: Extension>(
         cache: Arc::new(Cache::new(cache_bytes)),
     };
     let view = View::new(state.clone());
-    let retained = Retained::new(compaction_finished).count(&view, &ScannedSizes::default(), MAX_RETAINED_CHANGES);
+    let retained = Retained::new(compaction_finished).count(
+        &view,
+        &ScannedSizes::default(),
+        MAX_RETAINED_CHANGES,
+    );
     let (retained_bytes, is_counted) =
         retained.map(|retained| (retained.bytes, retained.is_all)).unwrap_or_else(|error| {
             // Only watches need these events, so open the store anyway.
             warn!(%error, "can't read the events of the compacted revision, which watches from there need");
             (0, true)
         });
-    let view = View::new(PublishedState { retained_bytes, ..state });
+    let view = View::new(PublishedState {
+        retained_bytes,
+        ..state
+    });
     let published = Published { view, extension };
     let compactor = Compactor::resume_at(compaction_finished, is_counted);
-    Ok(Opened { published, index, compactor, checkpoint, cost })
+    Ok(Opened {
+        published,
+        index,
+        compactor,
+        checkpoint,
+        cost,
+    })
 }

@@ -79,7 +79,9 @@ impl Source<'_> {
         if let Some(blob) = self.engine.load_blob(index_checkpoint::NAME).transpose() {
             let checkpoint = blob
                 .map_err(|error| io::Error::other(error).into())
-                .and_then(|blob| index_checkpoint::read(blob, self.revision, self.compacted, self.complete_from));
+                .and_then(|blob| {
+                    index_checkpoint::read(blob, self.revision, self.compacted, self.complete_from)
+                });
             let unusable = match checkpoint {
                 Ok(checkpoint) => match self.continue_checkpoint(checkpoint)? {
                     Ok(rebuilt) => return Ok(rebuilt),
@@ -91,20 +93,40 @@ impl Source<'_> {
         }
         let Sorted { runs, cost, .. } = self.sort(None)?;
         let (index, attachments) = self.build(runs)?;
-        Ok(Rebuilt { index, attachments, checkpoint: LastCheckpoint::default(), cost })
+        Ok(Rebuilt {
+            index,
+            attachments,
+            checkpoint: LastCheckpoint::default(),
+            cost,
+        })
     }
 
     /// The outer error is one that a rebuild from all of history would meet too.
-    fn continue_checkpoint(&self, checkpoint: Checkpoint) -> Result<Result<Rebuilt, Unusable>, Error> {
-        let Sorted { mut runs, sum, cost } = self.sort(Some(checkpoint.revision))?;
+    fn continue_checkpoint(
+        &self,
+        checkpoint: Checkpoint,
+    ) -> Result<Result<Rebuilt, Unusable>, Error> {
+        let Sorted {
+            mut runs,
+            sum,
+            cost,
+        } = self.sort(Some(checkpoint.revision))?;
         // The sums match only if the checkpoint was taken from this history.
         if checkpoint.history_sum.wrapping_add(sum) != self.sums.history {
             return Ok(Err(Unusable::Foreign));
         }
-        let last = LastCheckpoint { revision: Some(checkpoint.revision), ..LastCheckpoint::default() };
+        let last = LastCheckpoint {
+            revision: Some(checkpoint.revision),
+            ..LastCheckpoint::default()
+        };
         runs.push(checkpoint.run);
         match self.build(runs) {
-            Ok((index, attachments)) => Ok(Ok(Rebuilt { index, attachments, checkpoint: last, cost })),
+            Ok((index, attachments)) => Ok(Ok(Rebuilt {
+                index,
+                attachments,
+                checkpoint: last,
+                cost,
+            })),
             Err(error) if error.is_damage() => Ok(Err(Unusable::Damaged)),
             Err(error) => Err(error),
         }
@@ -114,26 +136,54 @@ impl Source<'_> {
     fn sort(&self, after: Option<Revision>) -> Result<Sorted, Error> {
         let revisions = self.revision.get() - after.unwrap_or_default().get();
         let (pieces, threads) = match self.logical_bytes >= PARALLEL_BYTES {
-            true => (revisions.clamp(1, PIECES), thread::available_parallelism().map_or(1, usize::from)),
+            true => (
+                revisions.clamp(1, PIECES),
+                thread::available_parallelism().map_or(1, usize::from),
+            ),
             false => (1, 1),
         };
         // The size of the history after a checkpoint is unknown.
-        let total = if after.is_none() { self.logical_bytes } else { 0 };
+        let total = if after.is_none() {
+            self.logical_bytes
+        } else {
+            0
+        };
         let progress = ProgressLog::new("reading history for the key index", "bytes", total);
         let (next_piece, cost, sum) = Default::default();
-        let pass = Pass { source: self, after, pieces, next_piece, progress, cost, sum };
+        let pass = Pass {
+            source: self,
+            after,
+            pieces,
+            next_piece,
+            progress,
+            cost,
+            sum,
+        };
         let mut runs = Vec::new();
         thread::scope(|scope| {
             // If a thread can't be started, the others read its pieces.
-            let spawn = |_| thread::Builder::new().name("open".into()).spawn_scoped(scope, || pass.work()).ok();
+            let spawn = |_| {
+                thread::Builder::new()
+                    .name("open".into())
+                    .spawn_scoped(scope, || pass.work())
+                    .ok()
+            };
             let others: Vec<_> = (1..threads.min(MAX_THREADS)).filter_map(spawn).collect();
             runs.extend(pass.work()?);
             for other in others {
-                runs.extend(other.join().unwrap_or_else(|panic| panic::resume_unwind(panic))?);
+                runs.extend(
+                    other
+                        .join()
+                        .unwrap_or_else(|panic| panic::resume_unwind(panic))?,
+                );
             }
             Ok::<_, Error>(())
         })?;
-        Ok(Sorted { runs, sum: pass.sum.into_inner(), cost: pass.cost.into_inner() })
+        Ok(Sorted {
+            runs,
+            sum: pass.sum.into_inner(),
+            cost: pass.cost.into_inner(),
+        })
     }
 
     /// Merges runs into an index, without the changes that are compacted but were not deleted yet.
@@ -158,7 +208,9 @@ impl Source<'_> {
             let changes = needed_changes(&item.changes, self.summarized);
             if !changes.is_empty() {
                 let generation = item.live.map(|(generation, _)| generation);
-                builder.push(&item.key, changes, generation).map_err(|e| Error::inconsistent(e.to_string()))?;
+                builder
+                    .push(&item.key, changes, generation)
+                    .map_err(|e| Error::inconsistent(e.to_string()))?;
             }
             if let Some((_, Some(lease))) = item.live {
                 attached.push((lease, Bytes::copy_from_slice(&item.key)));
@@ -171,13 +223,23 @@ impl Source<'_> {
         }
         attached.sort_by_key(|(lease, _)| *lease);
         if let Some((_, key)) = attached.iter().find(|(lease, _)| !(self.has_lease)(*lease)) {
-            return Err(Error::inconsistent(format!("key {} names a lease that is gone", key.escape_ascii())));
+            return Err(Error::inconsistent(format!(
+                "key {} names a lease that is gone",
+                key.escape_ascii()
+            )));
         }
-        Ok((builder.finish(), Attachments::of(&attached, &|| self.check())?))
+        Ok((
+            builder.finish(),
+            Attachments::of(&attached, &|| self.check())?,
+        ))
     }
 
     fn check(&self) -> Result<(), Error> {
-        if (self.is_stopping)() { Err(EtcdError::Stopped.into()) } else { Ok(()) }
+        if (self.is_stopping)() {
+            Err(EtcdError::Stopped.into())
+        } else {
+            Ok(())
+        }
     }
 }
 
@@ -191,7 +253,8 @@ impl Pass<'_> {
                 return Ok(sorter.finish());
             }
             // After an error, the other threads take no more pieces.
-            self.read(piece, &mut sorter).inspect_err(|_| self.next_piece.store(self.pieces, Ordering::Relaxed))?;
+            self.read(piece, &mut sorter)
+                .inspect_err(|_| self.next_piece.store(self.pieces, Ordering::Relaxed))?;
         }
     }
 
@@ -201,7 +264,8 @@ impl Pass<'_> {
             return None;
         }
         let after = self.after.unwrap_or_default().get();
-        let revision = Revision::new(after + (self.source.revision.get() - after) / self.pieces * piece)?;
+        let revision =
+            Revision::new(after + (self.source.revision.get() - after) / self.pieces * piece)?;
         Some(ChangeId::from(revision.next()).to_bytes())
     }
 
@@ -235,6 +299,10 @@ impl Pass<'_> {
     fn count(&self, changes: u64, bytes: u64) -> Result<(), Error> {
         let cost = replay_cost(changes, bytes);
         self.progress.add(bytes);
-        if self.cost.fetch_add(cost, Ordering::Relaxed) + cost >= CHECK_COST { self.source.check() } else { Ok(()) }
+        if self.cost.fetch_add(cost, Ordering::Relaxed) + cost >= CHECK_COST {
+            self.source.check()
+        } else {
+            Ok(())
+        }
     }
 }

@@ -64,9 +64,19 @@ impl Encoder {
     /// The encoding is the length of the prefix shared with the previous key of the block, the rest of the key, and the
     /// number of changes. Then for each change, the distance to the previous one with a flag for tombstones, and its
     /// sub-revision. For an existing key follow the distance to its creation, its version, and its lease.
-    pub(crate) fn push(&mut self, key: &[u8], changes: &[KeyChange], live: Option<Live>) -> Option<Vec<u8>> {
+    pub(crate) fn push(
+        &mut self,
+        key: &[u8],
+        changes: &[KeyChange],
+        live: Option<Live>,
+    ) -> Option<Vec<u8>> {
         let out = &mut self.block;
-        let shared = self.last.iter().zip(key).take_while(|(a, b)| a == b).count();
+        let shared = self
+            .last
+            .iter()
+            .zip(key)
+            .take_while(|(a, b)| a == b)
+            .count();
         encode_varint(shared as u64, out);
         encode_varint((key.len() - shared) as u64, out);
         out.extend_from_slice(&key[shared..]);
@@ -82,11 +92,18 @@ impl Encoder {
             above = Some(revision);
         }
         if let (Some((generation, lease)), Some(newest)) = (live, changes.first()) {
-            encode_varint((newest.id.revision.get() - generation.create.get()) as u64, out);
+            encode_varint(
+                (newest.id.revision.get() - generation.create.get()) as u64,
+                out,
+            );
             encode_varint(generation.version as u64, out);
             encode_varint(lease.map_or(0, LeaseId::get) as u64, out);
         }
-        if out.len() < BLOCK_BYTES { None } else { self.finish() }
+        if out.len() < BLOCK_BYTES {
+            None
+        } else {
+            self.finish()
+        }
     }
 
     /// Returns the current block, unless it is empty.
@@ -116,7 +133,13 @@ impl Buffer {
     fn finish(mut self) -> (Run, usize) {
         self.blocks.extend(self.encoder.finish());
         let bytes = self.blocks.iter().map(Vec::len).sum();
-        (Run { blocks: Box::new(self.blocks.into_iter().map(Ok)), keys: self.keys }, bytes)
+        (
+            Run {
+                blocks: Box::new(self.blocks.into_iter().map(Ok)),
+                keys: self.keys,
+            },
+            bytes,
+        )
     }
 }
 
@@ -156,7 +179,11 @@ impl Sorter {
     pub(crate) fn add(&mut self, record: &Record) -> Result<(), Error> {
         let start = self.keys.len();
         self.keys.extend_from_slice(record.key());
-        self.batch.push(Unsorted { key: start..self.keys.len(), id: record.id, live: live(record)? });
+        self.batch.push(Unsorted {
+            key: start..self.keys.len(),
+            id: record.id,
+            live: live(record)?,
+        });
         if self.keys.len() + size_of_val(&self.batch[..]) < self.batch_bytes {
             return Ok(());
         }
@@ -179,12 +206,16 @@ impl Sorter {
 
     fn sort_batch(&mut self) {
         let key = |change: &Unsorted| &self.keys[change.key.clone()];
-        self.batch.sort_unstable_by(|a, b| key(a).cmp(key(b)).then_with(|| b.id.cmp(&a.id)));
+        self.batch
+            .sort_unstable_by(|a, b| key(a).cmp(key(b)).then_with(|| b.id.cmp(&a.id)));
         let mut buffer = Buffer::default();
         let mut changes = Vec::new();
         for of_key in self.batch.chunk_by(|a, b| key(a) == key(b)) {
             changes.clear();
-            changes.extend(of_key.iter().map(|change| KeyChange { id: change.id, tombstone: change.live.is_none() }));
+            changes.extend(of_key.iter().map(|change| KeyChange {
+                id: change.id,
+                tombstone: change.live.is_none(),
+            }));
             buffer.push(key(&of_key[0]), &changes, of_key[0].live);
         }
         let (run, bytes) = buffer.finish();
@@ -211,9 +242,19 @@ fn live(record: &Record) -> Result<Option<Live>, Error> {
         return Ok(None);
     }
     let pair = record.pair()?;
-    let create = Revision::new(pair.create_revision)
-        .ok_or_else(|| Error::inconsistent(format!("change {} has a negative create revision", record.id)))?;
-    Ok(Some((Generation { create, version: pair.version }, LeaseId::new(pair.lease))))
+    let create = Revision::new(pair.create_revision).ok_or_else(|| {
+        Error::inconsistent(format!(
+            "change {} has a negative create revision",
+            record.id
+        ))
+    })?;
+    Ok(Some((
+        Generation {
+            create,
+            version: pair.version,
+        },
+        LeaseId::new(pair.lease),
+    )))
 }
 
 /// Yields each key of several runs once, in order, with the changes from all of them.
@@ -227,12 +268,20 @@ impl Merge {
     pub(crate) fn new(runs: Vec<Run>) -> Result<Merge, Malformed> {
         let mut cursors = BinaryHeap::new();
         for run in runs {
-            let mut cursor = Box::new(Cursor { run, block: Vec::new(), read: 0, item: Item::default() });
+            let mut cursor = Box::new(Cursor {
+                run,
+                block: Vec::new(),
+                read: 0,
+                item: Item::default(),
+            });
             if cursor.advance()? {
                 cursors.push(cursor);
             }
         }
-        Ok(Merge { cursors, item: Item::default() })
+        Ok(Merge {
+            cursors,
+            item: Item::default(),
+        })
     }
 
     /// Returns the next key.
@@ -240,8 +289,14 @@ impl Merge {
         let Item { key, changes, live } = &mut self.item;
         changes.clear();
         let mut is_sorted = true;
-        while self.cursors.peek().is_some_and(|top| changes.is_empty() || top.item.key == *key) {
-            let Some(mut top) = self.cursors.peek_mut() else { break };
+        while self
+            .cursors
+            .peek()
+            .is_some_and(|top| changes.is_empty() || top.item.key == *key)
+        {
+            let Some(mut top) = self.cursors.peek_mut() else {
+                break;
+            };
             if let Some(oldest) = changes.last() {
                 is_sorted &= top.item.changes[0] < *oldest;
                 changes.extend_from_slice(&top.item.changes);
@@ -277,7 +332,11 @@ impl Cursor {
         let Item { key, changes, live } = &mut self.item;
         while self.read == self.block.len() {
             let Some(block) = self.run.blocks.next() else {
-                return if self.run.keys == 0 { Ok(false) } else { Err(Malformed) };
+                return if self.run.keys == 0 {
+                    Ok(false)
+                } else {
+                    Err(Malformed)
+                };
             };
             self.block = block?;
             self.read = 0;
@@ -296,15 +355,30 @@ impl Cursor {
         for _ in 0..take::<u64>(rest)? {
             let packed = take::<u64>(rest)?;
             let delta = (packed >> 1) as i64;
-            let revision = changes.last().map_or(delta, |above| above.id.revision.get() - delta);
-            let id = ChangeId { revision: Revision::new(revision).ok_or(Malformed)?, sub: take(rest)? };
-            changes.push(KeyChange { id, tombstone: packed & 1 == 1 });
+            let revision = changes
+                .last()
+                .map_or(delta, |above| above.id.revision.get() - delta);
+            let id = ChangeId {
+                revision: Revision::new(revision).ok_or(Malformed)?,
+                sub: take(rest)?,
+            };
+            changes.push(KeyChange {
+                id,
+                tombstone: packed & 1 == 1,
+            });
         }
         let newest = changes.first().ok_or(Malformed)?;
         *live = None;
         if !newest.tombstone {
-            let create = Revision::new(newest.id.revision.get() - take::<i64>(rest)?).ok_or(Malformed)?;
-            *live = Some((Generation { create, version: take(rest)? }, LeaseId::new(take::<u64>(rest)? as i64)));
+            let create =
+                Revision::new(newest.id.revision.get() - take::<i64>(rest)?).ok_or(Malformed)?;
+            *live = Some((
+                Generation {
+                    create,
+                    version: take(rest)?,
+                },
+                LeaseId::new(take::<u64>(rest)? as i64),
+            ));
         }
         self.read = self.block.len() - rest.len();
         Ok(true)
@@ -314,7 +388,11 @@ impl Cursor {
 impl Ord for Cursor {
     /// The lowest key is the greatest, and among equal keys the one with the newest change.
     fn cmp(&self, other: &Cursor) -> Ordering {
-        other.item.key.cmp(&self.item.key).then_with(|| self.item.changes.first().cmp(&other.item.changes.first()))
+        other
+            .item
+            .key
+            .cmp(&self.item.key)
+            .then_with(|| self.item.changes.first().cmp(&other.item.changes.first()))
     }
 }
 
@@ -334,7 +412,10 @@ impl Eq for Cursor {}
 
 /// Decodes a number.
 pub(crate) fn take<T: TryFrom<u64>>(rest: &mut &[u8]) -> Result<T, Malformed> {
-    decode_varint(rest).ok().and_then(|n| T::try_from(n).ok()).ok_or(Malformed)
+    decode_varint(rest)
+        .ok()
+        .and_then(|n| T::try_from(n).ok())
+        .ok_or(Malformed)
 }
 
 #[cfg(test)]
@@ -354,22 +435,39 @@ mod tests {
         let mut model = BTreeMap::<Vec<u8>, (Vec<KeyChange>, Option<Live>)>::new();
         let mut records = Vec::new();
         for n in 0..20_000 {
-            let id = ChangeId { revision: Revision::new(2 + n / 3).unwrap(), sub: n as u32 % 3 };
+            let id = ChangeId {
+                revision: Revision::new(2 + n / 3).unwrap(),
+                sub: n as u32 % 3,
+            };
             let key = format!("{}/{}", rng.random_range(0..200), "k".repeat(1000));
-            let pair =
-                KeyValue { key: key.into(), create_revision: 2, version: n, lease: n % 3 - 1, ..Default::default() };
+            let pair = KeyValue {
+                key: key.into(),
+                create_revision: 2,
+                version: n,
+                lease: n % 3 - 1,
+                ..Default::default()
+            };
             let record = match rng.random_bool(0.2) {
                 true => Record::delete(id, 0, None, pair.key),
                 false => Record::put(id, 0, None, &pair),
             };
             let (changes, newest) = model.entry(record.key().to_vec()).or_default();
-            changes.insert(0, KeyChange { id, tombstone: record.is_delete() });
+            changes.insert(
+                0,
+                KeyChange {
+                    id,
+                    tombstone: record.is_delete(),
+                },
+            );
             *newest = live(&record).unwrap();
             records.push(record);
         }
         records.shuffle(&mut rng);
 
-        let mut sorter = Sorter { batch_bytes: 50_000, ..Sorter::default() };
+        let mut sorter = Sorter {
+            batch_bytes: 50_000,
+            ..Sorter::default()
+        };
         for record in &records {
             sorter.add(record).unwrap();
             assert!(sorter.bytes < 600_000, "the keys alone have 20 MB");
@@ -377,7 +475,10 @@ mod tests {
         let mut merge = Merge::new(sorter.finish()).unwrap();
         for (key, (changes, live)) in model {
             let item = merge.next().unwrap().unwrap();
-            assert_eq!((&item.key, &item.changes, item.live), (&key, &changes, live));
+            assert_eq!(
+                (&item.key, &item.changes, item.live),
+                (&key, &changes, live)
+            );
         }
         assert!(merge.next().unwrap().is_none());
     }

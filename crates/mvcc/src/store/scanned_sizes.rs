@@ -35,27 +35,45 @@ struct Offset {
 }
 
 impl Offset {
-    const FIRST: Offset = Offset { revisions: 0, sub: 0 };
+    const FIRST: Offset = Offset {
+        revisions: 0,
+        sub: 0,
+    };
 
     /// Returns `None` if `id` is too far from `first`, or before it.
     fn new(first: ChangeId, id: ChangeId) -> Option<Offset> {
         let revisions = u16::try_from(id.revision.get() - first.revision.get()).ok()?;
-        let sub = if revisions == 0 { id.sub.checked_sub(first.sub)? } else { id.sub };
-        Some(Offset { revisions, sub: sub.try_into().ok()? })
+        let sub = if revisions == 0 {
+            id.sub.checked_sub(first.sub)?
+        } else {
+            id.sub
+        };
+        Some(Offset {
+            revisions,
+            sub: sub.try_into().ok()?,
+        })
     }
 }
 
 impl ScannedSizes {
     /// Adds a record that comes after all others.
     pub(super) fn push(&mut self, id: ChangeId, bytes: u64) {
-        let Ok(bytes) = u32::try_from(bytes) else { return };
+        let Ok(bytes) = u32::try_from(bytes) else {
+            return;
+        };
         if let Some(mut last) = self.chunks.last_entry()
             && last.get().len() < CHUNK
             && let Some(offset) = Offset::new(*last.key(), id)
         {
             last.get_mut().push(Entry { offset, bytes });
         } else {
-            self.chunks.insert(id, vec![Entry { offset: Offset::FIRST, bytes }]);
+            self.chunks.insert(
+                id,
+                vec![Entry {
+                    offset: Offset::FIRST,
+                    bytes,
+                }],
+            );
         }
     }
 
@@ -65,8 +83,12 @@ impl ScannedSizes {
     }
 
     pub(super) fn remove(&mut self, id: ChangeId) {
-        let Some((&first, entries)) = self.chunks.range_mut(..=id).next_back() else { return };
-        let Some(at) = position(entries, first, id) else { return };
+        let Some((&first, entries)) = self.chunks.range_mut(..=id).next_back() else {
+            return;
+        };
+        let Some(at) = position(entries, first, id) else {
+            return;
+        };
         entries.remove(at);
         if entries.is_empty() {
             self.chunks.remove(&first);
@@ -77,7 +99,9 @@ impl ScannedSizes {
 }
 
 fn position(entries: &[Entry], first: ChangeId, id: ChangeId) -> Option<usize> {
-    entries.binary_search_by_key(&Offset::new(first, id)?, |entry| entry.offset).ok()
+    entries
+        .binary_search_by_key(&Offset::new(first, id)?, |entry| entry.offset)
+        .ok()
 }
 
 #[cfg(test)]
@@ -87,7 +111,10 @@ mod tests {
     use super::*;
 
     fn id(revision: i64, sub: u32) -> ChangeId {
-        ChangeId { revision: Revision::new(revision).unwrap(), sub }
+        ChangeId {
+            revision: Revision::new(revision).unwrap(),
+            sub,
+        }
     }
 
     fn capacity(sizes: &ScannedSizes) -> usize {
@@ -97,22 +124,45 @@ mod tests {
     #[test]
     fn finds_exactly_the_records_that_are_left() {
         // Adjacent revisions, a huge one, and gaps that would wrap around in an offset.
-        let ids = (1..5_000).map(|revision| id(revision, 0)).chain((0..70_000).map(|sub| id(5_000, sub)));
-        let ids: Vec<_> = ids.chain([id(5_001, 1 << 16), id(5_001, 2 << 16), id(5_001 + (1 << 16), 0)]).collect();
+        let ids = (1..5_000)
+            .map(|revision| id(revision, 0))
+            .chain((0..70_000).map(|sub| id(5_000, sub)));
+        let ids: Vec<_> = ids
+            .chain([
+                id(5_001, 1 << 16),
+                id(5_001, 2 << 16),
+                id(5_001 + (1 << 16), 0),
+            ])
+            .collect();
         let mut sizes = ScannedSizes::default();
-        ids.iter().zip(0..).for_each(|(id, bytes)| sizes.push(*id, bytes));
+        ids.iter()
+            .zip(0..)
+            .for_each(|(id, bytes)| sizes.push(*id, bytes));
         assert!(capacity(&sizes) < ids.len() + CHUNK);
-        let absent = [id(0, 0), id(1, 1), id(1, 1 << 16), id(5_000, 70_000), id(5_001, 0), id(1 << 40, 0)];
+        let absent = [
+            id(0, 0),
+            id(1, 1),
+            id(1, 1 << 16),
+            id(5_000, 70_000),
+            id(5_001, 0),
+            id(1 << 40, 0),
+        ];
         for id in absent {
             assert_eq!(sizes.get(id), None, "{id}");
             sizes.remove(id);
         }
         let is_kept = |n: u64| n.is_multiple_of(100) || n > 74_990;
-        ids.iter().zip(0..).filter(|(_, n)| !is_kept(*n)).for_each(|(id, _)| sizes.remove(*id));
+        ids.iter()
+            .zip(0..)
+            .filter(|(_, n)| !is_kept(*n))
+            .for_each(|(id, _)| sizes.remove(*id));
         for (id, n) in ids.iter().zip(0..) {
             assert_eq!(sizes.get(*id), is_kept(n).then_some(n), "{id}");
         }
-        assert!(capacity(&sizes) < 2 * ids.len() / 100, "removed entries free their memory");
+        assert!(
+            capacity(&sizes) < 2 * ids.len() / 100,
+            "removed entries free their memory"
+        );
         ids.iter().for_each(|id| sizes.remove(*id));
         assert!(sizes.chunks.is_empty());
     }

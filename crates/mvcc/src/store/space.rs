@@ -18,7 +18,11 @@ impl<E: Extension> Store<E> {
     /// Adds the deletes below `compacted` to the [summary](crate::discarded). The caller holds the compactor's lock, and has
     /// taken `view` under it.
     pub(crate) fn summarize_deletes(&self, view: &View, compacted: Revision) -> Result<(), Error> {
-        let extended = view.state().discarded.extended(view.index(), compacted, self.options.delete_summary_bytes);
+        let extended = view.state().discarded.extended(
+            view.index(),
+            compacted,
+            self.options.delete_summary_bytes,
+        );
         let mut writer = self.writer();
         let published = self.published();
         let base = published.view.state();
@@ -28,8 +32,16 @@ impl<E: Extension> Store<E> {
         discarded.save_after(&base.discarded, &mut batch);
         // Sync it if groups are synced, or a crash could lose it and keep an index checkpoint that lacks these deletes.
         let durability = self.options.durability;
-        base.engine.write(batch, durability).map_err(|error| writer.fail(error, durability))?;
-        self.publish(PublishedState { discarded, ..PublishedState::clone(base) }, published.extension.clone());
+        base.engine
+            .write(batch, durability)
+            .map_err(|error| writer.fail(error, durability))?;
+        self.publish(
+            PublishedState {
+                discarded,
+                ..PublishedState::clone(base)
+            },
+            published.extension.clone(),
+        );
         Ok(())
     }
 
@@ -60,19 +72,32 @@ impl<E: Extension> Store<E> {
         batch.put(
             Family::Meta,
             meta::PROGRESS,
-            meta::encode_progress(base.revision, logical_bytes, base.applied, base.latest_unix_ms, base.sums),
+            meta::encode_progress(
+                base.revision,
+                logical_bytes,
+                base.applied,
+                base.latest_unix_ms,
+                base.sums,
+            ),
         );
         // In the batch of the first deletion, so that no crash leaves a history with holes that passes for complete.
         // The archive and index checkpoints rely on `View::complete_from`.
         let compaction_begun = begun.max(base.compaction_begun);
-        if let Some(accepted) = base.compacted.filter(|_| compaction_begun != base.compaction_begun) {
-            let compaction = meta::encode_compaction(accepted, base.compaction_finished, compaction_begun);
+        if let Some(accepted) = base
+            .compacted
+            .filter(|_| compaction_begun != base.compaction_begun)
+        {
+            let compaction =
+                meta::encode_compaction(accepted, base.compaction_finished, compaction_begun);
             batch.put(Family::Meta, meta::COMPACTION, compaction);
         }
-        base.engine.write(batch, Durability::Buffered).map_err(|error| writer.fail(error, Durability::Buffered))?;
+        base.engine
+            .write(batch, Durability::Buffered)
+            .map_err(|error| writer.fail(error, Durability::Buffered))?;
         // Work on a copy, as for a group.
         let mut index = writer.index.clone();
-        keys.iter().for_each(|key| index.compact_key(key, compacted));
+        keys.iter()
+            .for_each(|key| index.compact_key(key, compacted));
         writer.index = index;
         let state = PublishedState {
             index: writer.index.view(),
@@ -86,15 +111,31 @@ impl<E: Extension> Store<E> {
     }
 
     /// Records that all space up to a revision was reclaimed, and how much is reserved for watches from there.
-    pub(crate) fn set_compaction_finished(&self, finished: Revision, retained_bytes: u64) -> Result<(), Error> {
+    pub(crate) fn set_compaction_finished(
+        &self,
+        finished: Revision,
+        retained_bytes: u64,
+    ) -> Result<(), Error> {
         let mut writer = self.writer();
         let published = self.published();
         let base = published.view.state();
         let mut batch = Batch::default();
-        let compacted = base.compacted.ok_or_else(|| Error::bug("space was reclaimed without a compaction"))?;
-        batch.put(Family::Meta, meta::COMPACTION, meta::encode_compaction(compacted, finished, base.compaction_begun));
-        base.engine.write(batch, Durability::Buffered).map_err(|error| writer.fail(error, Durability::Buffered))?;
-        let state = PublishedState { compaction_finished: finished, retained_bytes, ..PublishedState::clone(base) };
+        let compacted = base
+            .compacted
+            .ok_or_else(|| Error::bug("space was reclaimed without a compaction"))?;
+        batch.put(
+            Family::Meta,
+            meta::COMPACTION,
+            meta::encode_compaction(compacted, finished, base.compaction_begun),
+        );
+        base.engine
+            .write(batch, Durability::Buffered)
+            .map_err(|error| writer.fail(error, Durability::Buffered))?;
+        let state = PublishedState {
+            compaction_finished: finished,
+            retained_bytes,
+            ..PublishedState::clone(base)
+        };
         self.publish(state, published.extension.clone());
         Ok(())
     }

@@ -31,7 +31,9 @@ pub(super) fn write(
     batch.put(Family::Meta, meta::UNFINISHED, []);
     for delete in deletes {
         for tombstone in delete.tombstones(index) {
-            batch.put_with(Family::History, &tombstone.id.to_bytes(), &|out| delete.encode(&tombstone, out));
+            batch.put_with(Family::History, &tombstone.id.to_bytes(), &|out| {
+                delete.encode(&tombstone, out)
+            });
             if batch.bytes() >= batch_bytes {
                 engine.write(mem::take(&mut batch), Durability::Buffered)?;
             }
@@ -45,14 +47,22 @@ pub(crate) fn roll_back(engine: &dyn Engine) -> Result<(), Error> {
     if engine.get(Family::Meta, meta::UNFINISHED)?.is_none() {
         return Ok(());
     }
-    let revision = meta::progress(engine)?.map_or(Some(Revision::FIRST), |progress| Revision::new(progress.revision));
+    let revision = meta::progress(engine)?.map_or(Some(Revision::FIRST), |progress| {
+        Revision::new(progress.revision)
+    });
     let revision = revision.ok_or_else(|| Error::inconsistent("the revision is negative"))?;
     let mut batch = Batch::default();
-    for entry in engine.scan(Family::History, &ChangeId::from(revision.next()).to_bytes(), None)? {
+    for entry in engine.scan(
+        Family::History,
+        &ChangeId::from(revision.next()).to_bytes(),
+        None,
+    )? {
         let record = Record::from_entry(entry?)?;
         if !record.is_delete() {
             let id = record.id;
-            return Err(Error::inconsistent(format!("history has {id}, beyond the store's revision {revision}")));
+            return Err(Error::inconsistent(format!(
+                "history has {id}, beyond the store's revision {revision}"
+            )));
         }
         batch.delete(Family::History, record.id.to_bytes());
         if batch.bytes() >= ROLL_BACK_BYTES {

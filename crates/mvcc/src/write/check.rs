@@ -6,7 +6,9 @@ use bytes::Bytes;
 use prost::encoding::{DecodeContext, WireType, decode_key, decode_varint, skip_field};
 use stentor_proto::etcdserverpb::range_request::{SortOrder, SortTarget};
 use stentor_proto::etcdserverpb::request_op::Request;
-use stentor_proto::etcdserverpb::{DeleteRangeRequest, PutRequest, RangeRequest, RequestOp, TxnRequest};
+use stentor_proto::etcdserverpb::{
+    DeleteRangeRequest, PutRequest, RangeRequest, RequestOp, TxnRequest,
+};
 use stentor_proto::{EtcdError, KeyInterval, RangeEnd};
 
 use crate::work;
@@ -22,7 +24,9 @@ pub fn range(request: &RangeRequest) -> Result<(), EtcdError> {
     if request.key.is_empty() {
         return Err(EtcdError::EmptyKey);
     }
-    if SortOrder::try_from(request.sort_order).is_err() || SortTarget::try_from(request.sort_target).is_err() {
+    if SortOrder::try_from(request.sort_order).is_err()
+        || SortTarget::try_from(request.sort_target).is_err()
+    {
         return Err(EtcdError::InvalidSortOption);
     }
     Ok(())
@@ -49,7 +53,11 @@ pub fn put(request: &PutRequest) -> Result<(), EtcdError> {
 /// # Errors
 /// Returns `EmptyKey` if the request has no key.
 pub fn delete_range(request: &DeleteRangeRequest) -> Result<(), EtcdError> {
-    if request.key.is_empty() { Err(EtcdError::EmptyKey) } else { Ok(()) }
+    if request.key.is_empty() {
+        Err(EtcdError::EmptyKey)
+    } else {
+        Ok(())
+    }
 }
 
 /// Maximum nesting depth of transactions. Protobuf decoders limit the depth of messages (prost to 100), and every
@@ -83,13 +91,21 @@ pub fn encoded_txn(message: &[u8], max_ops: usize) -> Result<usize, EtcdError> {
 fn encoded_ops(message: &[u8], max_ops: usize, max_nested: usize) -> Result<usize, EtcdError> {
     // The fields `compare`, `success` and `failure`.
     let mut counts = [0; 3];
-    nested_messages(message).filter(|(field, _)| *field <= 3).for_each(|(field, _)| counts[field as usize - 1] += 1);
-    let left = max_ops.checked_sub(counts.into_iter().fold(0, usize::max)).ok_or(EtcdError::TooManyOps)?;
+    nested_messages(message)
+        .filter(|(field, _)| *field <= 3)
+        .for_each(|(field, _)| counts[field as usize - 1] += 1);
+    let left = max_ops
+        .checked_sub(counts.into_iter().fold(0, usize::max))
+        .ok_or(EtcdError::TooManyOps)?;
     let mut all = counts.into_iter().sum();
     for (_, op) in nested_messages(message).filter(|(field, _)| matches!(field, 2 | 3)) {
         // The field `request_txn`.
         for (_, nested) in nested_messages(op).filter(|(field, _)| *field == 4) {
-            all += encoded_ops(nested, left, max_nested.checked_sub(1).ok_or(EtcdError::TooManyOps)?)?;
+            all += encoded_ops(
+                nested,
+                left,
+                max_nested.checked_sub(1).ok_or(EtcdError::TooManyOps)?,
+            )?;
         }
     }
     Ok(all)
@@ -112,20 +128,35 @@ fn nested_messages(mut rest: &[u8]) -> impl Iterator<Item = (u32, &[u8])> {
 }
 
 fn ops(request: &TxnRequest, max_ops: usize, max_nested: usize) -> Result<(), EtcdError> {
-    let most = request.compare.len().max(request.success.len()).max(request.failure.len());
+    let most = request
+        .compare
+        .len()
+        .max(request.success.len())
+        .max(request.failure.len());
     let left = max_ops.checked_sub(most).ok_or(EtcdError::TooManyOps)?;
-    work::add((request.compare.len() + request.success.len() + request.failure.len()) as u64 * work::LOOKUP);
+    work::add(
+        (request.compare.len() + request.success.len() + request.failure.len()) as u64
+            * work::LOOKUP,
+    );
     if request.compare.iter().any(|c| c.key.is_empty()) {
         return Err(EtcdError::EmptyKey);
     }
-    request.success.iter().chain(&request.failure).try_for_each(|op| match &op.request {
-        Some(Request::RequestRange(r)) => range(r),
-        Some(Request::RequestPut(r)) => put(r),
-        Some(Request::RequestDeleteRange(r)) => delete_range(r),
-        // A nested transaction may use the rest of the outer transaction's limit.
-        Some(Request::RequestTxn(r)) => ops(r, left, max_nested.checked_sub(1).ok_or(EtcdError::TooManyOps)?),
-        None => Err(EtcdError::KeyNotFound),
-    })
+    request
+        .success
+        .iter()
+        .chain(&request.failure)
+        .try_for_each(|op| match &op.request {
+            Some(Request::RequestRange(r)) => range(r),
+            Some(Request::RequestPut(r)) => put(r),
+            Some(Request::RequestDeleteRange(r)) => delete_range(r),
+            // A nested transaction may use the rest of the outer transaction's limit.
+            Some(Request::RequestTxn(r)) => ops(
+                r,
+                left,
+                max_nested.checked_sub(1).ok_or(EtcdError::TooManyOps)?,
+            ),
+            None => Err(EtcdError::KeyNotFound),
+        })
 }
 
 /// Returns the writes of a branch, or an error for the first key that is written twice.
@@ -138,12 +169,19 @@ fn writes(branch: &[RequestOp]) -> Result<Writes, EtcdError> {
         }
     }
     for request in requests() {
-        let Request::RequestTxn(nested) = request else { continue };
+        let Request::RequestTxn(nested) = request else {
+            continue;
+        };
         let then = writes(&nested.success)?;
         let otherwise = writes(&nested.failure)?;
         all.add_puts(&then.puts)?;
         // Only one branch runs, so both may put the same key.
-        all.add_puts(otherwise.puts.iter().filter(|&key| !then.puts.contains(key)))?;
+        all.add_puts(
+            otherwise
+                .puts
+                .iter()
+                .filter(|&key| !then.puts.contains(key)),
+        )?;
         all.deletes.merge(then.deletes);
         all.deletes.merge(otherwise.deletes);
     }
@@ -183,7 +221,10 @@ impl Intervals {
     fn insert(&mut self, delete: &DeleteRangeRequest) {
         let range = KeyInterval::from_wire(delete.key.clone(), delete.range_end.clone());
         match range.end() {
-            RangeEnd::Single => self.add(range.start().clone(), [range.start(), &[0][..]].concat().into()),
+            RangeEnd::Single => self.add(
+                range.start().clone(),
+                [range.start(), &[0][..]].concat().into(),
+            ),
             RangeEnd::Before(end) => self.add(range.start().clone(), end.clone()),
             // etcd ignores deletes of open-ended ranges in this check.
             RangeEnd::Unbounded => {}
@@ -195,7 +236,12 @@ impl Intervals {
             return;
         }
         // Merge all intervals that touch the new one, starting with the last that begins at or below its end.
-        while let Some((s, e)) = self.by_start.range(..=end.clone()).next_back().map(|(s, e)| (s.clone(), e.clone())) {
+        while let Some((s, e)) = self
+            .by_start
+            .range(..=end.clone())
+            .next_back()
+            .map(|(s, e)| (s.clone(), e.clone()))
+        {
             if e < start {
                 break;
             }
@@ -207,11 +253,17 @@ impl Intervals {
     }
 
     fn contains(&self, key: &Bytes) -> bool {
-        self.by_start.range(..=key.clone()).next_back().is_some_and(|(_, end)| key < end)
+        self.by_start
+            .range(..=key.clone())
+            .next_back()
+            .is_some_and(|(_, end)| key < end)
     }
 
     fn merge(&mut self, other: Intervals) {
-        other.by_start.into_iter().for_each(|(start, end)| self.add(start, end));
+        other
+            .by_start
+            .into_iter()
+            .for_each(|(start, end)| self.add(start, end));
     }
 }
 
@@ -220,22 +272,46 @@ mod tests {
     use super::*;
 
     fn put_op(key: &'static str) -> RequestOp {
-        let put = PutRequest { key: key.into(), ..Default::default() };
-        RequestOp { request: Some(Request::RequestPut(put)) }
+        let put = PutRequest {
+            key: key.into(),
+            ..Default::default()
+        };
+        RequestOp {
+            request: Some(Request::RequestPut(put)),
+        }
     }
 
     fn delete_op(key: &'static str, end: &'static str) -> RequestOp {
-        let delete = DeleteRangeRequest { key: key.into(), range_end: end.into(), ..Default::default() };
-        RequestOp { request: Some(Request::RequestDeleteRange(delete)) }
+        let delete = DeleteRangeRequest {
+            key: key.into(),
+            range_end: end.into(),
+            ..Default::default()
+        };
+        RequestOp {
+            request: Some(Request::RequestDeleteRange(delete)),
+        }
     }
 
     fn nested(success: Vec<RequestOp>, failure: Vec<RequestOp>) -> RequestOp {
-        let txn = TxnRequest { compare: vec![], success, failure };
-        RequestOp { request: Some(Request::RequestTxn(txn)) }
+        let txn = TxnRequest {
+            compare: vec![],
+            success,
+            failure,
+        };
+        RequestOp {
+            request: Some(Request::RequestTxn(txn)),
+        }
     }
 
     fn check(success: Vec<RequestOp>) -> Result<(), EtcdError> {
-        txn(&TxnRequest { compare: vec![], success, failure: vec![] }, 4)
+        txn(
+            &TxnRequest {
+                compare: vec![],
+                success,
+                failure: vec![],
+            },
+            4,
+        )
     }
 
     #[test]
@@ -246,18 +322,48 @@ mod tests {
         assert_eq!(check(vec![put_op("a"), delete_op("a", "")]), dup);
         assert_eq!(check(vec![delete_op("a", "c"), put_op("b")]), dup);
         assert_eq!(check(vec![delete_op("a", "c"), put_op("c")]), Ok(()));
-        assert_eq!(check(vec![delete_op("a", "c"), delete_op("b", "d")]), Ok(()));
-        assert_eq!(check(vec![put_op("a"), nested(vec![put_op("a")], vec![])]), dup);
-        assert_eq!(check(vec![nested(vec![put_op("a")], vec![put_op("a")])]), Ok(()));
-        assert_eq!(check(vec![delete_op("a", ""), nested(vec![], vec![put_op("a")])]), dup);
-        assert_eq!(check(vec![delete_op("a", ""), nested(vec![put_op("a")], vec![put_op("a")])]), dup);
-        assert_eq!(check(vec![nested(vec![delete_op("a", "")], vec![]), nested(vec![put_op("a")], vec![])]), dup);
+        assert_eq!(
+            check(vec![delete_op("a", "c"), delete_op("b", "d")]),
+            Ok(())
+        );
+        assert_eq!(
+            check(vec![put_op("a"), nested(vec![put_op("a")], vec![])]),
+            dup
+        );
+        assert_eq!(
+            check(vec![nested(vec![put_op("a")], vec![put_op("a")])]),
+            Ok(())
+        );
+        assert_eq!(
+            check(vec![delete_op("a", ""), nested(vec![], vec![put_op("a")])]),
+            dup
+        );
+        assert_eq!(
+            check(vec![
+                delete_op("a", ""),
+                nested(vec![put_op("a")], vec![put_op("a")])
+            ]),
+            dup
+        );
+        assert_eq!(
+            check(vec![
+                nested(vec![delete_op("a", "")], vec![]),
+                nested(vec![put_op("a")], vec![])
+            ]),
+            dup
+        );
     }
 
     #[test]
     fn double_writes_that_etcd_misses_pass() {
         assert_eq!(check(vec![delete_op("a", "\0"), put_op("b")]), Ok(()));
-        assert_eq!(check(vec![nested(vec![put_op("a")], vec![]), nested(vec![delete_op("a", "")], vec![])]), Ok(()));
+        assert_eq!(
+            check(vec![
+                nested(vec![put_op("a")], vec![]),
+                nested(vec![delete_op("a", "")], vec![])
+            ]),
+            Ok(())
+        );
     }
 
     #[test]
@@ -265,12 +371,23 @@ mod tests {
         let five = || (0..5).map(|_| put_op("")).collect::<Vec<_>>();
         assert_eq!(check(five()), Err(EtcdError::TooManyOps));
         assert_eq!(check(vec![put_op("")]), Err(EtcdError::EmptyKey));
-        let deep = nested(vec![nested(vec![nested(vec![put_op("a")], vec![])], vec![])], vec![]);
+        let deep = nested(
+            vec![nested(vec![nested(vec![put_op("a")], vec![])], vec![])],
+            vec![],
+        );
         assert_eq!(check(vec![deep]), Ok(()));
-        let deeper =
-            nested(vec![nested(vec![nested(vec![nested(vec![], vec![put_op("a")])], vec![])], vec![])], vec![]);
+        let deeper = nested(
+            vec![nested(
+                vec![nested(vec![nested(vec![], vec![put_op("a")])], vec![])],
+                vec![],
+            )],
+            vec![],
+        );
         assert_eq!(check(vec![deeper]), Err(EtcdError::TooManyOps));
-        assert_eq!(check(vec![RequestOp { request: None }]), Err(EtcdError::KeyNotFound));
+        assert_eq!(
+            check(vec![RequestOp { request: None }]),
+            Err(EtcdError::KeyNotFound)
+        );
     }
 
     #[test]
@@ -280,6 +397,8 @@ mod tests {
             set.add(start.into(), end.into());
         }
         assert_eq!(set.by_start.len(), 1);
-        assert!(set.contains(&"a".into()) && set.contains(&"yy".into()) && !set.contains(&"z".into()));
+        assert!(
+            set.contains(&"a".into()) && set.contains(&"yy".into()) && !set.contains(&"z".into())
+        );
     }
 }

@@ -19,7 +19,9 @@ const UNCERTAIN: u64 = 32 << 10;
 
 /// Estimates the work of applying a put.
 pub fn of_put(view: &View, put: &PutRequest) -> u64 {
-    let kept = put.ignore_value.then(|| bytes_of(view, &KeyInterval::key(put.key.clone())) as u64);
+    let kept = put
+        .ignore_value
+        .then(|| bytes_of(view, &KeyInterval::key(put.key.clone())) as u64);
     CHANGE + (put.key.len() + put.value.len()) as u64 + kept.map_or(0, |bytes| bytes.max(UNCERTAIN))
 }
 
@@ -27,7 +29,10 @@ pub fn of_put(view: &View, put: &PutRequest) -> u64 {
 pub fn of_delete(view: &View, delete: &DeleteRangeRequest) -> u64 {
     let keys = match delete.range_end.is_empty() {
         true => 1,
-        false => view.count(&KeyInterval::from_wire(delete.key.clone(), delete.range_end.clone())),
+        false => view.count(&KeyInterval::from_wire(
+            delete.key.clone(),
+            delete.range_end.clone(),
+        )),
     };
     LOOKUP + delete.encoded_len() as u64 + keys * CHANGE
 }
@@ -35,9 +40,16 @@ pub fn of_delete(view: &View, delete: &DeleteRangeRequest) -> u64 {
 /// Estimates the work of applying a transaction, if all compares scan their whole range and the more
 /// expensive branch runs. Ranges cost little, since their pairs are [read later](crate::Deferred).
 pub fn of_txn(view: &View, txn: &TxnRequest) -> u64 {
-    let branch = |ops: &[RequestOp]| ops.iter().map(|op| of_operation(view, op)).fold(0, u64::saturating_add);
+    let branch = |ops: &[RequestOp]| {
+        ops.iter()
+            .map(|op| of_operation(view, op))
+            .fold(0, u64::saturating_add)
+    };
     let operations = branch(&txn.success).max(branch(&txn.failure));
-    txn.compare.iter().map(|compare| of_compare(view, compare)).fold(operations, u64::saturating_add)
+    txn.compare
+        .iter()
+        .map(|compare| of_compare(view, compare))
+        .fold(operations, u64::saturating_add)
 }
 
 fn of_operation(view: &View, op: &RequestOp) -> u64 {
@@ -52,9 +64,15 @@ fn of_operation(view: &View, op: &RequestOp) -> u64 {
 
 fn of_compare(view: &View, compare: &Compare) -> u64 {
     let range = || KeyInterval::from_wire(compare.key.clone(), compare.range_end.clone());
-    let per_key = if compare.target() == CompareTarget::Lease { 4 * KEY } else { KEY };
+    let per_key = if compare.target() == CompareTarget::Lease {
+        4 * KEY
+    } else {
+        KEY
+    };
     let keys = match compare.target() {
-        CompareTarget::Value => UNCERTAIN.max(view.count(&range()) * RECORD + work::of_bytes(bytes_of(view, &range()))),
+        CompareTarget::Value => {
+            UNCERTAIN.max(view.count(&range()) * RECORD + work::of_bytes(bytes_of(view, &range())))
+        }
         _ if compare.range_end.is_empty() => per_key,
         _ => UNCERTAIN.max(view.count(&range()) * per_key),
     };
@@ -65,10 +83,16 @@ fn of_compare(view: &View, compare: &Compare) -> u64 {
 fn bytes_of(view: &View, range: &KeyInterval) -> usize {
     let mut unread = view.count(range) as usize;
     let mut bytes = 0;
-    for (_, found) in view.index().range(range, view.revision()).take_while(|_| work::allows(0)) {
+    for (_, found) in view
+        .index()
+        .range(range, view.revision())
+        .take_while(|_| work::allows(0))
+    {
         work::add(LOOKUP);
         // The write itself will report a pair that can't be read.
-        let Ok(record) = view.state().record(found.change) else { break };
+        let Ok(record) = view.state().record(found.change) else {
+            break;
+        };
         bytes += record.encoded_pair().len();
         unread -= 1;
     }

@@ -8,7 +8,9 @@ use std::fmt;
 use std::sync::Arc;
 
 use prost::Message;
-use stentor_proto::etcdserverpb::{DeleteRangeResponse, PutResponse, ResponseHeader, TxnResponse, response_op};
+use stentor_proto::etcdserverpb::{
+    DeleteRangeResponse, PutResponse, ResponseHeader, TxnResponse, response_op,
+};
 
 use self::sealed::{Outline, Response};
 use crate::Error;
@@ -33,27 +35,37 @@ pub(crate) type OperationRead = (usize, Cursor);
 impl<R: fmt::Debug> fmt::Debug for Deferred<R> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let missing = self.reads.as_ref().map_or(0, |reads| reads.len());
-        f.debug_struct("Deferred").field("response", &self.response).field("missing", &missing).finish()
+        f.debug_struct("Deferred")
+            .field("response", &self.response)
+            .field("missing", &missing)
+            .finish()
     }
 }
 
 /// A complete response.
 impl<R> From<R> for Deferred<R> {
     fn from(response: R) -> Deferred<R> {
-        Deferred { response, reads: None }
+        Deferred {
+            response,
+            reads: None,
+        }
     }
 }
 
 /// Complete responses are equal if their content is. Incomplete ones are only equal to their clones.
 impl<R: PartialEq> PartialEq for Deferred<R> {
     fn eq(&self, other: &Deferred<R>) -> bool {
-        self.reads.as_ref().map(Arc::as_ptr) == other.reads.as_ref().map(Arc::as_ptr) && self.response == other.response
+        self.reads.as_ref().map(Arc::as_ptr) == other.reads.as_ref().map(Arc::as_ptr)
+            && self.response == other.response
     }
 }
 
 impl<R> Deferred<R> {
     pub(crate) fn new(response: R, reads: Vec<OperationRead>) -> Deferred<R> {
-        Deferred { response, reads: (!reads.is_empty()).then(|| Arc::new(reads)) }
+        Deferred {
+            response,
+            reads: (!reads.is_empty()).then(|| Arc::new(reads)),
+        }
     }
 
     /// Returns the response without the missing pairs.
@@ -77,7 +89,8 @@ impl<R: Response> Deferred<R> {
             return Ok(self.response);
         }
         let bytes = Encoder::deferred(self, &ResponseHeader::default()).into_vec()?;
-        R::decode(&bytes[..]).map_err(|error| Error::bug(format!("a response can't be decoded again: {error}")))
+        R::decode(&bytes[..])
+            .map_err(|error| Error::bug(format!("a response can't be decoded again: {error}")))
     }
 }
 
@@ -85,10 +98,17 @@ impl Encoder {
     /// Prepares to encode the complete response to a write. Its header is `header` with the response's revision.
     pub fn deferred(mut deferred: Deferred<impl Response>, header: &ResponseHeader) -> Encoder {
         if let Some(own) = deferred.response.header() {
-            *own = ResponseHeader { revision: own.revision, ..*header };
+            *own = ResponseHeader {
+                revision: own.revision,
+                ..*header
+            };
         }
         let reads = deferred.reads.map(Arc::unwrap_or_clone).unwrap_or_default();
-        let mut outline = Outline { encoder: Encoder::default(), reads: reads.into_iter().peekable(), operation: 0 };
+        let mut outline = Outline {
+            encoder: Encoder::default(),
+            reads: reads.into_iter().peekable(),
+            operation: 0,
+        };
         deferred.response.add_to(&mut outline);
         outline.encoder
     }
@@ -139,14 +159,23 @@ impl Response for TxnResponse {
         if outline.reads.peek().is_none() {
             return outline.encoder.add_fields(self);
         }
-        outline.encoder.add_fields(&TxnResponse { responses: Vec::new(), ..*self });
+        outline.encoder.add_fields(&TxnResponse {
+            responses: Vec::new(),
+            ..*self
+        });
         for response in self.responses.iter().flat_map(|op| &op.response) {
             outline.operation += 1;
             outline.message(3, |outline| match response {
-                response_op::Response::ResponseRange(range) => outline.message(1, |o| o.operation(range)),
+                response_op::Response::ResponseRange(range) => {
+                    outline.message(1, |o| o.operation(range))
+                }
                 response_op::Response::ResponsePut(put) => outline.message(2, |o| o.operation(put)),
-                response_op::Response::ResponseDeleteRange(delete) => outline.message(3, |o| o.operation(delete)),
-                response_op::Response::ResponseTxn(nested) => outline.message(4, |o| nested.add_to(o)),
+                response_op::Response::ResponseDeleteRange(delete) => {
+                    outline.message(3, |o| o.operation(delete))
+                }
+                response_op::Response::ResponseTxn(nested) => {
+                    outline.message(4, |o| nested.add_to(o))
+                }
             });
         }
     }
@@ -156,7 +185,10 @@ impl Outline {
     /// Adds the known fields of the current operation, and then its pairs.
     fn operation(&mut self, known: &impl Message) {
         self.encoder.add_fields(known);
-        if let Some((_, cursor)) = self.reads.next_if(|(operation, _)| *operation == self.operation) {
+        if let Some((_, cursor)) = self
+            .reads
+            .next_if(|(operation, _)| *operation == self.operation)
+        {
             self.encoder.add(Step::Pairs(Box::new(cursor)));
         }
     }

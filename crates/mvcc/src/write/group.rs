@@ -8,8 +8,8 @@ use bytes::Bytes;
 use stentor_proto::etcdserverpb::request_op::Request;
 use stentor_proto::etcdserverpb::response_op::Response;
 use stentor_proto::etcdserverpb::{
-    DeleteRangeRequest, DeleteRangeResponse, PutRequest, PutResponse, RangeRequest, RangeResponse, ResponseHeader,
-    ResponseOp, TxnRequest, TxnResponse,
+    DeleteRangeRequest, DeleteRangeResponse, PutRequest, PutResponse, RangeRequest, RangeResponse,
+    ResponseHeader, ResponseOp, TxnRequest, TxnResponse,
 };
 use stentor_proto::mvccpb::event::EventType;
 use stentor_proto::mvccpb::{Event, KeyValue};
@@ -26,7 +26,8 @@ use crate::read::source::Source;
 use crate::read::state::PublishedState;
 use crate::write::txn::{self, ChosenBranch, revision_header};
 use crate::{
-    Attachments, ChangeId, ChangeKind, Deferred, Error, Extension, LeaseId, LogPosition, Record, View, meta, work,
+    Attachments, ChangeId, ChangeKind, Deferred, Error, Extension, LeaseId, LogPosition, Record,
+    View, meta, work,
 };
 
 /// Maximum size of a user's name in a record.
@@ -185,8 +186,13 @@ impl<E: Extension> Group<'_, E> {
 
     /// Adds the changes since the last call to the sums. Called between writes, since a write may be rolled back.
     pub(crate) fn sum_up(&mut self) {
-        self.records.iter().skip(self.summed_records).for_each(|record| self.sums.add_change(record));
-        self.batch.ops_from(self.summed_ops).for_each(|op| self.sums.add_op(op));
+        self.records
+            .iter()
+            .skip(self.summed_records)
+            .for_each(|record| self.sums.add_change(record));
+        self.batch
+            .ops_from(self.summed_ops)
+            .for_each(|op| self.sums.add_op(op));
         self.summed_records = self.records.len();
         self.summed_ops = self.batch.ops().len();
     }
@@ -207,7 +213,10 @@ impl<E: Extension> Group<'_, E> {
     ///
     /// # Errors
     /// Returns [`Error::Bug`] if an internal invariant is violated.
-    pub fn delete_range(&mut self, request: &DeleteRangeRequest) -> Result<Deferred<DeleteRangeResponse>, Error> {
+    pub fn delete_range(
+        &mut self,
+        request: &DeleteRangeRequest,
+    ) -> Result<Deferred<DeleteRangeResponse>, Error> {
         self.write(|group| group.delete_pairs(request))
     }
 
@@ -257,10 +266,16 @@ impl<E: Extension> Group<'_, E> {
                 continue;
             }
             if revision < last.revision || revision > newest {
-                let detail = format!("a copied change of revision {revision} comes after {last}, up to {newest}");
+                let detail = format!(
+                    "a copied change of revision {revision} comes after {last}, up to {newest}"
+                );
                 return Err(Error::bug(detail));
             }
-            last = if revision == last.revision { last.next() } else { revision.into() };
+            last = if revision == last.revision {
+                last.next()
+            } else {
+                revision.into()
+            };
             self.copy_change(pair, change.r#type() == EventType::Delete, last)?;
         }
         // These changes belong to complete revisions already.
@@ -271,9 +286,13 @@ impl<E: Extension> Group<'_, E> {
 
     fn copy_change(&mut self, pair: &KeyValue, is_delete: bool, id: ChangeId) -> Result<(), Error> {
         let create = copied_revision(pair.create_revision)?;
-        let generation = (!is_delete).then_some(Generation { create, version: pair.version });
+        let generation = (!is_delete).then_some(Generation {
+            create,
+            version: pair.version,
+        });
         let previous = self.index.replay(&pair.key, id, generation);
-        self.attachments.attach(&pair.key, LeaseId::new(pair.lease).filter(|_| !is_delete))?;
+        self.attachments
+            .attach(&pair.key, LeaseId::new(pair.lease).filter(|_| !is_delete))?;
         self.add(match is_delete {
             true => Record::delete(id, self.time_unix_ms, previous, pair.key.clone()),
             false => Record::put(id, self.time_unix_ms, previous, pair),
@@ -287,7 +306,10 @@ impl<E: Extension> Group<'_, E> {
     /// Returns `Compacted` if this or a later revision was compacted already, and `FutureRev` if the store has not
     /// reached the revision.
     pub fn compact(&mut self, revision: Revision) -> Result<Revision, Error> {
-        if self.compacted.is_some_and(|compacted| revision <= compacted) {
+        if self
+            .compacted
+            .is_some_and(|compacted| revision <= compacted)
+        {
             return Err(EtcdError::Compacted.into());
         }
         if revision > self.revision {
@@ -308,19 +330,28 @@ impl<E: Extension> Group<'_, E> {
     /// [store's own](crate::is_own_record).
     pub fn put_record(&mut self, key: impl Into<Bytes>, value: impl Into<Bytes>) {
         let key = key.into();
-        debug_assert!(!meta::is_own(&key), "the record {key:?} belongs to the store");
+        debug_assert!(
+            !meta::is_own(&key),
+            "the record {key:?} belongs to the store"
+        );
         self.batch.put(Family::Meta, key, value.into());
     }
 
     /// Deletes a record of the extension, if it exists.
     pub fn delete_record(&mut self, key: impl Into<Bytes>) {
         let key = key.into();
-        debug_assert!(!meta::is_own(&key), "the record {key:?} belongs to the store");
+        debug_assert!(
+            !meta::is_own(&key),
+            "the record {key:?} belongs to the store"
+        );
         self.batch.delete(Family::Meta, key);
     }
 
     /// Evaluates one write. Pairs of the response are not read here. They can be read once the group is committed.
-    fn write<R>(&mut self, evaluate: impl FnOnce(&mut Self) -> Result<R, Error>) -> Result<Deferred<R>, Error> {
+    fn write<R>(
+        &mut self,
+        evaluate: impl FnOnce(&mut Self) -> Result<R, Error>,
+    ) -> Result<Deferred<R>, Error> {
         self.operation = 0;
         self.seen = None;
         self.read_budget = txn::MAX_READ_BYTES;
@@ -329,7 +360,9 @@ impl<E: Extension> Group<'_, E> {
         if self.changes > 0 {
             self.is_incomplete |= response.is_err();
             if let Err(Error::Refused(error)) = response {
-                return Err(Error::bug(format!("a write refused with {error:?} has made changes")));
+                return Err(Error::bug(format!(
+                    "a write refused with {error:?} has made changes"
+                )));
             }
             self.revision = self.revision.next();
             self.changes = 0;
@@ -343,7 +376,9 @@ impl<E: Extension> Group<'_, E> {
         let mut read_budget = self.read_budget;
         let chosen = txn::choose(self, request, &mut read_budget)?;
         self.read_budget = read_budget;
-        txn::check(self, request, &chosen, &|lease| self.extension.has_lease(lease))?;
+        txn::check(self, request, &chosen, &|lease| {
+            self.extension.has_lease(lease)
+        })?;
         // Puts that keep the old value or lease can still fail after the checks: if the transaction itself has deleted
         // the key (etcd overlooks this case), or if the old values are too large together. Then the transaction is
         // rolled back.
@@ -356,10 +391,18 @@ impl<E: Extension> Group<'_, E> {
             self.restore(before);
         }
         let header = Some(revision_header(self.current()));
-        Ok(TxnResponse { header, succeeded: chosen.succeeded, responses: responses? })
+        Ok(TxnResponse {
+            header,
+            succeeded: chosen.succeeded,
+            responses: responses?,
+        })
     }
 
-    fn run_branch(&mut self, request: &TxnRequest, chosen: &ChosenBranch) -> Result<Vec<ResponseOp>, Error> {
+    fn run_branch(
+        &mut self,
+        request: &TxnRequest,
+        chosen: &ChosenBranch,
+    ) -> Result<Vec<ResponseOp>, Error> {
         let mut nested = chosen.nested.iter();
         let mut responses = Vec::new();
         for op in txn::branch(request, chosen.succeeded) {
@@ -370,15 +413,23 @@ impl<E: Extension> Group<'_, E> {
             let response = match op {
                 Request::RequestRange(range) => Response::ResponseRange(self.range(range)?),
                 Request::RequestPut(put) => Response::ResponsePut(self.put_pair(put)?),
-                Request::RequestDeleteRange(delete) => Response::ResponseDeleteRange(self.delete_pairs(delete)?),
+                Request::RequestDeleteRange(delete) => {
+                    Response::ResponseDeleteRange(self.delete_pairs(delete)?)
+                }
                 Request::RequestTxn(inner) => {
                     let chosen = nested.next().ok_or_else(txn::no_branch)?;
                     let responses = self.run_branch(inner, chosen)?;
                     let header = Some(ResponseHeader::default());
-                    Response::ResponseTxn(TxnResponse { header, succeeded: chosen.succeeded, responses })
+                    Response::ResponseTxn(TxnResponse {
+                        header,
+                        succeeded: chosen.succeeded,
+                        responses,
+                    })
                 }
             };
-            responses.push(ResponseOp { response: Some(response) });
+            responses.push(ResponseOp {
+                response: Some(response),
+            });
         }
         Ok(responses)
     }
@@ -386,7 +437,10 @@ impl<E: Extension> Group<'_, E> {
     /// Records the read of a range, which was checked before, and returns what is known of its response.
     fn range(&mut self, range: &RangeRequest) -> Result<RangeResponse, Error> {
         self.defer_range(Field::Kvs, range)?;
-        Ok(RangeResponse { header: Some(revision_header(self.current())), ..RangeResponse::default() })
+        Ok(RangeResponse {
+            header: Some(revision_header(self.current())),
+            ..RangeResponse::default()
+        })
     }
 
     /// Records the read of a range in the present state, for the response to the current operation.
@@ -403,7 +457,12 @@ impl<E: Extension> Group<'_, E> {
         let view = self.seen.get_or_insert_with(|| {
             let index = self.index.view();
             let compacted = self.compacted;
-            View::new(PublishedState { index, revision, compacted, ..PublishedState::clone(self.base) })
+            View::new(PublishedState {
+                index,
+                revision,
+                compacted,
+                ..PublishedState::clone(self.base)
+            })
         });
         let mut cursor = Cursor::range(view.clone(), field, range)?;
         cursor.is_within_revision = self.changes > 0;
@@ -414,7 +473,10 @@ impl<E: Extension> Group<'_, E> {
     /// Records the read of the pair that a change has written, for the response to the current operation.
     fn defer_change(&mut self, field: Field, change: Option<ChangeId>) {
         if let Some(change) = change.filter(|_| self.is_awaited) {
-            self.deferred.push((self.operation, Cursor::change(View::new(self.base.clone()), field, change)));
+            self.deferred.push((
+                self.operation,
+                Cursor::change(View::new(self.base.clone()), field, change),
+            ));
         }
     }
 
@@ -434,7 +496,11 @@ impl<E: Extension> Group<'_, E> {
         if put.prev_kv {
             self.defer_change(Field::PrevKv, found.map(|found| found.change));
         }
-        let lease = if put.ignore_lease { self.attachments.lease_of(&put.key) } else { LeaseId::new(put.lease) };
+        let lease = if put.ignore_lease {
+            self.attachments.lease_of(&put.key)
+        } else {
+            LeaseId::new(put.lease)
+        };
         let id = self.next_change();
         let placed = self.index.put(&put.key, id);
         self.attachments.attach(&put.key, lease)?;
@@ -447,14 +513,24 @@ impl<E: Extension> Group<'_, E> {
             lease: lease.map_or(0, LeaseId::get),
         };
         self.add(Record::put(id, self.time_unix_ms, placed.previous, &pair));
-        Ok(PutResponse { header: Some(revision_header(id.revision)), prev_kv: None })
+        Ok(PutResponse {
+            header: Some(revision_header(id.revision)),
+            prev_kv: None,
+        })
     }
 
     fn delete_pairs(&mut self, delete: &DeleteRangeRequest) -> Result<DeleteRangeResponse, Error> {
         let range = KeyInterval::from_wire(delete.key.clone(), delete.range_end.clone());
         if delete.prev_kv {
             let DeleteRangeRequest { key, range_end, .. } = delete.clone();
-            self.defer_range(Field::PrevKvs, &RangeRequest { key, range_end, ..RangeRequest::default() })?;
+            self.defer_range(
+                Field::PrevKvs,
+                &RangeRequest {
+                    key,
+                    range_end,
+                    ..RangeRequest::default()
+                },
+            )?;
         }
         let before = self.changes;
         match self.few(self.index.range(&range, Revision::MAX).map(|(key, _)| key)) {
@@ -462,23 +538,36 @@ impl<E: Extension> Group<'_, E> {
             None => self.delete_many(DeletedKeys::Range(self.index.view(), range))?,
         }
         let deleted = i64::from(self.changes - before);
-        Ok(DeleteRangeResponse { header: Some(revision_header(self.current())), deleted, prev_kvs: Vec::new() })
+        Ok(DeleteRangeResponse {
+            header: Some(revision_header(self.current())),
+            deleted,
+            prev_kvs: Vec::new(),
+        })
     }
 
     /// Deletes an existing key.
     fn delete(&mut self, key: Bytes) -> Result<(), Error> {
         let id = self.next_change();
         let deleted = self.index.delete(&key, id);
-        let deleted = deleted.ok_or_else(|| Error::bug(format!("key {} to delete is missing", key.escape_ascii())))?;
+        let deleted = deleted.ok_or_else(|| {
+            Error::bug(format!("key {} to delete is missing", key.escape_ascii()))
+        })?;
         self.attachments.attach(&key, None)?;
         self.tombstone_bytes += TOMBSTONE_BYTES + key.len();
-        self.add(Record::delete(id, self.time_unix_ms, Some(deleted.change), key));
+        self.add(Record::delete(
+            id,
+            self.time_unix_ms,
+            Some(deleted.change),
+            key,
+        ));
         Ok(())
     }
 
     /// Returns copies of the keys, or `None` if they are too many to keep their tombstones in memory.
     fn few<'k>(&self, keys: impl Iterator<Item = &'k [u8]>) -> Option<Vec<Bytes>> {
-        let left = self.max_tombstone_bytes.saturating_sub(self.tombstone_bytes);
+        let left = self
+            .max_tombstone_bytes
+            .saturating_sub(self.tombstone_bytes);
         let mut room = left.max(self.max_tombstone_bytes / NEVER_LARGE_SHARE);
         let copies = keys.map(|key| {
             room = room.checked_sub(TOMBSTONE_BYTES + key.len())?;
@@ -511,12 +600,21 @@ impl<E: Extension> Group<'_, E> {
         let len = self.changes - first.sub;
         let time_unix_ms = self.time_unix_ms;
         let user = self.user.clone();
-        self.large_deletes.push(LargeDelete { keys, len, first, time_unix_ms, user });
+        self.large_deletes.push(LargeDelete {
+            keys,
+            len,
+            first,
+            time_unix_ms,
+            user,
+        });
         Ok(())
     }
 
     fn next_change(&self) -> ChangeId {
-        ChangeId { revision: self.revision.next(), sub: self.changes }
+        ChangeId {
+            revision: self.revision.next(),
+            sub: self.changes,
+        }
     }
 
     fn add(&mut self, mut record: Record) {
@@ -552,7 +650,8 @@ impl<E: Extension> Group<'_, E> {
 }
 
 fn copied_revision(number: i64) -> Result<Revision, Error> {
-    Revision::new(number).ok_or_else(|| Error::bug(format!("a copied change has the revision {number}")))
+    Revision::new(number)
+        .ok_or_else(|| Error::bug(format!("a copied change has the revision {number}")))
 }
 
 /// State before a transaction that may have to be rolled back.
@@ -576,7 +675,11 @@ impl<E: Extension> Source for Group<'_, E> {
 
     /// Returns the revision seen by reads of the current write: its own revision once it has made changes.
     fn current(&self) -> Revision {
-        if self.changes > 0 { self.revision.next() } else { self.revision }
+        if self.changes > 0 {
+            self.revision.next()
+        } else {
+            self.revision
+        }
     }
 
     fn compacted(&self) -> Option<Revision> {

@@ -25,7 +25,9 @@ impl DeletedKeys {
     /// Iterates over the keys in ascending order.
     pub(crate) fn iter(&self) -> Box<dyn Iterator<Item = &[u8]> + '_> {
         match self {
-            DeletedKeys::Range(index, range) => Box::new(index.range(range, Revision::MAX).map(|(key, _)| key)),
+            DeletedKeys::Range(index, range) => {
+                Box::new(index.range(range, Revision::MAX).map(|(key, _)| key))
+            }
             DeletedKeys::Lease(keys) => Box::new(keys.iter().map(|key| &key[..])),
         }
     }
@@ -51,12 +53,19 @@ pub(crate) struct Tombstone<'a> {
 
 impl LargeDelete {
     /// Iterates over the tombstones in order. `after` is an index that has them.
-    pub(crate) fn tombstones<'a>(&'a self, after: &'a IndexView) -> Box<dyn Iterator<Item = Tombstone<'a>> + 'a> {
+    pub(crate) fn tombstones<'a>(
+        &'a self,
+        after: &'a IndexView,
+    ) -> Box<dyn Iterator<Item = Tombstone<'a>> + 'a> {
         let ids = (self.first.sub..).map(|sub| ChangeId { sub, ..self.first });
         match &self.keys {
             DeletedKeys::Range(before, range) => {
                 let keys = before.range(range, Revision::MAX).zip(ids);
-                Box::new(keys.map(|((key, found), id)| Tombstone { id, key, previous: Some(found.change) }))
+                Box::new(keys.map(|((key, found), id)| Tombstone {
+                    id,
+                    key,
+                    previous: Some(found.change),
+                }))
             }
             // Keeps no index from before: the keys of many leases can be mixed, and each would keep its own leaves.
             DeletedKeys::Lease(keys) => Box::new(keys.iter().zip(ids).map(|(key, id)| Tombstone {
@@ -69,7 +78,13 @@ impl LargeDelete {
 
     /// Appends the encoded record of a tombstone.
     pub(crate) fn encode(&self, tombstone: &Tombstone<'_>, out: &mut Vec<u8>) {
-        encode_head(ChangeKind::Delete, self.time_unix_ms, tombstone.previous, self.user.as_deref(), out);
+        encode_head(
+            ChangeKind::Delete,
+            self.time_unix_ms,
+            tombstone.previous,
+            self.user.as_deref(),
+            out,
+        );
         encode_deleted_pair(tombstone.key, tombstone.id.revision, out);
     }
 }

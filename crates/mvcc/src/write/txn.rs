@@ -6,7 +6,8 @@ use stentor_proto::etcdserverpb::compare::{CompareResult, CompareTarget, TargetU
 use stentor_proto::etcdserverpb::request_op::Request;
 use stentor_proto::etcdserverpb::response_op::Response;
 use stentor_proto::etcdserverpb::{
-    Compare, PutRequest, RangeRequest, RangeResponse, RequestOp, ResponseHeader, ResponseOp, TxnRequest, TxnResponse,
+    Compare, PutRequest, RangeRequest, RangeResponse, RequestOp, ResponseHeader, ResponseOp,
+    TxnRequest, TxnResponse,
 };
 use stentor_proto::{EtcdError, KeyInterval, Revision};
 
@@ -34,18 +35,23 @@ pub fn is_read_only(request: &TxnRequest) -> bool {
 /// ranges, and all are serializable. etcd also treats a transaction without operations as serializable, so its compares
 /// may see outdated data; Stentor reads the newest state.
 pub fn is_serializable(request: &TxnRequest) -> bool {
-    let serializable = |op: &RequestOp| matches!(&op.request, Some(Request::RequestRange(r)) if r.serializable);
+    let serializable =
+        |op: &RequestOp| matches!(&op.request, Some(Request::RequestRange(r)) if r.serializable);
     let mut ops = request.success.iter().chain(&request.failure).peekable();
     ops.peek().is_some() && ops.all(serializable)
 }
 
 /// Returns whether any put of a transaction, in any branch, satisfies a condition.
 pub fn any_put(request: &TxnRequest, condition: &impl Fn(&PutRequest) -> bool) -> bool {
-    request.success.iter().chain(&request.failure).any(|op| match &op.request {
-        Some(Request::RequestPut(put)) => condition(put),
-        Some(Request::RequestTxn(nested)) => any_put(nested, condition),
-        _ => false,
-    })
+    request
+        .success
+        .iter()
+        .chain(&request.failure)
+        .any(|op| match &op.request {
+            Some(Request::RequestPut(put)) => condition(put),
+            Some(Request::RequestTxn(nested)) => any_put(nested, condition),
+            _ => false,
+        })
 }
 
 /// Returns the error for a nested transaction without a chosen branch, which would be a bug.
@@ -55,7 +61,11 @@ pub(crate) fn no_branch() -> Error {
 }
 
 pub(crate) fn branch(request: &TxnRequest, succeeded: bool) -> &[RequestOp] {
-    if succeeded { &request.success } else { &request.failure }
+    if succeeded {
+        &request.success
+    } else {
+        &request.failure
+    }
 }
 
 /// Maximum number of bytes read to evaluate a transaction: compared values, and old values kept by its puts. Other
@@ -73,12 +83,18 @@ const COMPARED_VALUE_BYTES: usize = 512;
 
 /// Subtracts `bytes` from the number that a transaction may still read, or fails with `TooManyOps`.
 pub(crate) fn charge(read_budget: &mut u64, bytes: usize) -> Result<(), EtcdError> {
-    *read_budget = read_budget.checked_sub(bytes as u64).ok_or(EtcdError::TooManyOps)?;
+    *read_budget = read_budget
+        .checked_sub(bytes as u64)
+        .ok_or(EtcdError::TooManyOps)?;
     Ok(())
 }
 
 /// Evaluates the compares and chooses the branches.
-pub(crate) fn choose(source: &impl Source, request: &TxnRequest, read_budget: &mut u64) -> Result<ChosenBranch, Error> {
+pub(crate) fn choose(
+    source: &impl Source,
+    request: &TxnRequest,
+    read_budget: &mut u64,
+) -> Result<ChosenBranch, Error> {
     let mut succeeded = true;
     for compare in &request.compare {
         if !holds(source, compare, read_budget)? {
@@ -103,7 +119,9 @@ fn holds(source: &impl Source, compare: &Compare, read_budget: &mut u64) -> Resu
     let mut keys = source.index().newest(&range).peekable();
     if keys.peek().is_none() {
         // A missing key has no value, so comparisons of values fail. All its other attributes are 0.
-        return Ok(target != Ok(CompareTarget::Value) && matches(compare, 0.cmp(&expected(compare))));
+        return Ok(
+            target != Ok(CompareTarget::Value) && matches(compare, 0.cmp(&expected(compare)))
+        );
     }
     let attribute = |key: Newest| match target {
         Ok(CompareTarget::Mod) => key.change.revision.get(),
@@ -113,7 +131,9 @@ fn holds(source: &impl Source, compare: &Compare, read_budget: &mut u64) -> Resu
         _ => 0,
     };
     match target {
-        Ok(CompareTarget::Value) => values_hold(source, compare, keys.map(|key| key.change), read_budget),
+        Ok(CompareTarget::Value) => {
+            values_hold(source, compare, keys.map(|key| key.change), read_budget)
+        }
         Ok(CompareTarget::Lease) => {
             let leases = source.index().range(&range, Revision::MAX).map(|(key, _)| {
                 work::add(3 * work::KEY + work::of_bytes(key.len()));
@@ -122,7 +142,11 @@ fn holds(source: &impl Source, compare: &Compare, read_budget: &mut u64) -> Resu
             });
             numbers_hold(compare, leases, read_budget)
         }
-        _ => numbers_hold(compare, keys.map(|key| (attribute(key), COMPARED_KEY_BYTES)), read_budget),
+        _ => numbers_hold(
+            compare,
+            keys.map(|key| (attribute(key), COMPARED_KEY_BYTES)),
+            read_budget,
+        ),
     }
 }
 
@@ -167,7 +191,10 @@ fn values_hold(
 /// Returns the operand for the compare's target. Like in etcd it is 0 if it is missing or belongs to another target.
 fn expected(compare: &Compare) -> i64 {
     use CompareTarget as T;
-    match (CompareTarget::try_from(compare.target), &compare.target_union) {
+    match (
+        CompareTarget::try_from(compare.target),
+        &compare.target_union,
+    ) {
         (Ok(T::Version), Some(TargetUnion::Version(n)))
         | (Ok(T::Create), Some(TargetUnion::CreateRevision(n)))
         | (Ok(T::Mod), Some(TargetUnion::ModRevision(n)))
@@ -199,23 +226,37 @@ pub(crate) fn check(
         match &op.request {
             Some(Request::RequestPut(put)) => check_put(source, put, has_lease)?,
             Some(Request::RequestRange(range)) => check_range(source, range)?,
-            Some(Request::RequestTxn(inner)) => check(source, inner, nested.next().ok_or_else(no_branch)?, has_lease)?,
+            Some(Request::RequestTxn(inner)) => check(
+                source,
+                inner,
+                nested.next().ok_or_else(no_branch)?,
+                has_lease,
+            )?,
             Some(Request::RequestDeleteRange(_)) | None => {}
         }
     }
     Ok(())
 }
 
-fn check_put(source: &impl Source, put: &PutRequest, has_lease: impl Fn(LeaseId) -> bool) -> Result<(), Error> {
+fn check_put(
+    source: &impl Source,
+    put: &PutRequest,
+    has_lease: impl Fn(LeaseId) -> bool,
+) -> Result<(), Error> {
     check_lease(put.lease, has_lease)?;
-    if (put.ignore_value || put.ignore_lease) && source.index().get(&put.key, Revision::MAX).is_none() {
+    if (put.ignore_value || put.ignore_lease)
+        && source.index().get(&put.key, Revision::MAX).is_none()
+    {
         return Err(EtcdError::KeyNotFound.into());
     }
     Ok(())
 }
 
 /// Checks that the lease of a put exists.
-pub(crate) fn check_lease(lease: i64, has_lease: impl Fn(LeaseId) -> bool) -> Result<(), EtcdError> {
+pub(crate) fn check_lease(
+    lease: i64,
+    has_lease: impl Fn(LeaseId) -> bool,
+) -> Result<(), EtcdError> {
     match LeaseId::new(lease) {
         Some(id) if !has_lease(id) => Err(EtcdError::LeaseNotFound),
         _ => Ok(()),
@@ -255,12 +296,26 @@ impl View {
         let mut responses = Vec::new();
         let mut reads = Vec::new();
         for op in branch(request, chosen.succeeded) {
-            let Some(Request::RequestRange(range)) = &op.request else { continue };
-            let response = RangeResponse { header, ..RangeResponse::default() };
-            responses.push(ResponseOp { response: Some(Response::ResponseRange(response)) });
+            let Some(Request::RequestRange(range)) = &op.request else {
+                continue;
+            };
+            let response = RangeResponse {
+                header,
+                ..RangeResponse::default()
+            };
+            responses.push(ResponseOp {
+                response: Some(Response::ResponseRange(response)),
+            });
             reads.extend(cursor(self, range)?.map(|cursor| (responses.len(), cursor)));
         }
-        Ok(Deferred::new(TxnResponse { header, succeeded: chosen.succeeded, responses }, reads))
+        Ok(Deferred::new(
+            TxnResponse {
+                header,
+                succeeded: chosen.succeeded,
+                responses,
+            },
+            reads,
+        ))
     }
 }
 
@@ -274,18 +329,29 @@ pub(crate) fn cursor(view: &View, range: &RangeRequest) -> Result<Option<Cursor>
 
 /// Looks up a range of a single key without options, and returns the change that wrote its pair, if any. Returns `None`
 /// for other ranges.
-pub(crate) fn single(source: &impl Source, range: &RangeRequest) -> Result<Option<Option<ChangeId>>, Error> {
+pub(crate) fn single(
+    source: &impl Source,
+    range: &RangeRequest,
+) -> Result<Option<Option<ChangeId>>, Error> {
     let selection = Selection::new(range, source.readable(range.revision)?);
     if !range.range_end.is_empty() || !selection.is_plain() {
         return Ok(None);
     }
     selection.check_work(source)?;
-    Ok(Some(source.index().get(&range.key, selection.at).map(|found| found.change)))
+    Ok(Some(
+        source
+            .index()
+            .get(&range.key, selection.at)
+            .map(|found| found.change),
+    ))
 }
 
 /// Creates a header with only a revision.
 pub(crate) fn revision_header(revision: Revision) -> ResponseHeader {
-    ResponseHeader { revision: revision.get(), ..ResponseHeader::default() }
+    ResponseHeader {
+        revision: revision.get(),
+        ..ResponseHeader::default()
+    }
 }
 
 impl From<RangeResult> for RangeResponse {

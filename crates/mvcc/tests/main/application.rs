@@ -21,7 +21,10 @@ pub(crate) struct Leases(pub BTreeSet<i64>);
 impl Leases {
     /// Returns the records for a snapshot.
     pub(crate) fn records(&self) -> Vec<(Vec<u8>, Vec<u8>)> {
-        self.0.iter().map(|id| (lease_key(*id), Vec::new())).collect()
+        self.0
+            .iter()
+            .map(|id| (lease_key(*id), Vec::new()))
+            .collect()
     }
 }
 
@@ -78,7 +81,10 @@ pub(crate) type Outcome = Result<Applied, EtcdError>;
 /// Applies entries as the next group of the log. The reads for their responses are still outstanding.
 pub(crate) fn apply(store: &Store, entries: &[Entry]) -> Result<Vec<Outcome>, Error> {
     store.write(|group| {
-        group.applied = LogPosition { term: 1, index: group.applied.index + entries.len() as u64 };
+        group.applied = LogPosition {
+            term: 1,
+            index: group.applied.index + entries.len() as u64,
+        };
         let outcome = |entry| match evaluate(group, entry) {
             Err(Error::Refused(refusal)) => Ok(Err(refusal)),
             other => other.map(Ok),
@@ -93,9 +99,9 @@ fn evaluate(group: &mut Group<'_, Leases>, entry: &Entry) -> Result<Applied, Err
         Op::Put(request) => group.put(request).map(Applied::Put),
         Op::DeleteRange(request) => group.delete_range(request).map(Applied::DeleteRange),
         Op::Txn(request) => group.txn(request).map(Applied::Txn),
-        Op::Compact(revision) => {
-            group.compact(Revision::new(*revision).ok_or(EtcdError::Compacted)?).map(Applied::Compact)
-        }
+        Op::Compact(revision) => group
+            .compact(Revision::new(*revision).ok_or(EtcdError::Compacted)?)
+            .map(Applied::Compact),
         Op::Grant(id) => {
             group.extension.0.insert(*id);
             group.put_record(lease_key(*id), "");
@@ -104,7 +110,9 @@ fn evaluate(group: &mut Group<'_, Leases>, entry: &Entry) -> Result<Applied, Err
         Op::Revoke(id) => {
             group.extension.0.remove(id);
             group.delete_record(lease_key(*id));
-            group.delete_attached(LeaseId::new(*id).unwrap()).map(Applied::Revoke)
+            group
+                .delete_attached(LeaseId::new(*id).unwrap())
+                .map(Applied::Revoke)
         }
     }
 }

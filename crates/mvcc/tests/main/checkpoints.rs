@@ -23,12 +23,22 @@ fn open(disk: &Disk) -> Store {
 }
 
 fn put(store: &Store, key: &str, lease: i64) {
-    let put = PutRequest { key: key.to_owned().into(), value: "v".into(), lease, ..Default::default() };
+    let put = PutRequest {
+        key: key.to_owned().into(),
+        value: "v".into(),
+        lease,
+        ..Default::default()
+    };
     store.put(put).unwrap();
 }
 
 fn delete(store: &Store, key: &'static str) {
-    store.delete_range(DeleteRangeRequest { key: key.into(), ..Default::default() }).unwrap();
+    store
+        .delete_range(DeleteRangeRequest {
+            key: key.into(),
+            ..Default::default()
+        })
+        .unwrap();
 }
 
 /// Creates a store with several blocks of keys; some have history, leases or a tombstone.
@@ -49,13 +59,20 @@ fn filled(disk: &Disk) -> Store {
 fn saved(disk: &Disk) -> Vec<u8> {
     let engine = MemoryEngine::open(disk).unwrap();
     let mut bytes = Vec::new();
-    engine.load_blob(BLOB).unwrap().unwrap().read_to_end(&mut bytes).unwrap();
+    engine
+        .load_blob(BLOB)
+        .unwrap()
+        .unwrap()
+        .read_to_end(&mut bytes)
+        .unwrap();
     bytes
 }
 
 fn save(disk: &Disk, bytes: &[u8]) {
     let engine = MemoryEngine::open(disk).unwrap();
-    engine.save_blob(BLOB, &mut |out: &mut dyn Write| out.write_all(bytes)).unwrap();
+    engine
+        .save_blob(BLOB, &mut |out: &mut dyn Write| out.write_all(bytes))
+        .unwrap();
 }
 
 #[test]
@@ -71,7 +88,11 @@ fn corrupt_checkpoints_are_ignored() {
     for seed in (settings::seed(1)..).take(cases as usize) {
         let mut rng = StdRng::seed_from_u64(seed);
         let mut bad = good.clone();
-        let at = if rng.random_bool(0.5) { rng.random_range(0..60) } else { rng.random_range(0..bad.len()) };
+        let at = if rng.random_bool(0.5) {
+            rng.random_range(0..60)
+        } else {
+            rng.random_range(0..bad.len())
+        };
         match rng.random_range(0..4) {
             0 => bad.truncate(at),
             1 => drop(bad.remove(at)),
@@ -131,7 +152,11 @@ fn a_compaction_leaves_a_usable_checkpoint_at_every_step() {
         let expected = Revision::new(if steps == 0 { 3 } else { 5 });
         // The deleted key stays in the index until the first step has added it to the summary.
         let keys = if steps == 0 { 2 } else { 1 };
-        assert_eq!((store.index_checkpoint(), store.view().index().keys()), (expected, keys), "after {steps} steps");
+        assert_eq!(
+            (store.index_checkpoint(), store.view().index().keys()),
+            (expected, keys),
+            "after {steps} steps"
+        );
     }
 }
 
@@ -144,7 +169,11 @@ fn a_compaction_frees_space_even_if_no_checkpoint_fits_on_the_disk() {
     assert_eq!(store.index_checkpoint(), None);
     drop(store);
     let store = open(&disk);
-    assert_eq!((store.index_checkpoint(), store.view().keys()), (None, 1), "the deleted key doesn't reappear");
+    assert_eq!(
+        (store.index_checkpoint(), store.view().keys()),
+        (None, 1),
+        "the deleted key doesn't reappear"
+    );
 }
 
 fn compacted_beyond_its_checkpoint(disk: &Disk) -> Store {
@@ -170,21 +199,36 @@ fn a_large_store_opens_with_and_without_a_checkpoint_unless_it_is_stopped() {
         for _ in 0..550 {
             let key = vec![rng.random_range(b'a'..=b'z')].into();
             let lease = rng.random_range(0..3);
-            store.put(PutRequest { key, value: value.clone(), lease, ..Default::default() }).unwrap();
+            store
+                .put(PutRequest {
+                    key,
+                    value: value.clone(),
+                    lease,
+                    ..Default::default()
+                })
+                .unwrap();
             delete(&store, "m");
         }
         let content = |store: &Store| {
             let view = store.view();
-            let leases: Vec<_> = (b'a'..=b'z').map(|key| view.attachments().lease_of(&[key])).collect();
+            let leases: Vec<_> = (b'a'..=b'z')
+                .map(|key| view.attachments().lease_of(&[key]))
+                .collect();
             (verify::index(&view), leases, store.index_checkpoint())
         };
         let expected = content(&store);
         assert_eq!(expected.2.is_some(), round == 1);
         drop(store);
 
-        let stopping = Options { is_stopping: Arc::new(|| true), ..Options::default() };
+        let stopping = Options {
+            is_stopping: Arc::new(|| true),
+            ..Options::default()
+        };
         let stopped = Store::open(MemoryEngine::open(&disk).unwrap(), stopping).err();
-        assert!(matches!(stopped, Some(Error::Refused(EtcdError::Stopped))), "{stopped:?}");
+        assert!(
+            matches!(stopped, Some(Error::Refused(EtcdError::Stopped))),
+            "{stopped:?}"
+        );
         store = open(&disk);
         assert_eq!(content(&store), expected);
         store.checkpoint_index().unwrap();
@@ -195,7 +239,11 @@ fn a_large_store_opens_with_and_without_a_checkpoint_unless_it_is_stopped() {
 fn checkpoints_are_requested_after_few_large_changes() {
     let store = open(&Disk::new());
     store.checkpoint_index().unwrap();
-    let large = PutRequest { key: "k".into(), value: vec![7; 1_000_000].into(), ..Default::default() };
+    let large = PutRequest {
+        key: "k".into(),
+        value: vec![7; 1_000_000].into(),
+        ..Default::default()
+    };
     for _ in 0..103 {
         assert!(!store.wants_index_checkpoint());
         store.put(large.clone()).unwrap();
@@ -208,7 +256,8 @@ fn a_checkpoint_without_one_of_its_blocks_is_ignored() {
     let disk = Disk::new();
     filled(&disk).checkpoint_index().unwrap();
     let mut bytes = saved(&disk);
-    let end_of = |at: usize| at + 8 + u32::from_be_bytes(bytes[at..at + 4].try_into().unwrap()) as usize;
+    let end_of =
+        |at: usize| at + 8 + u32::from_be_bytes(bytes[at..at + 4].try_into().unwrap()) as usize;
     let first = end_of(b"STENTORIDX1\n".len());
     let block = first..end_of(first);
     bytes.drain(block);
@@ -225,8 +274,15 @@ fn failed_checkpoints_are_harmless() {
     put(&store, "more", 0);
     disk.fail_next_sync(Fault::Full);
     let error = store.checkpoint_index().unwrap_err();
-    assert!(matches!(error, Error::Engine(EngineError::Full(_))), "{error}");
-    assert_eq!(store.index_checkpoint(), first, "the one before is still there");
+    assert!(
+        matches!(error, Error::Engine(EngineError::Full(_))),
+        "{error}"
+    );
+    assert_eq!(
+        store.index_checkpoint(),
+        first,
+        "the one before is still there"
+    );
     put(&store, "still more", 0);
     let expected = verify::index(&store.view());
     drop(store);
@@ -238,7 +294,10 @@ fn failed_checkpoints_are_harmless() {
 #[test]
 fn checkpoints_are_never_ahead_of_durable_data() {
     let disk = Disk::new();
-    let options = Options { durability: Durability::Buffered, ..Options::default() };
+    let options = Options {
+        durability: Durability::Buffered,
+        ..Options::default()
+    };
     let store = Store::open(MemoryEngine::open(&disk).unwrap(), options).unwrap();
     put(&store, "a", 0);
     store.checkpoint_index().unwrap();
@@ -246,7 +305,10 @@ fn checkpoints_are_never_ahead_of_durable_data() {
     disk.crash();
     drop(store);
     let store = open(&disk);
-    assert_eq!((store.index_checkpoint(), store.view().revision().get()), (Revision::new(2), 2));
+    assert_eq!(
+        (store.index_checkpoint(), store.view().revision().get()),
+        (Revision::new(2), 2)
+    );
 }
 
 #[test]
@@ -254,10 +316,15 @@ fn checkpoints_are_requested_after_many_changes() {
     let disk = Disk::new();
     let store = open(&disk);
     assert!(!store.wants_index_checkpoint());
-    let put = |n: u32| PutRequest { key: (n % 1000).to_be_bytes().to_vec().into(), ..Default::default() };
+    let put = |n: u32| PutRequest {
+        key: (n % 1000).to_be_bytes().to_vec().into(),
+        ..Default::default()
+    };
     for _ in 0..10 {
         assert!(!store.wants_index_checkpoint());
-        store.write(|group| (0..10_000).try_for_each(|n| group.put(&put(n)).map(drop))).unwrap();
+        store
+            .write(|group| (0..10_000).try_for_each(|n| group.put(&put(n)).map(drop)))
+            .unwrap();
     }
     assert!(store.wants_index_checkpoint());
     store.checkpoint_index().unwrap();

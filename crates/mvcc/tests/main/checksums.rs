@@ -9,20 +9,46 @@ use stentor_proto::etcdserverpb::{DeleteRangeRequest, PutRequest};
 use crate::application::{Entry, Op, Store, apply};
 
 fn open(disk: &Disk) -> Store {
-    Store::open_with(std::sync::Arc::new(MemoryEngine::open(disk).unwrap()), Options::default()).unwrap()
+    Store::open_with(
+        std::sync::Arc::new(MemoryEngine::open(disk).unwrap()),
+        Options::default(),
+    )
+    .unwrap()
 }
 
 fn put(key: &'static str, value: &'static str, lease: i64) -> Op {
-    Op::Put(PutRequest { key: key.into(), value: value.into(), lease, ..PutRequest::default() })
+    Op::Put(PutRequest {
+        key: key.into(),
+        value: value.into(),
+        lease,
+        ..PutRequest::default()
+    })
 }
 
 fn log() -> Vec<Op> {
-    let delete = Op::DeleteRange(DeleteRangeRequest { key: "a".into(), ..Default::default() });
-    vec![put("a", "1", 0), delete, Op::Grant(7), put("b", "1", 7), Op::Compact(4), put("a", "2", 0), Op::Revoke(7)]
+    let delete = Op::DeleteRange(DeleteRangeRequest {
+        key: "a".into(),
+        ..Default::default()
+    });
+    vec![
+        put("a", "1", 0),
+        delete,
+        Op::Grant(7),
+        put("b", "1", 7),
+        Op::Compact(4),
+        put("a", "2", 0),
+        Op::Revoke(7),
+    ]
 }
 
 fn run(store: &Store, ops: &[Op], time_unix_ms: u64) -> u64 {
-    let entries: Vec<_> = ops.iter().map(|op| Entry { time_unix_ms, op: op.clone() }).collect();
+    let entries: Vec<_> = ops
+        .iter()
+        .map(|op| Entry {
+            time_unix_ms,
+            op: op.clone(),
+        })
+        .collect();
     apply(store, &entries).unwrap();
     store.view().checksum()
 }
@@ -37,7 +63,11 @@ fn groups_restarts_and_reclaimed_space_make_no_difference() {
             run(&store, group, size as u64);
             store.finish_compactions().unwrap();
         }
-        assert_eq!(open(&disk).view().checksum(), expected, "in groups of {size}");
+        assert_eq!(
+            open(&disk).view().checksum(),
+            expected,
+            "in groups of {size}"
+        );
     }
 }
 
@@ -45,8 +75,13 @@ fn groups_restarts_and_reclaimed_space_make_no_difference() {
 fn every_different_change_makes_a_lasting_difference() {
     let checksum = |ops: &[Op]| run(&open(&Disk::new()), ops, 0);
     let mut found = BTreeSet::from([checksum(&log())]);
-    let others =
-        [(0, put("a", "2", 0)), (3, put("c", "1", 7)), (3, put("b", "1", 0)), (4, Op::Compact(3)), (6, Op::Grant(8))];
+    let others = [
+        (0, put("a", "2", 0)),
+        (3, put("c", "1", 7)),
+        (3, put("b", "1", 0)),
+        (4, Op::Compact(3)),
+        (6, Op::Grant(8)),
+    ];
     for (at, other) in others {
         let mut ops = log();
         ops[at] = other;

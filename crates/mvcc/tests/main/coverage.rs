@@ -16,7 +16,12 @@ fn open(disk: &Disk) -> Store {
 }
 
 fn put(store: &Store, key: &'static str) {
-    store.put(PutRequest { key: key.into(), ..Default::default() }).unwrap();
+    store
+        .put(PutRequest {
+            key: key.into(),
+            ..Default::default()
+        })
+        .unwrap();
 }
 
 /// Adds two revisions without deletes, and compacts the store.
@@ -29,14 +34,25 @@ fn compact(store: &Store) {
 /// Adds four revisions, of which the second deletes `gone`, and compacts the store.
 fn churn(store: &Store) {
     put(store, "gone");
-    store.delete_range(DeleteRangeRequest { key: "gone".into(), ..Default::default() }).unwrap();
+    store
+        .delete_range(DeleteRangeRequest {
+            key: "gone".into(),
+            ..Default::default()
+        })
+        .unwrap();
     compact(store);
 }
 
 /// Returns the first revision from which a watcher of a key misses nothing.
 fn first_start(store: &Store, key: &'static str) -> i64 {
-    let coverage = |from| store.view().coverage(&KeyInterval::key(key), revision(from), usize::MAX);
-    (1..1_000).find(|from| coverage(*from) == Coverage::Complete).unwrap()
+    let coverage = |from| {
+        store
+            .view()
+            .coverage(&KeyInterval::key(key), revision(from), usize::MAX)
+    };
+    (1..1_000)
+        .find(|from| coverage(*from) == Coverage::Complete)
+        .unwrap()
 }
 
 #[test]
@@ -48,7 +64,10 @@ fn a_summary_that_is_missing_damaged_or_stale_is_not_used() {
         churn(&store);
         let old = records();
         churn(&store);
-        assert_eq!([first_start(&store, "quiet"), first_start(&store, "gone")], [2, 8]);
+        assert_eq!(
+            [first_start(&store, "quiet"), first_start(&store, "gone")],
+            [2, 8]
+        );
         assert_eq!(store.view().delete_summary_bytes(), 19);
         let mut batch = Batch::default();
         match fault {
@@ -59,7 +78,10 @@ fn a_summary_that_is_missing_damaged_or_stale_is_not_used() {
                 batch.put(Family::Meta, RECORDS[fault - 2], flipped);
             }
             4 => batch.put(Family::Meta, RECORDS[1], &old[1]),
-            _ => RECORDS.iter().zip(&old).for_each(|(key, value)| batch.put(Family::Meta, key, value)),
+            _ => RECORDS
+                .iter()
+                .zip(&old)
+                .for_each(|(key, value)| batch.put(Family::Meta, key, value)),
         }
         store.engine().write(batch, Durability::Synced).unwrap();
         drop(store);
@@ -93,18 +115,47 @@ fn only_a_replica_that_continues_the_history_inherits_the_summary() {
     churn(&store);
     put(&store, "busy");
     let first_start_after = |mut snapshot: SnapshotReader, options| {
-        let bytes: Vec<_> = std::iter::from_fn(|| snapshot.next_chunk(1 << 20).unwrap()).flatten().collect();
+        let bytes: Vec<_> = std::iter::from_fn(|| snapshot.next_chunk(1 << 20).unwrap())
+            .flatten()
+            .collect();
         let disk = Disk::new();
-        restore(&mut &bytes[..], &MemoryEngine::open(&disk).unwrap(), &options).unwrap();
+        restore(
+            &mut &bytes[..],
+            &MemoryEngine::open(&disk).unwrap(),
+            &options,
+        )
+        .unwrap();
         churn(&open(&disk));
         first_start(&open(&disk), "quiet")
     };
-    let for_replica = || store.replica_snapshot("test", &store.view(), Vec::new()).unwrap();
+    let for_replica = || {
+        store
+            .replica_snapshot("test", &store.view(), Vec::new())
+            .unwrap()
+    };
     let plain = RestoreOptions::default();
     assert_eq!(first_start_after(for_replica(), plain), 2);
     assert_eq!(first_start_after(store.snapshot("test").unwrap(), plain), 6);
-    assert_eq!(first_start_after(for_replica(), RestoreOptions { mark_compacted: true, ..plain }), 6);
-    assert_eq!(first_start_after(for_replica(), RestoreOptions { bump_revision: 100, ..plain }), 106);
+    assert_eq!(
+        first_start_after(
+            for_replica(),
+            RestoreOptions {
+                mark_compacted: true,
+                ..plain
+            }
+        ),
+        6
+    );
+    assert_eq!(
+        first_start_after(
+            for_replica(),
+            RestoreOptions {
+                bump_revision: 100,
+                ..plain
+            }
+        ),
+        106
+    );
 }
 
 #[test]
@@ -112,8 +163,15 @@ fn a_search_says_when_it_has_reached_its_limit() {
     let store = open(&Disk::new());
     churn(&store);
     ["x", "y"].into_iter().for_each(|key| put(&store, key));
-    let coverage = |limit| store.view().coverage(&KeyInterval::from_key("c"), revision(4), limit);
-    assert_eq!([2, 3].map(coverage), [Coverage::Undecided, Coverage::Complete]);
+    let coverage = |limit| {
+        store
+            .view()
+            .coverage(&KeyInterval::from_key("c"), revision(4), limit)
+    };
+    assert_eq!(
+        [2, 3].map(coverage),
+        [Coverage::Undecided, Coverage::Complete]
+    );
 }
 
 #[test]

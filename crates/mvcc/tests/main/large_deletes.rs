@@ -19,20 +19,38 @@ const KEYS: usize = 300;
 const LITTLE: usize = 2_000;
 
 fn open(disk: &Disk, tombstone_bytes: usize) -> Store {
-    let options = Options { tombstone_bytes, durability: Durability::Buffered, ..Options::default() };
+    let options = Options {
+        tombstone_bytes,
+        durability: Durability::Buffered,
+        ..Options::default()
+    };
     Store::open_with(Arc::new(MemoryEngine::open(disk).unwrap()), options).unwrap()
 }
 
 fn put(n: usize, lease: i64) -> PutRequest {
-    PutRequest { key: format!("k{n:03}").into(), value: "v".into(), lease, ..Default::default() }
+    PutRequest {
+        key: format!("k{n:03}").into(),
+        value: "v".into(),
+        lease,
+        ..Default::default()
+    }
 }
 
 fn delete(from: usize, to: usize) -> DeleteRangeRequest {
-    DeleteRangeRequest { key: put(from, 0).key, range_end: put(to, 0).key, prev_kv: true }
+    DeleteRangeRequest {
+        key: put(from, 0).key,
+        range_end: put(to, 0).key,
+        prev_kv: true,
+    }
 }
 
 fn entries(ops: impl IntoIterator<Item = Op>) -> Vec<Entry> {
-    ops.into_iter().map(|op| Entry { time_unix_ms: 7, op }).collect()
+    ops.into_iter()
+        .map(|op| Entry {
+            time_unix_ms: 7,
+            op,
+        })
+        .collect()
 }
 
 fn run(store: &Store, entries: &[Entry]) -> Vec<Outcome> {
@@ -42,19 +60,31 @@ fn run(store: &Store, entries: &[Entry]) -> Vec<Outcome> {
 /// Returns everything in the engine, which includes the size and the checksum of the store.
 fn stored(store: &Store) -> Vec<EngineEntry> {
     let engine = store.engine();
-    let scans = [Family::History, Family::Meta].map(|family| engine.scan(family, &[], None).unwrap());
+    let scans =
+        [Family::History, Family::Meta].map(|family| engine.scan(family, &[], None).unwrap());
     scans.into_iter().flatten().map(Result::unwrap).collect()
 }
 
 /// Describes the index, the leases, and the number of keys at recent revisions.
 fn in_memory(store: &Store) -> String {
     let view = store.view();
-    let keys = view.index().entries_in(&stentor_proto::KeyInterval::all()).map(|entry| {
-        let lease = view.attachments().lease_of(entry.key());
-        (entry.key(), entry.changes().collect::<Vec<_>>(), entry.generation(), lease)
-    });
-    let recent = std::iter::successors(Some(view.revision()), |revision| Some(revision.previous())).take(3);
-    let counts: Vec<_> = recent.map(|at| view.index().count(&KeyInterval::prefix("k1"), at)).collect();
+    let keys = view
+        .index()
+        .entries_in(&stentor_proto::KeyInterval::all())
+        .map(|entry| {
+            let lease = view.attachments().lease_of(entry.key());
+            (
+                entry.key(),
+                entry.changes().collect::<Vec<_>>(),
+                entry.generation(),
+                lease,
+            )
+        });
+    let recent =
+        std::iter::successors(Some(view.revision()), |revision| Some(revision.previous())).take(3);
+    let counts: Vec<_> = recent
+        .map(|at| view.index().count(&KeyInterval::prefix("k1"), at))
+        .collect();
     let attached = [1, 2].map(|id| view.attachments().count_of(LeaseId::new(id).unwrap()));
     format!("{:?} {counts:?} {attached:?}", keys.collect::<Vec<_>>())
 }
@@ -64,17 +94,37 @@ fn any_ops(rng: &mut StdRng) -> Vec<Op> {
     let to = rng.random_range(from..KEYS) + 1;
     let lease = rng.random_range(1..=2);
     let txn = |requests: Vec<Request>| {
-        let success = requests.into_iter().map(|request| RequestOp { request: Some(request) }).collect();
-        vec![Op::Txn(TxnRequest { success, ..Default::default() })]
+        let success = requests
+            .into_iter()
+            .map(|request| RequestOp {
+                request: Some(request),
+            })
+            .collect();
+        vec![Op::Txn(TxnRequest {
+            success,
+            ..Default::default()
+        })]
     };
     let deleting = |from, to| Request::RequestDeleteRange(delete(from, to));
     match rng.random_range(0..8) {
         0 => vec![Op::DeleteRange(delete(from, to))],
         1 => vec![Op::Revoke(lease), Op::Grant(lease)],
-        2 => txn(vec![Request::RequestPut(put(from, 0)), deleting(to, KEYS), deleting(0, to)]),
+        2 => txn(vec![
+            Request::RequestPut(put(from, 0)),
+            deleting(to, KEYS),
+            deleting(0, to),
+        ]),
         // This one is rolled back.
-        3 => txn(vec![deleting(from, to), Request::RequestPut(PutRequest { ignore_lease: true, ..put(from, 0) })]),
-        _ => (from..to).map(|n| Op::Put(put(n, rng.random_range(0..=2)))).collect(),
+        3 => txn(vec![
+            deleting(from, to),
+            Request::RequestPut(PutRequest {
+                ignore_lease: true,
+                ..put(from, 0)
+            }),
+        ]),
+        _ => (from..to)
+            .map(|n| Op::Put(put(n, rng.random_range(0..=2))))
+            .collect(),
     }
 }
 
@@ -84,19 +134,28 @@ fn large_deletes_have_the_same_effect_as_others() {
     let disks = [Disk::new(), Disk::new()];
     let (large, small) = (open(&disks[0], LITTLE), open(&disks[1], usize::MAX));
     for round in 0..60 {
-        let grants = (round == 0).then_some([Op::Grant(1), Op::Grant(2)]).into_iter().flatten();
+        let grants = (round == 0)
+            .then_some([Op::Grant(1), Op::Grant(2)])
+            .into_iter()
+            .flatten();
         let group = entries(grants.chain((0..3).flat_map(|_| any_ops(rng))));
         assert_eq!(run(&large, &group), run(&small, &group), "round {round}");
         assert!(stored(&large) == stored(&small), "round {round}");
         assert!(in_memory(&large) == in_memory(&small), "round {round}");
     }
-    assert!(disks[0].writes() > disks[1].writes() + 100, "too few deletes were large");
+    assert!(
+        disks[0].writes() > disks[1].writes() + 100,
+        "too few deletes were large"
+    );
 }
 
 #[test]
 fn an_interrupted_delete_leaves_nothing_behind() {
     let puts = entries((0..30).map(|n| Op::Put(put(n, 0))));
-    let (deletion, next) = (entries([Op::DeleteRange(delete(0, 30))]), entries([Op::Put(put(99, 0))]));
+    let (deletion, next) = (
+        entries([Op::DeleteRange(delete(0, 30))]),
+        entries([Op::Put(put(99, 0))]),
+    );
     let expected = open(&Disk::new(), LITTLE);
     run(&expected, &puts);
     run(&expected, &next);
@@ -117,7 +176,10 @@ fn an_interrupted_delete_leaves_nothing_behind() {
                 store = open(&disk, LITTLE);
             }
             run(&store, &next);
-            assert!(stored(&store) == stored(&expected), "after {writes} writes, crashed: {crashes}");
+            assert!(
+                stored(&store) == stored(&expected),
+                "after {writes} writes, crashed: {crashes}"
+            );
             assert_eq!(in_memory(&store), in_memory(&expected));
         }
     }

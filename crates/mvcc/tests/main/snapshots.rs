@@ -20,17 +20,34 @@ fn engine() -> MemoryEngine {
 
 /// Creates a store with every kind of data and several frames of history.
 fn filled() -> Store {
-    let options = Options { wall_clock: || 1_700_000_000_000, ..Options::default() };
+    let options = Options {
+        wall_clock: || 1_700_000_000_000,
+        ..Options::default()
+    };
     let store = Store::open(engine(), options).unwrap();
     let put = |key: String, size: usize, lease| {
-        let put = PutRequest { key: key.into(), value: vec![b'v'; size].into(), lease, ..Default::default() };
+        let put = PutRequest {
+            key: key.into(),
+            value: vec![b'v'; size].into(),
+            lease,
+            ..Default::default()
+        };
         store.put(put).unwrap();
     };
     for n in 0..40 {
-        put(format!("{:02}", n % 10), n * 100, if n % 3 == 0 { 5 } else { 0 });
+        put(
+            format!("{:02}", n % 10),
+            n * 100,
+            if n % 3 == 0 { 5 } else { 0 },
+        );
     }
     put("large".into(), 300_000, 0);
-    store.delete_range(DeleteRangeRequest { key: "07".into(), ..Default::default() }).unwrap();
+    store
+        .delete_range(DeleteRangeRequest {
+            key: "07".into(),
+            ..Default::default()
+        })
+        .unwrap();
     store.compact(Revision::new(20).unwrap()).unwrap();
     store
 }
@@ -52,8 +69,12 @@ fn with_trailer(mut bytes: Vec<u8>) -> Vec<u8> {
     bytes
 }
 
-const TRAILER: RestoreOptions =
-    RestoreOptions { trailer: true, bump_revision: 0, mark_compacted: false, applied: None };
+const TRAILER: RestoreOptions = RestoreOptions {
+    trailer: true,
+    bump_revision: 0,
+    mark_compacted: false,
+    applied: None,
+};
 
 fn restored(bytes: &[u8], options: &RestoreOptions) -> Result<(Store, Restored), RestoreError> {
     let engine = engine();
@@ -65,31 +86,57 @@ fn restored(bytes: &[u8], options: &RestoreOptions) -> Result<(Store, Restored),
 fn restored_snapshots_equal_the_original() {
     let store = filled();
     let snapshot = bytes(&store, 32 << 10);
-    assert_eq!(snapshot, bytes(&store, 1000), "the bytes do not depend on the chunks");
+    assert_eq!(
+        snapshot,
+        bytes(&store, 1000),
+        "the bytes do not depend on the chunks"
+    );
     assert_eq!(snapshot.len() % 512, 0);
     let head = read_header(&mut &snapshot[..]).unwrap();
-    assert_eq!((head.revision, head.compacted_revision, head.total_keys), (43, 20, 10));
-    assert_eq!((head.created_unix_ms, &head.server_version[..]), (1_700_000_000_000, "9.8.7"));
+    assert_eq!(
+        (head.revision, head.compacted_revision, head.total_keys),
+        (43, 20, 10)
+    );
+    assert_eq!(
+        (head.created_unix_ms, &head.server_version[..]),
+        (1_700_000_000_000, "9.8.7")
+    );
 
     let (copy, restored) = restored(&with_trailer(snapshot), &TRAILER).unwrap();
     assert_eq!((restored.revision.get(), &restored.header), (43, &head));
     let (ours, theirs) = (store.view(), copy.view());
     for revision in 20..=43 {
         let hashed = Hashed::History(Revision::new(revision));
-        assert_eq!(ours.hash(hashed).unwrap(), theirs.hash(hashed).unwrap(), "at {revision}");
+        assert_eq!(
+            ours.hash(hashed).unwrap(),
+            theirs.hash(hashed).unwrap(),
+            "at {revision}"
+        );
     }
     assert_eq!(ours.applied(), theirs.applied());
     drop((ours, theirs));
     store.finish_compactions().unwrap();
-    assert_eq!(store.view().logical_bytes(), copy.view().logical_bytes(), "compacted records must be left out");
+    assert_eq!(
+        store.view().logical_bytes(),
+        copy.view().logical_bytes(),
+        "compacted records must be left out"
+    );
 }
 
 #[test]
 fn snapshots_begin_without_reading_history() {
     let disk = Disk::new();
     let store = Store::open(MemoryEngine::open(&disk).unwrap(), Options::default()).unwrap();
-    store.put(PutRequest { key: "k".into(), ..Default::default() }).unwrap();
-    disk.damage(Family::History, &ChangeId::from(store.view().revision()).to_bytes());
+    store
+        .put(PutRequest {
+            key: "k".into(),
+            ..Default::default()
+        })
+        .unwrap();
+    disk.damage(
+        Family::History,
+        &ChangeId::from(store.view().revision()).to_bytes(),
+    );
     let mut snapshot = store.snapshot("9.8.7").unwrap();
     let first = snapshot.next_chunk(1 << 20).unwrap().unwrap();
     assert_eq!(read_header(&mut &first[..]).unwrap().total_keys, 1);
@@ -100,7 +147,12 @@ fn snapshots_begin_without_reading_history() {
 fn snapshots_do_not_fall_silent_in_compacted_history() {
     let store = Store::open(engine(), Options::default()).unwrap();
     for _ in 0..30_000 {
-        store.put(PutRequest { key: "k".into(), ..Default::default() }).unwrap();
+        store
+            .put(PutRequest {
+                key: "k".into(),
+                ..Default::default()
+            })
+            .unwrap();
     }
     store.compact(store.view().revision()).unwrap();
     let mut snapshot = store.snapshot("9.8.7").unwrap();
@@ -110,17 +162,27 @@ fn snapshots_do_not_fall_silent_in_compacted_history() {
         bytes.extend_from_slice(&chunk);
         remaining.push(snapshot.remaining_bytes());
     }
-    assert!(remaining.len() > 3 && remaining.is_sorted_by(|a, b| a > b) && remaining.ends_with(&[0]), "{remaining:?}");
+    assert!(
+        remaining.len() > 3 && remaining.is_sorted_by(|a, b| a > b) && remaining.ends_with(&[0]),
+        "{remaining:?}"
+    );
     assert_eq!(bytes.len(), 512);
     let (copy, _) = restored(&bytes, &RestoreOptions::default()).unwrap();
-    assert_eq!(copy.view().hash(Hashed::History(None)).unwrap(), store.view().hash(Hashed::History(None)).unwrap());
+    assert_eq!(
+        copy.view().hash(Hashed::History(None)).unwrap(),
+        store.view().hash(Hashed::History(None)).unwrap()
+    );
 }
 
 #[test]
 fn restored_stores_open_without_reading_history() {
     let snapshot = bytes(&filled(), 1 << 20);
     for (bump_revision, mark_compacted) in [(0, false), (1000, true)] {
-        let options = RestoreOptions { bump_revision, mark_compacted, ..RestoreOptions::default() };
+        let options = RestoreOptions {
+            bump_revision,
+            mark_compacted,
+            ..RestoreOptions::default()
+        };
         let (store, _) = restored(&snapshot, &options).unwrap();
         assert_eq!(store.index_checkpoint(), Some(store.view().revision()));
     }
@@ -132,8 +194,18 @@ fn snapshots_have_the_state_at_their_start() {
     let before = bytes(&store, 4096);
     let mut snapshot = store.snapshot("9.8.7").unwrap();
     let mut now = snapshot.next_chunk(100).unwrap().unwrap().to_vec();
-    store.put(PutRequest { key: "new".into(), ..Default::default() }).unwrap();
-    store.delete_range(DeleteRangeRequest { key: "large".into(), ..Default::default() }).unwrap();
+    store
+        .put(PutRequest {
+            key: "new".into(),
+            ..Default::default()
+        })
+        .unwrap();
+    store
+        .delete_range(DeleteRangeRequest {
+            key: "large".into(),
+            ..Default::default()
+        })
+        .unwrap();
     store.compact(store.view().revision()).unwrap();
     while let Some(chunk) = snapshot.next_chunk(100).unwrap() {
         assert!(store.compact_step(2).is_ok());
@@ -167,11 +239,19 @@ fn every_corrupt_byte_of_a_snapshot_is_detected() {
             continue;
         }
         let engine = engine();
-        let error = restore(&mut &bad[..], &engine, &TRAILER).expect_err("a changed snapshot was taken in");
+        let error =
+            restore(&mut &bad[..], &engine, &TRAILER).expect_err("a changed snapshot was taken in");
         let says = error.to_string();
-        assert!(says.contains("fetch it again") || says.contains("use "), "{says}");
+        assert!(
+            says.contains("fetch it again") || says.contains("use "),
+            "{says}"
+        );
         let head_only = matches!(error, RestoreError::Header(_));
-        assert_eq!(Store::open(engine, Options::default()).is_ok(), head_only, "seed {seed}: {says}");
+        assert_eq!(
+            Store::open(engine, Options::default()).is_ok(),
+            head_only,
+            "seed {seed}: {says}"
+        );
     }
 }
 
@@ -179,11 +259,20 @@ fn every_corrupt_byte_of_a_snapshot_is_detected() {
 #[test]
 fn frames_are_verified_without_a_trailer() {
     let good = bytes(&filled(), 1 << 20);
-    for at in (0..300).chain((300..good.len()).step_by(3001)).chain(good.len() - 100..good.len()) {
+    for at in (0..300)
+        .chain((300..good.len()).step_by(3001))
+        .chain(good.len() - 100..good.len())
+    {
         let mut bad = good.clone();
         bad[at] ^= 0x40;
-        assert!(restored(&bad, &RestoreOptions::default()).is_err(), "byte {at}");
-        assert!(restored(&good[..at], &RestoreOptions::default()).is_err(), "cut at {at}");
+        assert!(
+            restored(&bad, &RestoreOptions::default()).is_err(),
+            "byte {at}"
+        );
+        assert!(
+            restored(&good[..at], &RestoreOptions::default()).is_err(),
+            "cut at {at}"
+        );
     }
     restored(&good, &RestoreOptions::default()).unwrap();
 }
@@ -206,7 +295,12 @@ fn interrupted_restores_cannot_be_opened() {
     for kept in [snapshot.len() / 3, snapshot.len() - 100] {
         let disk = Disk::new();
         let engine = MemoryEngine::open(&disk).unwrap();
-        let error = restore(&mut Failing(&snapshot[..kept]), &engine, &RestoreOptions::default()).unwrap_err();
+        let error = restore(
+            &mut Failing(&snapshot[..kept]),
+            &engine,
+            &RestoreOptions::default(),
+        )
+        .unwrap_err();
         assert!(error.to_string().contains("the cable is out"), "{error}");
         drop(engine);
         for crashed in [false, true] {
@@ -214,10 +308,16 @@ fn interrupted_restores_cannot_be_opened() {
                 disk.crash();
             }
             let engine = MemoryEngine::open(&disk).unwrap();
-            let again = restore(&mut &snapshot[..], &engine, &RestoreOptions::default()).unwrap_err();
+            let again =
+                restore(&mut &snapshot[..], &engine, &RestoreOptions::default()).unwrap_err();
             assert!(matches!(again, RestoreError::NotEmpty), "{again}");
             let error = Store::open(engine, Options::default()).err().unwrap();
-            assert!(error.to_string().contains("a restore did not come to its end"), "{error}");
+            assert!(
+                error
+                    .to_string()
+                    .contains("a restore did not come to its end"),
+                "{error}"
+            );
         }
     }
 }
@@ -233,9 +333,20 @@ fn snapshots_are_restored_only_into_empty_engines() {
 
 #[test]
 fn later_formats_are_refused_with_a_clear_message() {
-    let error = restored(b"STENTORSNAP2\n....", &RestoreOptions::default()).err().unwrap();
-    assert!(matches!(error, RestoreError::Header(HeaderError::TooNew { found: 2, .. })), "{error}");
-    assert!(error.to_string().contains("use the version that wrote it"), "{error}");
+    let error = restored(b"STENTORSNAP2\n....", &RestoreOptions::default())
+        .err()
+        .unwrap();
+    assert!(
+        matches!(
+            error,
+            RestoreError::Header(HeaderError::TooNew { found: 2, .. })
+        ),
+        "{error}"
+    );
+    assert!(
+        error.to_string().contains("use the version that wrote it"),
+        "{error}"
+    );
 }
 
 #[test]
@@ -249,22 +360,45 @@ fn restores_can_skip_revisions_and_mark_them_compacted() {
         ..RestoreOptions::default()
     };
     let (store, done) = restored(&snapshot, &bump).unwrap();
-    assert_eq!((done.revision.get(), store.view().revision().get()), (1043, 1043));
+    assert_eq!(
+        (done.revision.get(), store.view().revision().get()),
+        (1043, 1043)
+    );
     assert_eq!(store.view().compacted().map(Revision::get), Some(1043));
     assert_eq!(store.view().applied(), applied);
     let at = |revision| {
-        let all = RangeRequest { key: "0".into(), range_end: "z".into(), revision, ..Default::default() };
+        let all = RangeRequest {
+            key: "0".into(),
+            range_end: "z".into(),
+            revision,
+            ..Default::default()
+        };
         store.view().range(&all)
     };
     assert_eq!(at(0).unwrap().count, 10);
-    assert!(matches!(at(43), Err(stentor_mvcc::Error::Refused(EtcdError::Compacted))));
+    assert!(matches!(
+        at(43),
+        Err(stentor_mvcc::Error::Refused(EtcdError::Compacted))
+    ));
     store.finish_compactions().unwrap();
     assert_eq!(at(0).unwrap().count, 10);
-    let put = store.put(PutRequest { key: "00".into(), prev_kv: true, ..Default::default() }).unwrap();
+    let put = store
+        .put(PutRequest {
+            key: "00".into(),
+            prev_kv: true,
+            ..Default::default()
+        })
+        .unwrap();
     assert_eq!(put.header.unwrap().revision, 1044);
     assert_eq!(put.prev_kv.unwrap().version, 4);
 
-    let too_far = RestoreOptions { bump_revision: u64::MAX, ..RestoreOptions::default() };
+    let too_far = RestoreOptions {
+        bump_revision: u64::MAX,
+        ..RestoreOptions::default()
+    };
     let error = restored(&snapshot, &too_far).err().unwrap();
-    assert!(matches!(error, RestoreError::Bump { revision: 43, .. }), "{error}");
+    assert!(
+        matches!(error, RestoreError::Bump { revision: 43, .. }),
+        "{error}"
+    );
 }

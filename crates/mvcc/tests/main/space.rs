@@ -16,10 +16,21 @@ fn open(disk: &Disk) -> Store {
 fn deleted_space_stays_free_after_a_restart() {
     let disk = Disk::new();
     let store = open(&disk);
-    let put =
-        |n: usize| PutRequest { key: format!("k{n:05}").into(), value: vec![0; 100].into(), ..Default::default() };
-    store.write(|group| (0..KEYS).try_for_each(|n| group.put(&put(n)).map(drop))).unwrap();
-    store.delete_range(DeleteRangeRequest { key: "k".into(), range_end: "l".into(), ..Default::default() }).unwrap();
+    let put = |n: usize| PutRequest {
+        key: format!("k{n:05}").into(),
+        value: vec![0; 100].into(),
+        ..Default::default()
+    };
+    store
+        .write(|group| (0..KEYS).try_for_each(|n| group.put(&put(n)).map(drop)))
+        .unwrap();
+    store
+        .delete_range(DeleteRangeRequest {
+            key: "k".into(),
+            range_end: "l".into(),
+            ..Default::default()
+        })
+        .unwrap();
     let full = store.view().counted_bytes();
     store.compact(store.view().revision()).unwrap();
     store.finish_compactions().unwrap();
@@ -36,12 +47,28 @@ fn deleted_space_stays_free_after_a_restart() {
 fn steps_of_reclaiming_space_hold_the_lock_briefly() {
     let disk = Disk::new();
     let store = open(&disk);
-    let put = PutRequest { key: "k".into(), ..Default::default() };
-    store.write(|group| (0..1001).try_for_each(|_| group.put(&put).map(drop))).unwrap();
+    let put = PutRequest {
+        key: "k".into(),
+        ..Default::default()
+    };
+    store
+        .write(|group| (0..1001).try_for_each(|_| group.put(&put).map(drop)))
+        .unwrap();
     store.compact(store.view().revision()).unwrap();
     let before = disk.writes();
-    assert!(matches!(store.compact_step(1000).unwrap(), CompactionStep::Worked { scanned: 1000, deleted: 999, .. }));
-    assert!(disk.writes() - before >= 20, "{} parts", disk.writes() - before);
+    assert!(matches!(
+        store.compact_step(1000).unwrap(),
+        CompactionStep::Worked {
+            scanned: 1000,
+            deleted: 999,
+            ..
+        }
+    ));
+    assert!(
+        disk.writes() - before >= 20,
+        "{} parts",
+        disk.writes() - before
+    );
 }
 
 /// These stores have too few tables for RocksDB to merge any by itself.
@@ -57,7 +84,10 @@ mod files {
     const MIB: usize = 1 << 20;
 
     fn open(storage: &RocksDb) -> Store {
-        let options = Options { durability: Durability::Buffered, ..Options::default() };
+        let options = Options {
+            durability: Durability::Buffered,
+            ..Options::default()
+        };
         Store::open_with(storage.open(), options).unwrap()
     }
 
@@ -67,17 +97,34 @@ mod files {
         let mut put = |key: String| {
             let mut value = vec![0; MIB];
             random.fill(&mut value[..random_bytes]);
-            PutRequest { key: key.into(), value: value.into(), ..Default::default() }
+            PutRequest {
+                key: key.into(),
+                value: value.into(),
+                ..Default::default()
+            }
         };
-        let keys = (0..kept).map(|n| format!("kept{n}")).chain((0..deleted).map(|n| format!("deleted{n}")));
+        let keys = (0..kept)
+            .map(|n| format!("kept{n}"))
+            .chain((0..deleted).map(|n| format!("deleted{n}")));
         let puts: Vec<_> = keys.map(&mut put).collect();
         let store = open(storage);
-        store.write(|group| puts.iter().try_for_each(|put| group.put(put).map(drop))).unwrap();
+        store
+            .write(|group| puts.iter().try_for_each(|put| group.put(put).map(drop)))
+            .unwrap();
         store.flush().unwrap();
-        let delete = DeleteRangeRequest { key: "d".into(), range_end: "e".into(), ..Default::default() };
+        let delete = DeleteRangeRequest {
+            key: "d".into(),
+            range_end: "e".into(),
+            ..Default::default()
+        };
         store.delete_range(delete).unwrap();
         // A compaction keeps the values deleted at its own revision, so compact one revision later.
-        store.put(PutRequest { key: "last".into(), ..Default::default() }).unwrap();
+        store
+            .put(PutRequest {
+                key: "last".into(),
+                ..Default::default()
+            })
+            .unwrap();
         store.compact(store.view().revision()).unwrap();
         store
     }

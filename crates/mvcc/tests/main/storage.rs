@@ -64,15 +64,23 @@ impl RocksDb {
             Durability::Synced => Options::default(),
             Durability::Buffered => Options::replayed(),
         };
-        RocksDb { directory: temporary(), options, left_behind: None }
+        RocksDb {
+            directory: temporary(),
+            options,
+            left_behind: None,
+        }
     }
 }
 
 /// Creates a directory in memory if possible, since these tests sync frequently and don't depend on a real disk.
 #[cfg(feature = "rocksdb")]
 fn temporary() -> tempfile::TempDir {
-    let in_memory = tempfile::Builder::new().prefix("stentor-test-").tempdir_in("/dev/shm");
-    in_memory.or_else(|_| tempfile::tempdir()).expect("a temporary directory")
+    let in_memory = tempfile::Builder::new()
+        .prefix("stentor-test-")
+        .tempdir_in("/dev/shm");
+    in_memory
+        .or_else(|_| tempfile::tempdir())
+        .expect("a temporary directory")
 }
 
 /// Copies the files of a directory consistently. Repeats if the engine's threads have changed some meanwhile.
@@ -84,14 +92,18 @@ fn copy_at_once(from: &std::path::Path) -> tempfile::TempDir {
             let metadata = entry.metadata().ok()?;
             Some((entry.file_name(), metadata.len(), metadata.modified().ok()?))
         };
-        let mut files: Vec<_> = listed.filter_map(|entry| file(entry.expect("listing a data directory"))).collect();
+        let mut files: Vec<_> = listed
+            .filter_map(|entry| file(entry.expect("listing a data directory")))
+            .collect();
         files.sort();
         files
     };
     for _ in 0..1000 {
         let before = files();
         let copy = temporary();
-        let copied = before.iter().all(|(name, ..)| std::fs::copy(from.join(name), copy.path().join(name)).is_ok());
+        let copied = before
+            .iter()
+            .all(|(name, ..)| std::fs::copy(from.join(name), copy.path().join(name)).is_ok());
         if copied && files() == before {
             return copy;
         }
@@ -102,11 +114,18 @@ fn copy_at_once(from: &std::path::Path) -> tempfile::TempDir {
 #[cfg(feature = "rocksdb")]
 impl TestStorage for RocksDb {
     fn another(&self) -> RocksDb {
-        RocksDb { directory: temporary(), options: self.options.clone(), left_behind: None }
+        RocksDb {
+            directory: temporary(),
+            options: self.options.clone(),
+            left_behind: None,
+        }
     }
 
     fn open(&self) -> Arc<dyn Engine> {
-        let engine = stentor_mvcc::engine::rocksdb::RocksDbEngine::open(self.directory.path(), &self.options);
+        let engine = stentor_mvcc::engine::rocksdb::RocksDbEngine::open(
+            self.directory.path(),
+            &self.options,
+        );
         Arc::new(engine.expect("opening a healthy directory"))
     }
 

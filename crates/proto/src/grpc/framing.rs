@@ -19,7 +19,10 @@ impl Prefix {
     /// Decodes a prefix.
     #[inline]
     pub fn decode([flag, length @ ..]: &[u8; PREFIX_BYTES]) -> Prefix {
-        Prefix { flag: *flag, length: usize::try_from(u32::from_be_bytes(*length)).unwrap_or(usize::MAX) }
+        Prefix {
+            flag: *flag,
+            length: usize::try_from(u32::from_be_bytes(*length)).unwrap_or(usize::MAX),
+        }
     }
 
     /// Returns the prefix at the start of `bytes`, or `None` if it is incomplete.
@@ -65,7 +68,10 @@ pub fn unframe(mut framed: Bytes) -> Bytes {
 ///
 /// # Errors
 /// Returns the error of `write`.
-pub fn append<T, E>(to: &mut Vec<u8>, write: impl FnOnce(&mut Vec<u8>) -> Result<T, E>) -> Result<T, E> {
+pub fn append<T, E>(
+    to: &mut Vec<u8>,
+    write: impl FnOnce(&mut Vec<u8>) -> Result<T, E>,
+) -> Result<T, E> {
     let start = to.len();
     to.extend_from_slice(&[0; PREFIX_BYTES]);
     let written = write(to)?;
@@ -85,7 +91,13 @@ mod tests {
     #[test]
     fn a_prefix_has_a_flag_and_a_big_endian_length() {
         assert_eq!(Prefix::encode(0x0102_0304), [0, 1, 2, 3, 4]);
-        assert_eq!(Prefix::read(&[1, 1, 2, 3, 4, 9]), Some(Prefix { flag: 1, length: 0x0102_0304 }));
+        assert_eq!(
+            Prefix::read(&[1, 1, 2, 3, 4, 9]),
+            Some(Prefix {
+                flag: 1,
+                length: 0x0102_0304
+            })
+        );
         assert_eq!(Prefix::read(&[0; 4]), None);
     }
 
@@ -97,7 +109,9 @@ mod tests {
         }
         all.pop();
         let mut bytes = Bytes::from(all);
-        let messages: Vec<_> = std::iter::from_fn(|| split_first(&mut bytes)).map(unframe).collect();
+        let messages: Vec<_> = std::iter::from_fn(|| split_first(&mut bytes))
+            .map(unframe)
+            .collect();
         assert_eq!(messages, [&b"one"[..], b""]);
         assert_eq!(bytes, &b"\0\0\0\0\x0aincomplet"[..]);
     }

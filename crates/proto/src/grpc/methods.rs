@@ -174,20 +174,33 @@ mod tests {
 
     /// Returns the methods of `proto/`, without health checks and reflection.
     fn own_methods() -> impl Iterator<Item = &'static Method> {
-        METHODS.iter().filter(|method| !method.service.starts_with("grpc."))
+        METHODS
+            .iter()
+            .filter(|method| !method.service.starts_with("grpc."))
     }
 
     #[test]
     fn every_waiting_method_is_slow_by_design() {
-        assert!(METHODS.iter().all(|method| !method.waits() || SLOW_BY_DESIGN.contains(&method.name)));
-        assert!(SLOW_BY_DESIGN.iter().all(|name| METHODS.iter().any(|method| method.name == *name)));
+        assert!(
+            METHODS
+                .iter()
+                .all(|method| !method.waits() || SLOW_BY_DESIGN.contains(&method.name))
+        );
+        assert!(
+            SLOW_BY_DESIGN
+                .iter()
+                .all(|name| METHODS.iter().any(|method| method.name == *name))
+        );
     }
 
     /// CVE-2026-33413: some calls of etcd had no permission check.
     #[test]
     fn every_method_has_an_access_rule() {
         let mut declared = 0;
-        for file in FileDescriptorSet::decode(crate::FILE_DESCRIPTORS).unwrap().file {
+        for file in FileDescriptorSet::decode(crate::FILE_DESCRIPTORS)
+            .unwrap()
+            .file
+        {
             for service in &file.service {
                 let service_name = format!("{}.{}", file.package(), service.name());
                 for method in &service.method {
@@ -196,21 +209,34 @@ mod tests {
                         assert!(find(&path).is_none(), "{path} is not for clients");
                         continue;
                     }
-                    let Some(Method { kind, .. }) = find(&path) else { panic!("{path} needs a row in METHODS") };
+                    let Some(Method { kind, .. }) = find(&path) else {
+                        panic!("{path} needs a row in METHODS")
+                    };
                     let streams = (method.client_streaming(), method.server_streaming());
-                    assert_eq!((kind.client_streams(), kind.server_streams()), streams, "{path}");
+                    assert_eq!(
+                        (kind.client_streams(), kind.server_streams()),
+                        streams,
+                        "{path}"
+                    );
                     declared += 1;
                 }
             }
         }
-        assert_eq!(own_methods().count(), declared, "a row is repeated, or its method is not in proto/");
+        assert_eq!(
+            own_methods().count(),
+            declared,
+            "a row is repeated, or its method is not in proto/"
+        );
     }
 
     /// The audit log decodes requests by the name of their method.
     #[test]
     fn all_own_methods_are_audited_under_unique_names() {
-        let audited: HashSet<_> =
-            METHODS.iter().filter(|method| method.audit != Audit::Never).map(|method| method.name).collect();
+        let audited: HashSet<_> = METHODS
+            .iter()
+            .filter(|method| method.audit != Audit::Never)
+            .map(|method| method.name)
+            .collect();
         assert!(own_methods().all(|method| method.audit != Audit::Never));
         assert_eq!(audited.len(), own_methods().count());
         let audit = |path| find(path).unwrap().audit;
@@ -221,10 +247,15 @@ mod tests {
 
     #[test]
     fn json_paths_are_unique_and_cover_the_protocol() {
-        let paths: Vec<_> = METHODS.iter().flat_map(|method| method.json_paths).collect();
+        let paths: Vec<_> = METHODS
+            .iter()
+            .flat_map(|method| method.json_paths)
+            .collect();
         assert_eq!(paths.iter().collect::<HashSet<_>>().len(), paths.len());
-        let without: Vec<_> =
-            own_methods().filter(|method| method.json_paths.is_empty()).map(|method| method.name).collect();
+        let without: Vec<_> = own_methods()
+            .filter(|method| method.json_paths.is_empty())
+            .map(|method| method.name)
+            .collect();
         assert_eq!(without, ["RangeStream", "RelayStatus"]);
     }
 }

@@ -23,7 +23,10 @@ const LENIENT: GeneralPurposeConfig = GeneralPurposeConfig::new()
     .with_decode_allow_trailing_bits(true);
 
 /// The alphabets in which clients may encode bytes.
-const ENGINES: [GeneralPurpose; 2] = [GeneralPurpose::new(&STANDARD, LENIENT), GeneralPurpose::new(&URL_SAFE, LENIENT)];
+const ENGINES: [GeneralPurpose; 2] = [
+    GeneralPurpose::new(&STANDARD, LENIENT),
+    GeneralPurpose::new(&URL_SAFE, LENIENT),
+];
 
 /// The text is not the JSON representation of the message.
 #[derive(Debug, thiserror::Error)]
@@ -51,8 +54,15 @@ impl From<serde_json::Error> for JsonError {
         let line = error.line();
         let column = error.column();
         let text = error.to_string();
-        let message = text.strip_suffix(&format!(" at line {line} column {column}")).unwrap_or(&text).to_owned();
-        JsonError::Invalid { line, column, message }
+        let message = text
+            .strip_suffix(&format!(" at line {line} column {column}"))
+            .unwrap_or(&text)
+            .to_owned();
+        JsonError::Invalid {
+            line,
+            column,
+            message,
+        }
     }
 }
 
@@ -64,12 +74,19 @@ impl From<serde_json::Error> for JsonError {
 /// incomplete message.
 pub fn convert(message: MessageId, json: &[u8], to: &mut Vec<u8>) -> Result<usize, JsonError> {
     let mut objects = serde_json::Deserializer::from_slice(json);
-    MessageWriter { message: message.get(), to }.deserialize(&mut objects)?;
+    MessageWriter {
+        message: message.get(),
+        to,
+    }
+    .deserialize(&mut objects)?;
     Ok(objects.into_iter::<IgnoredAny>().byte_offset())
 }
 
 /// Appends a length-delimited value. `write` appends the content, and its length is inserted afterwards.
-fn delimited<T, E>(to: &mut Vec<u8>, write: impl FnOnce(&mut Vec<u8>) -> Result<T, E>) -> Result<T, E> {
+fn delimited<T, E>(
+    to: &mut Vec<u8>,
+    write: impl FnOnce(&mut Vec<u8>) -> Result<T, E>,
+) -> Result<T, E> {
     let start = to.len();
     // Leaves one byte for the length, which suffices for most values. Others are moved.
     to.push(0);
@@ -116,10 +133,17 @@ impl<'de> Visitor<'de> for MessageWriter<'_> {
                 continue;
             };
             if seen & 1 << index != 0 {
-                return Err(A::Error::custom(format_args!("duplicate field {:?}", field.name)));
+                return Err(A::Error::custom(format_args!(
+                    "duplicate field {:?}",
+                    field.name
+                )));
             }
             seen |= 1 << index;
-            let is_given = object.next_value_seed(ValueWriter { field, is_element: false, to: self.to })?;
+            let is_given = object.next_value_seed(ValueWriter {
+                field,
+                is_element: false,
+                to: self.to,
+            })?;
             if let Some(oneof) = field.oneof.filter(|_| is_given) {
                 if oneofs & 1 << oneof != 0 {
                     let message = &self.message.name;
@@ -174,7 +198,10 @@ impl ValueWriter<'_> {
             Kind::Message(_) => "message",
             scalar => &format!("{scalar:?}").to_lowercase(),
         };
-        E::custom(format_args!("invalid value for {kind} field {}: {value}", self.field.name))
+        E::custom(format_args!(
+            "invalid value for {kind} field {}: {value}",
+            self.field.name
+        ))
     }
 
     /// Returns whether a list must follow.
@@ -246,7 +273,11 @@ impl<'de> Visitor<'de> for ValueWriter<'_> {
     }
 
     fn visit_unit<E: Error>(self) -> Result<bool, E> {
-        if self.is_element { Err(self.invalid("null")) } else { Ok(false) }
+        if self.is_element {
+            Err(self.invalid("null"))
+        } else {
+            Ok(false)
+        }
     }
 
     fn visit_bool<E: Error>(self, value: bool) -> Result<bool, E> {
@@ -275,7 +306,9 @@ impl<'de> Visitor<'de> for ValueWriter<'_> {
     fn visit_str<E: Error>(mut self, text: &str) -> Result<bool, E> {
         match self.field.kind {
             _ if self.is_list() => Err(self.invalid(format_args!("{text:?}"))),
-            Kind::Int32 | Kind::Int64 | Kind::Uint32 | Kind::Uint64 | Kind::Fixed64 => self.parse(text),
+            Kind::Int32 | Kind::Int64 | Kind::Uint32 | Kind::Uint64 | Kind::Fixed64 => {
+                self.parse(text)
+            }
             Kind::Enum(id) => match id.number(text) {
                 Some(number) => self.integer(number.into(), number),
                 None => Ok(false),
@@ -302,17 +335,32 @@ impl<'de> Visitor<'de> for ValueWriter<'_> {
             return Err(self.invalid("a list"));
         }
         let ValueWriter { field, to, .. } = self;
-        while list.next_element_seed(ValueWriter { field, is_element: true, to: &mut *to })?.is_some() {}
+        while list
+            .next_element_seed(ValueWriter {
+                field,
+                is_element: true,
+                to: &mut *to,
+            })?
+            .is_some()
+        {}
         Ok(true)
     }
 
     fn visit_map<A: MapAccess<'de>>(mut self, object: A) -> Result<bool, A::Error> {
-        let Kind::Message(id) = self.field.kind else { return Err(self.invalid("an object")) };
+        let Kind::Message(id) = self.field.kind else {
+            return Err(self.invalid("an object"));
+        };
         if self.is_list() {
             return Err(self.invalid("an object"));
         }
         self.key(WireType::LengthDelimited);
-        delimited(self.to, |to| MessageWriter { message: id.get(), to }.visit_map(object))?;
+        delimited(self.to, |to| {
+            MessageWriter {
+                message: id.get(),
+                to,
+            }
+            .visit_map(object)
+        })?;
         Ok(true)
     }
 }
@@ -328,7 +376,11 @@ fn decode_base64(text: &str, to: &mut Vec<u8>) -> Result<(), NotBase64> {
         }
         to.truncate(start);
     }
-    if text.contains(['\r', '\n']) { decode_base64(&text.replace(['\r', '\n'], ""), to) } else { Err(NotBase64) }
+    if text.contains(['\r', '\n']) {
+        decode_base64(&text.replace(['\r', '\n'], ""), to)
+    } else {
+        Err(NotBase64)
+    }
 }
 
 #[cfg(test)]
@@ -352,9 +404,17 @@ mod tests {
 
     #[test]
     fn values_may_have_several_forms() {
-        let foo = RangeRequest { key: "foo".into(), limit: 1, ..Default::default() };
+        let foo = RangeRequest {
+            key: "foo".into(),
+            limit: 1,
+            ..Default::default()
+        };
         for limit in ["1", "\"1\"", "1.0", "1e0", "\"1e0\""] {
-            assert_eq!(range(&format!(r#"{{"key":"Zm9v","limit":{limit}}}"#)).as_ref(), Ok(&foo), "{limit}");
+            assert_eq!(
+                range(&format!(r#"{{"key":"Zm9v","limit":{limit}}}"#)).as_ref(),
+                Ok(&foo),
+                "{limit}"
+            );
         }
         for (base64, bytes) in [
             ("//8=", &[0xff, 0xff][..]),
@@ -363,7 +423,11 @@ mod tests {
             ("Zm9v\\n", b"foo"),
             (r"\/\/8=", &[0xff, 0xff]),
         ] {
-            assert_eq!(range(&format!(r#"{{"key":"{base64}"}}"#)).unwrap().key, bytes, "{base64}");
+            assert_eq!(
+                range(&format!(r#"{{"key":"{base64}"}}"#)).unwrap().key,
+                bytes,
+                "{base64}"
+            );
         }
         for order in ["2", "\"DESCEND\""] {
             let request = range(&format!(r#"{{"sortOrder":{order}}}"#)).unwrap();
@@ -373,50 +437,102 @@ mod tests {
 
     #[test]
     fn unknown_names_and_null_count_as_not_given() {
-        for json in
-            [r#"{"KEY":"Zm9v","deep":{"x":[1]}}"#, r#"{"key":null}"#, r#"{"sort_order":"descend"}"#, "{}x", " {}"]
-        {
+        for json in [
+            r#"{"KEY":"Zm9v","deep":{"x":[1]}}"#,
+            r#"{"key":null}"#,
+            r#"{"sort_order":"descend"}"#,
+            "{}x",
+            " {}",
+        ] {
             assert_eq!(range(json), Ok(RangeRequest::default()), "{json}");
         }
     }
 
     #[test]
     fn integers_are_never_rounded() {
-        for limit in ["1.5", "9007199254740993.0", "99999999999999999999", "\"x\"", "\"\"", "\" 1\"", "true"] {
+        for limit in [
+            "1.5",
+            "9007199254740993.0",
+            "99999999999999999999",
+            "\"x\"",
+            "\"\"",
+            "\" 1\"",
+            "true",
+        ] {
             let error = range(&format!(r#"{{"limit":{limit}}}"#)).unwrap_err();
-            assert!(error.contains("invalid value for int64 field limit: "), "{error}");
+            assert!(
+                error.contains("invalid value for int64 field limit: "),
+                "{error}"
+            );
         }
-        assert_eq!(range(r#"{"limit":-9223372036854775808}"#).unwrap().limit, i64::MIN);
+        assert_eq!(
+            range(r#"{"limit":-9223372036854775808}"#).unwrap().limit,
+            i64::MIN
+        );
     }
 
     #[test]
     fn errors_name_the_place_and_the_field() {
         for (json, expected) in [
-            (r#"{"key":5}"#, "proto: (line 1:8): invalid value for bytes field key: 5"),
-            (r#"{"key":"foo!"}"#, r#"proto: (line 1:13): invalid value for bytes field key: "foo!""#),
-            (r#"{"serializable":1}"#, "proto: (line 1:17): invalid value for bool field serializable: 1"),
-            (r#"{"key":"","key":""}"#, r#"proto: (line 1:15): duplicate field "key""#),
-            (r#"{"range_end":"","rangeEnd":""}"#, r#"proto: (line 1:26): duplicate field "range_end""#),
+            (
+                r#"{"key":5}"#,
+                "proto: (line 1:8): invalid value for bytes field key: 5",
+            ),
+            (
+                r#"{"key":"foo!"}"#,
+                r#"proto: (line 1:13): invalid value for bytes field key: "foo!""#,
+            ),
+            (
+                r#"{"serializable":1}"#,
+                "proto: (line 1:17): invalid value for bool field serializable: 1",
+            ),
+            (
+                r#"{"key":"","key":""}"#,
+                r#"proto: (line 1:15): duplicate field "key""#,
+            ),
+            (
+                r#"{"range_end":"","rangeEnd":""}"#,
+                r#"proto: (line 1:26): duplicate field "range_end""#,
+            ),
             (r#"{"key":"#, "unexpected EOF"),
         ] {
             assert_eq!(range(json).unwrap_err(), expected, "{json}");
         }
         for json in ["null", "[]", "\"x\"", "x", "{'key':1}", r#"{"key":"",}"#] {
-            assert!(range(json).unwrap_err().starts_with("proto: (line 1:"), "{json}");
+            assert!(
+                range(json).unwrap_err().starts_with("proto: (line 1:"),
+                "{json}"
+            );
         }
         let both = r#"{"success":[{"request_put":{},"request_range":{}}]}"#;
         let error = message::<TxnRequest>("Txn", both).unwrap_err();
-        assert!(error.ends_with("oneof of etcdserverpb.RequestOp is already set"), "{error}");
+        assert!(
+            error.ends_with("oneof of etcdserverpb.RequestOp is already set"),
+            "{error}"
+        );
         let object = message::<TxnRequest>("Txn", r#"{"compare":{}}"#).unwrap_err();
-        assert!(object.ends_with("invalid value for repeated field compare: an object"), "{object}");
+        assert!(
+            object.ends_with("invalid value for repeated field compare: an object"),
+            "{object}"
+        );
     }
 
     #[test]
     fn deeply_nested_objects_are_refused() {
-        let nested = |depth: usize| r#"{"success":[{"request_txn":"#.repeat(depth) + "{}" + &"}]}".repeat(depth);
+        let nested = |depth: usize| {
+            r#"{"success":[{"request_txn":"#.repeat(depth) + "{}" + &"}]}".repeat(depth)
+        };
         assert!(message::<TxnRequest>("Txn", &nested(10)).is_ok());
-        assert!(message::<TxnRequest>("Txn", &nested(1000)).unwrap_err().contains("recursion limit"));
+        assert!(
+            message::<TxnRequest>("Txn", &nested(1000))
+                .unwrap_err()
+                .contains("recursion limit")
+        );
         let unknown = format!(r#"{{"x":{}1{}}}"#, "[".repeat(100_000), "]".repeat(100_000));
-        assert_eq!(range(&unknown), Ok(RangeRequest::default()), "unknown values are skipped without recursion");
+        assert_eq!(
+            range(&unknown),
+            Ok(RangeRequest::default()),
+            "unknown values are skipped without recursion"
+        );
     }
 }

@@ -82,13 +82,17 @@ pub(super) enum Kind {
 impl Kind {
     /// Returns whether the binary format stores values of this type as a varint.
     pub(super) fn is_varint(self) -> bool {
-        !matches!(self, Kind::Fixed64 | Kind::String | Kind::Bytes | Kind::Message(_))
+        !matches!(
+            self,
+            Kind::Fixed64 | Kind::String | Kind::Bytes | Kind::Message(_)
+        )
     }
 }
 
 impl Schema {
     fn new() -> Schema {
-        let Ok(FileDescriptorSet { file: files }) = FileDescriptorSet::decode(FILE_DESCRIPTORS) else {
+        let Ok(FileDescriptorSet { file: files }) = FileDescriptorSet::decode(FILE_DESCRIPTORS)
+        else {
             panic!("the file descriptors are damaged");
         };
         let mut declared = Declared::default();
@@ -110,11 +114,22 @@ impl Schema {
                 }
             }
         }
-        let messages = declared.messages.iter().map(|(name, message)| declared.message(name, message));
+        let messages = declared
+            .messages
+            .iter()
+            .map(|(name, message)| declared.message(name, message));
         let enums = declared.enums.iter().map(|(_, declared)| {
-            declared.value.iter().map(|value| (value.name().to_owned(), value.number())).collect()
+            declared
+                .value
+                .iter()
+                .map(|value| (value.name().to_owned(), value.number()))
+                .collect()
         });
-        Schema { messages: messages.collect(), enums: enums.collect(), methods }
+        Schema {
+            messages: messages.collect(),
+            enums: enums.collect(),
+            methods,
+        }
     }
 }
 
@@ -128,7 +143,11 @@ impl Method {
 impl MessageId {
     /// Returns the message with a full name such as `etcdserverpb.PutRequest`.
     pub fn named(name: &str) -> Option<MessageId> {
-        SCHEMA.messages.iter().position(|message| message.name == name).map(MessageId)
+        SCHEMA
+            .messages
+            .iter()
+            .position(|message| message.name == name)
+            .map(MessageId)
     }
 
     pub(super) fn get(self) -> &'static Message {
@@ -139,7 +158,10 @@ impl MessageId {
 impl Message {
     /// Returns the field with this name in either spelling, and its index.
     pub(super) fn field_named(&self, name: &str) -> Option<(usize, &Field)> {
-        self.fields.iter().enumerate().find(|(_, field)| field.name == name || field.json_name == name)
+        self.fields
+            .iter()
+            .enumerate()
+            .find(|(_, field)| field.name == name || field.json_name == name)
     }
 
     pub(super) fn field_numbered(&self, number: u32) -> Option<&Field> {
@@ -149,11 +171,17 @@ impl Message {
 
 impl EnumId {
     pub(super) fn number(&self, name: &str) -> Option<i32> {
-        SCHEMA.enums[self.0].iter().find(|(known, _)| known == name).map(|(_, number)| *number)
+        SCHEMA.enums[self.0]
+            .iter()
+            .find(|(known, _)| known == name)
+            .map(|(_, number)| *number)
     }
 
     pub(super) fn name(&self, number: i32) -> Option<&str> {
-        SCHEMA.enums[self.0].iter().find(|(_, known)| *known == number).map(|(name, _)| name.as_str())
+        SCHEMA.enums[self.0]
+            .iter()
+            .find(|(_, known)| *known == number)
+            .map(|(name, _)| name.as_str())
     }
 }
 
@@ -165,8 +193,17 @@ struct Declared<'d> {
 }
 
 impl<'d> Declared<'d> {
-    fn add(&mut self, scope: &str, messages: &'d [DescriptorProto], enums: &'d [EnumDescriptorProto]) {
-        self.enums.extend(enums.iter().map(|declared| (format!("{scope}.{}", declared.name()), declared)));
+    fn add(
+        &mut self,
+        scope: &str,
+        messages: &'d [DescriptorProto],
+        enums: &'d [EnumDescriptorProto],
+    ) {
+        self.enums.extend(
+            enums
+                .iter()
+                .map(|declared| (format!("{scope}.{}", declared.name()), declared)),
+        );
         for message in messages {
             let name = format!("{scope}.{}", message.name());
             self.add(&name, &message.nested_type, &message.enum_type);
@@ -179,8 +216,18 @@ impl<'d> Declared<'d> {
     }
 
     fn message(&self, name: &str, message: &DescriptorProto) -> Message {
-        assert!(message.field.len() <= MAX_FIELDS, "{name} has more than {MAX_FIELDS} fields");
-        Message { name: name.to_owned(), fields: message.field.iter().map(|field| self.field(field)).collect() }
+        assert!(
+            message.field.len() <= MAX_FIELDS,
+            "{name} has more than {MAX_FIELDS} fields"
+        );
+        Message {
+            name: name.to_owned(),
+            fields: message
+                .field
+                .iter()
+                .map(|field| self.field(field))
+                .collect(),
+        }
     }
 
     fn field(&self, field: &FieldDescriptorProto) -> Field {
@@ -195,7 +242,10 @@ impl<'d> Declared<'d> {
             Type::Bytes => Kind::Bytes,
             Type::Enum => Kind::Enum(EnumId(position(&self.enums, field.type_name()))),
             Type::Message => Kind::Message(self.message_id(field.type_name())),
-            other => panic!("the field {} has the unsupported type {other:?}", field.name()),
+            other => panic!(
+                "the field {} has the unsupported type {other:?}",
+                field.name()
+            ),
         };
         Field {
             number: field.number().unsigned_abs(),
@@ -211,7 +261,10 @@ impl<'d> Declared<'d> {
 /// Resolves a reference to a type, which is its full name after a dot.
 fn position<D>(declared: &[(String, D)], reference: &str) -> usize {
     let name = reference.trim_start_matches('.');
-    declared.iter().position(|(known, _)| known == name).unwrap_or_else(|| panic!("{name} is not declared"))
+    declared
+        .iter()
+        .position(|(known, _)| known == name)
+        .unwrap_or_else(|| panic!("{name} is not declared"))
 }
 
 #[cfg(test)]
@@ -224,10 +277,18 @@ mod tests {
         let range = Method::at("/etcdserverpb.KV/Range").unwrap();
         let request = range.input.get();
         let (_, end) = request.field_named("rangeEnd").unwrap();
-        assert_eq!((end.number, end.name.as_str(), end.kind), (2, "range_end", Kind::Bytes));
+        assert_eq!(
+            (end.number, end.name.as_str(), end.kind),
+            (2, "range_end", Kind::Bytes)
+        );
         assert!(request.field_named("RangeEnd").is_none());
         let (_, order) = request.field_named("sort_order").unwrap();
-        let Kind::Enum(order) = order.kind else { panic!("{order:?}") };
-        assert_eq!((order.number("DESCEND"), order.name(1)), (Some(2), Some("ASCEND")));
+        let Kind::Enum(order) = order.kind else {
+            panic!("{order:?}")
+        };
+        assert_eq!(
+            (order.number("DESCEND"), order.name(1)),
+            (Some(2), Some("ASCEND"))
+        );
     }
 }

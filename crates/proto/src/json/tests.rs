@@ -3,7 +3,8 @@
 
 use prost::Message as _;
 use prost_reflect::{
-    DescriptorPool, DynamicMessage, FieldDescriptor, Kind, MessageDescriptor, SerializeOptions, Value,
+    DescriptorPool, DynamicMessage, FieldDescriptor, Kind, MessageDescriptor, SerializeOptions,
+    Value,
 };
 use rand::rngs::StdRng;
 use rand::{Rng as _, SeedableRng as _};
@@ -30,11 +31,15 @@ impl Random {
         let mut message = DynamicMessage::new(descriptor.clone());
         for field in descriptor.fields() {
             // The last field of a oneof remains.
-            if self.random.random_bool(0.5) && (depth < DEPTH || field.kind().as_message().is_none()) {
+            if self.random.random_bool(0.5)
+                && (depth < DEPTH || field.kind().as_message().is_none())
+            {
                 let value = match field.is_list() {
-                    true => {
-                        Value::List((0..self.random.random_range(1..4)).map(|_| self.value(&field, depth)).collect())
-                    }
+                    true => Value::List(
+                        (0..self.random.random_range(1..4))
+                            .map(|_| self.value(&field, depth))
+                            .collect(),
+                    ),
                     false => self.value(&field, depth),
                 };
                 message.set_field(&field, value);
@@ -70,20 +75,27 @@ impl Random {
     }
 
     fn bytes(&mut self) -> Vec<u8> {
-        (0..self.random.random_range(0..200)).map(|_| self.random.random()).collect()
+        (0..self.random.random_range(0..200))
+            .map(|_| self.random.random())
+            .collect()
     }
 }
 
 /// Returns the JSON representation according to prost-reflect.
 fn reference(message: &DynamicMessage, has_proto_names: bool) -> serde_json::Value {
     let options = SerializeOptions::new().use_proto_field_name(has_proto_names);
-    message.serialize_with_options(serde_json::value::Serializer, &options).unwrap()
+    message
+        .serialize_with_options(serde_json::value::Serializer, &options)
+        .unwrap()
 }
 
 #[test]
 fn all_messages_are_converted_in_both_directions() {
     let pool = DescriptorPool::decode(FILE_DESCRIPTORS).unwrap();
-    let mut random = Random { random: StdRng::seed_from_u64(1), fields: 0 };
+    let mut random = Random {
+        random: StdRng::seed_from_u64(1),
+        fields: 0,
+    };
     let mut types = 0;
     for descriptor in pool.all_messages() {
         let id = MessageId::named(descriptor.full_name()).unwrap();
@@ -106,7 +118,11 @@ fn all_messages_are_converted_in_both_directions() {
                 let used = writer.push(&received, &mut pieces).unwrap();
                 received.drain(..used);
             }
-            assert!(writer.is_complete() && pieces == json && received == b"next", "{}", message.name);
+            assert!(
+                writer.is_complete() && pieces == json && received == b"next",
+                "{}",
+                message.name
+            );
 
             let mut wire = Vec::new();
             let text = reference(&original, case % 2 == 0).to_string();
@@ -116,5 +132,9 @@ fn all_messages_are_converted_in_both_directions() {
             assert!(read == original, "{text}");
         }
     }
-    assert!(types > 100 && random.fields > 20_000, "{types} types with {} fields", random.fields);
+    assert!(
+        types > 100 && random.fields > 20_000,
+        "{types} types with {} fields",
+        random.fields
+    );
 }

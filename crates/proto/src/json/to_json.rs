@@ -30,19 +30,38 @@ impl Style {
 pub struct Malformed;
 
 /// Appends a complete message as a JSON object.
-pub fn convert(message: MessageId, wire: &[u8], style: Style, to: &mut Vec<u8>) -> Result<(), Malformed> {
+pub fn convert(
+    message: MessageId,
+    wire: &[u8],
+    style: Style,
+    to: &mut Vec<u8>,
+) -> Result<(), Malformed> {
     let mut object = ObjectWriter::new(message, style, to);
     let used = object.push(wire, to)?;
     object.end(to);
-    if used == wire.len() { Ok(()) } else { Err(Malformed) }
+    if used == wire.len() {
+        Ok(())
+    } else {
+        Err(Malformed)
+    }
 }
 
 /// Returns the name and the JSON of the field that is set in the oneof of a message, if that field is a message.
-pub fn convert_oneof(message: MessageId, mut wire: &[u8]) -> Result<Option<(&'static str, Vec<u8>)>, Malformed> {
+pub fn convert_oneof(
+    message: MessageId,
+    mut wire: &[u8],
+) -> Result<Option<(&'static str, Vec<u8>)>, Malformed> {
     while let Some((number, value)) = next_field(&mut wire)? {
         let field = message.get().field_numbered(number);
-        if let (Some(Field { name, kind: Kind::Message(id), oneof: Some(_), .. }), Value::Delimited(wire)) =
-            (field, value)
+        if let (
+            Some(Field {
+                name,
+                kind: Kind::Message(id),
+                oneof: Some(_),
+                ..
+            }),
+            Value::Delimited(wire),
+        ) = (field, value)
         {
             let mut json = Vec::new();
             convert(*id, wire, Style::Compact, &mut json)?;
@@ -71,7 +90,10 @@ pub struct PieceWriter {
 impl PieceWriter {
     /// Appends the start of a message of `length` bytes.
     pub fn new(message: MessageId, length: usize, style: Style, to: &mut Vec<u8>) -> Self {
-        PieceWriter { open: vec![(ObjectWriter::new(message, style, to), length)], bytes_left: 0 }
+        PieceWriter {
+            open: vec![(ObjectWriter::new(message, style, to), length)],
+            bytes_left: 0,
+        }
     }
 
     /// Appends as much of `wire` as possible, and returns the number of bytes that this takes.
@@ -81,7 +103,11 @@ impl PieceWriter {
             let rest = wire.get(used..).unwrap_or_default();
             if self.bytes_left > 0 {
                 // Base64 encodes three bytes at a time, and may be padded only at its end.
-                let length = if rest.len() >= self.bytes_left { self.bytes_left } else { rest.len() / 3 * 3 };
+                let length = if rest.len() >= self.bytes_left {
+                    self.bytes_left
+                } else {
+                    rest.len() / 3 * 3
+                };
                 unquoted_base64(rest.split_at(length).0, to);
                 used += length;
                 self.bytes_left -= length;
@@ -96,14 +122,19 @@ impl PieceWriter {
             used += complete.len();
             *left -= complete.len();
             if *left == 0 {
-                self.open.pop().into_iter().for_each(|(object, _)| object.end(to));
+                self.open
+                    .pop()
+                    .into_iter()
+                    .for_each(|(object, _)| object.end(to));
                 continue;
             }
             if incomplete.len() == *left {
                 return Err(Malformed);
             }
             let mut content = incomplete;
-            let Some((kind, length)) = object.enter(&mut content, to)? else { break };
+            let Some((kind, length)) = object.enter(&mut content, to)? else {
+                break;
+            };
             let head = incomplete.len() - content.len();
             used += head;
             *left = (*left - head).checked_sub(length).ok_or(Malformed)?;
@@ -138,7 +169,12 @@ impl ObjectWriter {
     /// Appends the start of the object.
     fn new(message: MessageId, style: Style, to: &mut Vec<u8>) -> ObjectWriter {
         to.push(b'{');
-        ObjectWriter { message: message.get(), style, is_empty: true, list: None }
+        ObjectWriter {
+            message: message.get(),
+            style,
+            is_empty: true,
+            list: None,
+        }
     }
 
     /// Appends all fields that are complete in `wire`, and returns the number of bytes that they take.
@@ -146,11 +182,17 @@ impl ObjectWriter {
         let mut rest = wire;
         while let Some((number, value)) = next_field(&mut rest)? {
             match (self.message.field_numbered(number), value) {
-                (Some(field), Value::Delimited(packed)) if field.is_repeated && field.kind.is_varint() => {
+                (Some(field), Value::Delimited(packed))
+                    if field.is_repeated && field.kind.is_varint() =>
+                {
                     self.packed(field, packed, to)?;
                 }
-                (Some(field), Value::Delimited(packed)) if field.is_repeated && field.kind == Kind::Fixed64 => {
-                    packed.chunks(size_of::<u64>()).try_for_each(|element| self.field(field, fixed64(element)?, to))?;
+                (Some(field), Value::Delimited(packed))
+                    if field.is_repeated && field.kind == Kind::Fixed64 =>
+                {
+                    packed
+                        .chunks(size_of::<u64>())
+                        .try_for_each(|element| self.field(field, fixed64(element)?, to))?;
                 }
                 (Some(field), value) => self.field(field, value, to)?,
                 (None, _) => {}
@@ -161,12 +203,27 @@ impl ObjectWriter {
 
     /// If `wire` begins with the key and the length of a message or a byte string, takes them and appends the name of the
     /// field. Returns its kind and its length.
-    fn enter(&mut self, wire: &mut &[u8], to: &mut Vec<u8>) -> Result<Option<(Kind, usize)>, Malformed> {
-        let Some(key) = varint(wire)?.filter(|key| key & 7 == WireType::LengthDelimited as u64) else {
+    fn enter(
+        &mut self,
+        wire: &mut &[u8],
+        to: &mut Vec<u8>,
+    ) -> Result<Option<(Kind, usize)>, Malformed> {
+        let Some(key) = varint(wire)?.filter(|key| key & 7 == WireType::LengthDelimited as u64)
+        else {
             return Ok(None);
         };
-        let field = self.message.field_numbered(u32::try_from(key >> 3).map_err(|_| Malformed)?);
-        let (Some(field @ Field { kind: Kind::Message(_) | Kind::Bytes, .. }), Some(length)) = (field, varint(wire)?)
+        let field = self
+            .message
+            .field_numbered(u32::try_from(key >> 3).map_err(|_| Malformed)?);
+        let (
+            Some(
+                field @ Field {
+                    kind: Kind::Message(_) | Kind::Bytes,
+                    ..
+                },
+            ),
+            Some(length),
+        ) = (field, varint(wire)?)
         else {
             return Ok(None);
         };
@@ -180,10 +237,22 @@ impl ObjectWriter {
         to.extend_from_slice(if self.list.is_some() { b"]}" } else { b"}" });
     }
 
-    fn field(&mut self, field: &Field, value: Value<'_>, to: &mut Vec<u8>) -> Result<(), Malformed> {
+    fn field(
+        &mut self,
+        field: &Field,
+        value: Value<'_>,
+        to: &mut Vec<u8>,
+    ) -> Result<(), Malformed> {
         // Fields with their default value are omitted, except in a oneof.
-        let is_default = matches!(value, Value::Varint(0) | Value::Fixed64(0) | Value::Delimited([]));
-        if !field.is_repeated && field.oneof.is_none() && is_default && !matches!(field.kind, Kind::Message(_)) {
+        let is_default = matches!(
+            value,
+            Value::Varint(0) | Value::Fixed64(0) | Value::Delimited([])
+        );
+        if !field.is_repeated
+            && field.oneof.is_none()
+            && is_default
+            && !matches!(field.kind, Kind::Message(_))
+        {
             return Ok(());
         }
         self.name(field, to);
@@ -211,7 +280,12 @@ impl ObjectWriter {
     }
 
     /// Appends the elements of a list of numbers, which are a single field.
-    fn packed(&mut self, field: &Field, mut elements: &[u8], to: &mut Vec<u8>) -> Result<(), Malformed> {
+    fn packed(
+        &mut self,
+        field: &Field,
+        mut elements: &[u8],
+        to: &mut Vec<u8>,
+    ) -> Result<(), Malformed> {
         while !elements.is_empty() {
             let element = varint(&mut elements)?.ok_or(Malformed)?;
             self.field(field, Value::Varint(element), to)?;
@@ -221,9 +295,13 @@ impl ObjectWriter {
 
     fn value(&self, field: &Field, value: Value<'_>, to: &mut Vec<u8>) -> Result<(), Malformed> {
         match (field.kind, value) {
-            (Kind::Bool, Value::Varint(value)) => to.extend_from_slice(if value == 0 { b"false" } else { b"true" }),
+            (Kind::Bool, Value::Varint(value)) => {
+                to.extend_from_slice(if value == 0 { b"false" } else { b"true" })
+            }
             // JavaScript can't represent all integers of 64 bits, so they are strings.
-            (Kind::Int64, Value::Varint(value)) => quoted(itoa::Buffer::new().format(value as i64), to),
+            (Kind::Int64, Value::Varint(value)) => {
+                quoted(itoa::Buffer::new().format(value as i64), to)
+            }
             (Kind::Uint64, Value::Varint(value)) | (Kind::Fixed64, Value::Fixed64(value)) => {
                 quoted(itoa::Buffer::new().format(value), to)
             }
@@ -288,24 +366,32 @@ enum Value<'w> {
 /// Takes the next field and its number from `wire`. Returns `None`, without taking anything, if no field is complete.
 fn next_field<'w>(wire: &mut &'w [u8]) -> Result<Option<(u32, Value<'w>)>, Malformed> {
     let mut rest = *wire;
-    let Some(key) = varint(&mut rest)? else { return Ok(None) };
+    let Some(key) = varint(&mut rest)? else {
+        return Ok(None);
+    };
     let number = u32::try_from(key >> 3).map_err(|_| Malformed)?;
     let wire_type = WireType::try_from(key & 7).map_err(|_| Malformed)?;
     let length = match wire_type {
         WireType::Varint => {
-            let Some(value) = varint(&mut rest)? else { return Ok(None) };
+            let Some(value) = varint(&mut rest)? else {
+                return Ok(None);
+            };
             *wire = rest;
             return Ok(Some((number, Value::Varint(value))));
         }
         WireType::LengthDelimited => {
-            let Some(length) = varint(&mut rest)? else { return Ok(None) };
+            let Some(length) = varint(&mut rest)? else {
+                return Ok(None);
+            };
             usize::try_from(length).map_err(|_| Malformed)?
         }
         WireType::ThirtyTwoBit => 4,
         WireType::SixtyFourBit => 8,
         WireType::StartGroup | WireType::EndGroup => return Err(Malformed),
     };
-    let Some((bytes, rest)) = rest.split_at_checked(length) else { return Ok(None) };
+    let Some((bytes, rest)) = rest.split_at_checked(length) else {
+        return Ok(None);
+    };
     *wire = rest;
     let value = match wire_type {
         WireType::SixtyFourBit => fixed64(bytes)?,
@@ -316,7 +402,11 @@ fn next_field<'w>(wire: &mut &'w [u8]) -> Result<Option<(u32, Value<'w>)>, Malfo
 }
 
 fn fixed64(bytes: &[u8]) -> Result<Value<'static>, Malformed> {
-    bytes.try_into().map(u64::from_le_bytes).map(Value::Fixed64).map_err(|_| Malformed)
+    bytes
+        .try_into()
+        .map(u64::from_le_bytes)
+        .map(Value::Fixed64)
+        .map_err(|_| Malformed)
 }
 
 /// Takes an integer from `wire`. Returns `None` if it is incomplete.

@@ -45,27 +45,42 @@ pub fn each(range: KeyRange) -> Subject {
 impl Subject {
     /// Compares the number of puts since the key was created; 0 if it doesn't exist.
     pub fn version(self) -> Operand<u64> {
-        Operand { range: self.0, with: |n| TargetUnion::Version(i64::try_from(n).unwrap_or(i64::MAX)) }
+        Operand {
+            range: self.0,
+            with: |n| TargetUnion::Version(i64::try_from(n).unwrap_or(i64::MAX)),
+        }
     }
 
     /// Compares the revision that created the key.
     pub fn create_revision(self) -> Operand<Revision> {
-        Operand { range: self.0, with: |revision| TargetUnion::CreateRevision(revision.get()) }
+        Operand {
+            range: self.0,
+            with: |revision| TargetUnion::CreateRevision(revision.get()),
+        }
     }
 
     /// Compares the revision of the last change.
     pub fn mod_revision(self) -> Operand<Revision> {
-        Operand { range: self.0, with: |revision| TargetUnion::ModRevision(revision.get()) }
+        Operand {
+            range: self.0,
+            with: |revision| TargetUnion::ModRevision(revision.get()),
+        }
     }
 
     /// Compares the value byte by byte.
     pub fn value(self) -> Operand<Bytes> {
-        Operand { range: self.0, with: TargetUnion::Value }
+        Operand {
+            range: self.0,
+            with: TargetUnion::Value,
+        }
     }
 
     /// Compares the lease to which the key is attached.
     pub fn lease(self) -> Operand<Option<LeaseId>> {
-        Operand { range: self.0, with: |lease| TargetUnion::Lease(lease.map_or(0, LeaseId::get)) }
+        Operand {
+            range: self.0,
+            with: |lease| TargetUnion::Lease(lease.map_or(0, LeaseId::get)),
+        }
     }
 
     /// Requires that the key exists.
@@ -134,7 +149,11 @@ impl<T> Operand<T> {
     }
 
     fn compare(self, result: CompareResult, other: T) -> Compare {
-        Compare { range: self.range, result, with: (self.with)(other) }
+        Compare {
+            range: self.range,
+            result,
+            with: (self.with)(other),
+        }
     }
 }
 
@@ -142,7 +161,9 @@ impl Compare {
     pub(super) fn to_wire(&self, namespace: &Namespace) -> Result<Wire> {
         let parts = self.range.parts();
         let [part] = parts.as_slice() else {
-            return Err(InvalidKeys::Other("a segment consists of two ranges: compare them separately"));
+            return Err(InvalidKeys::Other(
+                "a segment consists of two ranges: compare them separately",
+            ));
         };
         let (key, range_end) = namespace.to_wire(part)?;
         let target = match &self.with {
@@ -154,7 +175,13 @@ impl Compare {
         };
         let result = self.result as i32;
         let target = target as i32;
-        Ok(Wire { result, target, key, range_end, target_union: Some(self.with.clone()) })
+        Ok(Wire {
+            result,
+            target,
+            key,
+            range_end,
+            target_union: Some(self.with.clone()),
+        })
     }
 }
 
@@ -188,12 +215,22 @@ mod tests {
     fn comparisons_are_encoded_correctly() {
         let none = Namespace::default();
         let wire = key("a").version().eq(0).to_wire(&none).unwrap();
-        assert_eq!((wire.result, wire.target), (CompareResult::Equal as i32, CompareTarget::Version as i32));
+        assert_eq!(
+            (wire.result, wire.target),
+            (CompareResult::Equal as i32, CompareTarget::Version as i32)
+        );
         assert_eq!((&wire.key[..], &wire.range_end[..]), (&b"a"[..], &b""[..]));
         assert_eq!(wire.target_union, Some(TargetUnion::Version(0)));
 
-        let wire = each(KeyRange::prefix("a")).value().lt("x").to_wire(&none).unwrap();
-        assert_eq!((wire.result, wire.target), (CompareResult::Less as i32, CompareTarget::Value as i32));
+        let wire = each(KeyRange::prefix("a"))
+            .value()
+            .lt("x")
+            .to_wire(&none)
+            .unwrap();
+        assert_eq!(
+            (wire.result, wire.target),
+            (CompareResult::Less as i32, CompareTarget::Value as i32)
+        );
         assert_eq!((&wire.key[..], &wire.range_end[..]), (&b"a"[..], &b"b"[..]));
 
         let wire = key("a").lease().ne(LeaseId::new(7)).to_wire(&none).unwrap();
@@ -204,7 +241,10 @@ mod tests {
 
     #[test]
     fn segments_cannot_be_compared() {
-        let error = each(KeyRange::segment("a")).exists().to_wire(&Namespace::default()).unwrap_err();
+        let error = each(KeyRange::segment("a"))
+            .exists()
+            .to_wire(&Namespace::default())
+            .unwrap_err();
         assert!(error.to_string().contains("two ranges"), "{error}");
     }
 

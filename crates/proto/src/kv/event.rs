@@ -78,7 +78,11 @@ impl WatchEvent {
             Prev::Value(pair) => Prev::Value(pair.without(bytes)),
             other => other,
         };
-        WatchEvent { kind: self.kind, kv: self.kv.without(bytes), prev }
+        WatchEvent {
+            kind: self.kind,
+            kv: self.kv.without(bytes),
+            prev,
+        }
     }
 
     /// Returns the approximate size in memory.
@@ -104,7 +108,9 @@ impl Namespace {
         let prev = match event.prev_kv {
             Some(prev) => Prev::Value(self.pair(prev)),
             None if !prev_asked => Prev::NotAsked,
-            None if kind == EventKind::Put && kv.create_revision() == kv.mod_revision() => Prev::Created,
+            None if kind == EventKind::Put && kv.create_revision() == kv.mod_revision() => {
+                Prev::Created
+            }
             None => Prev::Compacted,
         };
         Some(WatchEvent { kind, kv, prev })

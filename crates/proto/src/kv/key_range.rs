@@ -60,7 +60,11 @@ impl KeyRange {
             RangeEnd::Before(end) => KeyInterval::interval(key.clone(), end.clone()),
             _ => KeyInterval::from_key(key.clone()),
         };
-        KeyRange(Kind::Segment { key: KeyInterval::key(key), below, both })
+        KeyRange(Kind::Segment {
+            key: KeyInterval::key(key),
+            below,
+            both,
+        })
     }
 
     /// Returns all keys that begin with these bytes. The prefix `/task/10.0.0.1` also contains `/task/10.0.0.10`. To
@@ -75,7 +79,10 @@ impl KeyRange {
     /// includes an empty `end`, which in the protocol can mean that there is no upper end; use
     /// [`from_key`](Self::from_key) for that.
     pub fn interval(start: impl IntoBytes, end: impl IntoBytes) -> KeyRange {
-        KeyRange(Kind::Interval(KeyInterval::interval(start.into_bytes(), end.into_bytes())))
+        KeyRange(Kind::Interval(KeyInterval::interval(
+            start.into_bytes(),
+            end.into_bytes(),
+        )))
     }
 
     /// Returns all keys at or above `start`.
@@ -93,7 +100,9 @@ impl KeyRange {
         let key = key.as_ref();
         match &self.0 {
             Kind::Interval(interval) => interval.contains(key),
-            Kind::Segment { key: first, below, .. } => first.contains(key) || below.contains(key),
+            Kind::Segment {
+                key: first, below, ..
+            } => first.contains(key) || below.contains(key),
         }
     }
 
@@ -103,7 +112,10 @@ impl KeyRange {
     }
 
     /// Returns the range with its key or interval replaced.
-    pub(crate) fn map<E>(&self, replace: impl Fn(&KeyInterval) -> Result<KeyInterval, E>) -> Result<KeyRange, E> {
+    pub(crate) fn map<E>(
+        &self,
+        replace: impl Fn(&KeyInterval) -> Result<KeyInterval, E>,
+    ) -> Result<KeyRange, E> {
         match &self.0 {
             Kind::Interval(interval) => Ok(KeyRange(Kind::Interval(replace(interval)?))),
             Kind::Segment { key, .. } => Ok(KeyRange::at_and_below(replace(key)?.start().clone())),
@@ -144,13 +156,21 @@ mod tests {
 
     #[test]
     fn a_segment_includes_a_key_and_its_children() {
-        let all = ["a", "a!", "a-b", "a.b", "a/", "a/b", "a/b/c", "a0", "aa", "b"];
-        let inside: Vec<_> = all.into_iter().filter(|key| KeyRange::segment("a").contains(key)).collect();
+        let all = [
+            "a", "a!", "a-b", "a.b", "a/", "a/b", "a/b/c", "a0", "aa", "b",
+        ];
+        let inside: Vec<_> = all
+            .into_iter()
+            .filter(|key| KeyRange::segment("a").contains(key))
+            .collect();
         assert_eq!(inside, ["a", "a/", "a/b", "a/b/c"]);
         // The covering interval and the parts both contain every key of the segment.
         let segment = KeyRange::segment("a");
         for key in all {
-            let of_parts = segment.parts().iter().any(|part| part.contains(key.as_bytes()));
+            let of_parts = segment
+                .parts()
+                .iter()
+                .any(|part| part.contains(key.as_bytes()));
             assert_eq!(of_parts, segment.contains(key));
             assert!(!of_parts || segment.covering().contains(key.as_bytes()));
         }
@@ -163,7 +183,9 @@ mod tests {
         assert_eq!(KeyRange::segment("/"), KeyRange::segment(""));
         // A path component can be empty.
         let nameless = KeyRange::segment("/a//");
-        assert!(nameless.contains("/a/") && nameless.contains("/a//b") && !nameless.contains("/a/b"));
+        assert!(
+            nameless.contains("/a/") && nameless.contains("/a//b") && !nameless.contains("/a/b")
+        );
         let same = nameless.map(|interval| Ok::<_, ()>(interval.clone()));
         assert_eq!(same, Ok(nameless));
     }

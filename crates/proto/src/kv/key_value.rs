@@ -86,19 +86,36 @@ impl KeyValue {
     pub fn detached(&self) -> KeyValue {
         let mut value = Bytes::from([&self.key[..], &self.value].concat());
         let key = value.split_to(self.key.len());
-        KeyValue { key, value, ..*self }
+        KeyValue {
+            key,
+            value,
+            ..*self
+        }
     }
 
     /// Returns the state of a missing key before the put that creates it at `revision`.
     #[doc(hidden)]
     pub fn missing(key: Bytes, revision: Revision) -> KeyValue {
-        KeyValue { key, value: Bytes::new(), created: revision, modified: revision, version: 0, lease: None }
+        KeyValue {
+            key,
+            value: Bytes::new(),
+            created: revision,
+            modified: revision,
+            version: 0,
+            lease: None,
+        }
     }
 
     /// Returns the pair after a put at `revision`, which attaches the key to `lease` or keeps its lease.
     #[doc(hidden)]
     pub fn replaced(self, value: Bytes, lease: Option<LeaseId>, revision: Revision) -> KeyValue {
-        KeyValue { value, lease: lease.or(self.lease), modified: revision, version: self.version + 1, ..self }
+        KeyValue {
+            value,
+            lease: lease.or(self.lease),
+            modified: revision,
+            version: self.version + 1,
+            ..self
+        }
     }
 
     /// Removes a prefix of this length from the key.
@@ -166,7 +183,9 @@ impl fmt::Debug for Truncated<'_> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         const BYTES: usize = 64;
         match self.0.get(..BYTES) {
-            Some(head) if self.0.len() > BYTES => write!(f, "\"{}\"… ({} bytes)", head.escape_ascii(), self.0.len()),
+            Some(head) if self.0.len() > BYTES => {
+                write!(f, "\"{}\"… ({} bytes)", head.escape_ascii(), self.0.len())
+            }
             _ => write!(f, "\"{}\"", self.0.escape_ascii()),
         }
     }
@@ -181,9 +200,17 @@ mod tests {
         let message = Bytes::from(b"..key..value..".to_vec());
         let key = message.slice(2..5);
         let value = message.slice(7..12);
-        let pair = KeyValue::read(mvccpb::KeyValue { key, value, mod_revision: 7, ..mvccpb::KeyValue::default() });
+        let pair = KeyValue::read(mvccpb::KeyValue {
+            key,
+            value,
+            mod_revision: 7,
+            ..mvccpb::KeyValue::default()
+        });
         let kept = pair.detached();
-        assert_eq!((&kept, kept.key_str(), kept.value_str()), (&pair, Some("key"), Some("value")));
+        assert_eq!(
+            (&kept, kept.key_str(), kept.value_str()),
+            (&pair, Some("key"), Some("value"))
+        );
         assert!(!message.is_unique());
         drop(pair);
         assert!(message.is_unique());
@@ -193,6 +220,9 @@ mod tests {
     fn long_values_are_truncated_in_debug_output() {
         let text = format!("{:?}", Truncated(&Bytes::from(vec![b'x'; 1000])));
         assert!(text.len() < 100 && text.contains("1000 bytes"), "{text}");
-        assert_eq!(format!("{:?}", Truncated(&Bytes::from_static(b"a\xff"))), "\"a\\xff\"");
+        assert_eq!(
+            format!("{:?}", Truncated(&Bytes::from_static(b"a\xff"))),
+            "\"a\\xff\""
+        );
     }
 }

@@ -12,8 +12,18 @@ pub struct Listing {
 
 impl Listing {
     #[doc(hidden)]
-    pub fn new(pairs: Vec<KeyValue>, revision: Revision, cluster_id: u64, has_more: bool) -> Listing {
-        Listing { pairs, revision, cluster_id, has_more }
+    pub fn new(
+        pairs: Vec<KeyValue>,
+        revision: Revision,
+        cluster_id: u64,
+        has_more: bool,
+    ) -> Listing {
+        Listing {
+            pairs,
+            revision,
+            cluster_id,
+            has_more,
+        }
     }
 
     #[doc(hidden)]

@@ -52,7 +52,9 @@ impl Namespace {
 
     /// Returns the full key in the store as text, for logs.
     pub fn text(&self, key: &[u8]) -> String {
-        String::from_utf8_lossy(&[&self.0, key].concat()).escape_debug().collect()
+        String::from_utf8_lossy(&[&self.0, key].concat())
+            .escape_debug()
+            .collect()
     }
 
     /// Returns the interval in the store. An unbounded interval ends at the end of the namespace.
@@ -86,18 +88,25 @@ impl Namespace {
     /// [`interval`](Self::interval). Returns `None` if there is none.
     pub fn visible(&self, interval: &KeyInterval) -> Option<KeyInterval> {
         if let Some(key) = interval.single() {
-            return self.seen(key).filter(|key| !key.is_empty()).map(KeyInterval::key);
+            return self
+                .seen(key)
+                .filter(|key| !key.is_empty())
+                .map(KeyInterval::key);
         }
         let namespace = KeyInterval::prefix(self.0.clone());
         if !interval.overlaps(&namespace) {
             return None;
         }
         // An interval that begins before the namespace contains its first keys. No key is empty.
-        let start = self.seen(interval.start()).filter(|start| !start.is_empty());
+        let start = self
+            .seen(interval.start())
+            .filter(|start| !start.is_empty());
         let start = start.unwrap_or_else(|| KeyInterval::all().start().clone());
         Some(match interval.end() {
             // Otherwise, the interval ends after the namespace.
-            RangeEnd::Before(end) if end.starts_with(&self.0) => KeyInterval::interval(start, self.seen(end)?),
+            RangeEnd::Before(end) if end.starts_with(&self.0) => {
+                KeyInterval::interval(start, self.seen(end)?)
+            }
             _ => KeyInterval::from_key(start),
         })
     }
@@ -119,7 +128,8 @@ impl Namespace {
 
     /// Removes the prefix of a key. Returns `None` if the key is outside of the namespace.
     pub fn seen(&self, key: &Bytes) -> Option<Bytes> {
-        key.starts_with(&self.0).then(|| key.slice(self.prefix_len()..))
+        key.starts_with(&self.0)
+            .then(|| key.slice(self.prefix_len()..))
     }
 }
 
@@ -145,37 +155,70 @@ mod tests {
 
     #[test]
     fn without_a_prefix_nothing_changes() {
-        for range in [KeyInterval::key("a"), KeyInterval::key(""), KeyInterval::all(), KeyInterval::interval("a", "b")]
-        {
+        for range in [
+            KeyInterval::key("a"),
+            KeyInterval::key(""),
+            KeyInterval::all(),
+            KeyInterval::interval("a", "b"),
+        ] {
             assert_eq!(namespace(b"").interval(&range).unwrap(), range);
         }
     }
 
     #[test]
     fn ranges_end_at_the_end_of_the_namespace() {
-        assert_eq!(wire(b"/t/", &KeyInterval::key("a")), (b"/t/a".to_vec(), vec![]));
-        assert_eq!(wire(b"/t/", &KeyInterval::interval("a", "c")), (b"/t/a".to_vec(), b"/t/c".to_vec()));
-        assert_eq!(wire(b"/t/", &KeyInterval::from_key("a")), (b"/t/a".to_vec(), b"/t0".to_vec()));
-        assert_eq!(wire(b"/t/", &KeyInterval::all()), (b"/t/\0".to_vec(), b"/t0".to_vec()));
+        assert_eq!(
+            wire(b"/t/", &KeyInterval::key("a")),
+            (b"/t/a".to_vec(), vec![])
+        );
+        assert_eq!(
+            wire(b"/t/", &KeyInterval::interval("a", "c")),
+            (b"/t/a".to_vec(), b"/t/c".to_vec())
+        );
+        assert_eq!(
+            wire(b"/t/", &KeyInterval::from_key("a")),
+            (b"/t/a".to_vec(), b"/t0".to_vec())
+        );
+        assert_eq!(
+            wire(b"/t/", &KeyInterval::all()),
+            (b"/t/\0".to_vec(), b"/t0".to_vec())
+        );
         // No key sorts after such a prefix, so the namespace ends at the end of the key space.
-        assert_eq!(wire(b"\xff\xff", &KeyInterval::from_key("a")), (b"\xff\xffa".to_vec(), b"\0".to_vec()));
-        assert_eq!(wire(b"a\xff", &KeyInterval::from_key("a")), (b"a\xffa".to_vec(), b"b".to_vec()));
+        assert_eq!(
+            wire(b"\xff\xff", &KeyInterval::from_key("a")),
+            (b"\xff\xffa".to_vec(), b"\0".to_vec())
+        );
+        assert_eq!(
+            wire(b"a\xff", &KeyInterval::from_key("a")),
+            (b"a\xffa".to_vec(), b"b".to_vec())
+        );
     }
 
     #[test]
     fn inverted_ranges_are_refused() {
         for prefix in [&b""[..], b"/t/"] {
             for end in ["a", "", "\0"] {
-                let error = namespace(prefix).interval(&KeyInterval::interval("b", end)).unwrap_err();
+                let error = namespace(prefix)
+                    .interval(&KeyInterval::interval("b", end))
+                    .unwrap_err();
                 assert!(matches!(error, InvalidKeys::Inverted(_)));
             }
-            assert!(namespace(prefix).interval(&KeyInterval::interval("b", "b")).unwrap().is_empty());
+            assert!(
+                namespace(prefix)
+                    .interval(&KeyInterval::interval("b", "b"))
+                    .unwrap()
+                    .is_empty()
+            );
         }
     }
 
     #[test]
     fn a_namespace_has_no_empty_key() {
-        for range in [KeyInterval::key(""), KeyInterval::from_key(""), KeyInterval::interval("", "a")] {
+        for range in [
+            KeyInterval::key(""),
+            KeyInterval::from_key(""),
+            KeyInterval::interval("", "a"),
+        ] {
             let error = namespace(b"/t/").interval(&range).unwrap_err();
             assert_eq!(error.to_string(), "the key is empty");
         }
@@ -184,20 +227,41 @@ mod tests {
     #[test]
     fn intervals_of_the_store_are_reduced_to_the_namespace() {
         let visible = |prefix, interval| namespace(prefix).visible(&interval);
-        let ranges =
-            [KeyInterval::key("a"), KeyInterval::interval("a", "c"), KeyInterval::from_key("a"), KeyInterval::all()];
+        let ranges = [
+            KeyInterval::key("a"),
+            KeyInterval::interval("a", "c"),
+            KeyInterval::from_key("a"),
+            KeyInterval::all(),
+        ];
         for prefix in [&b""[..], b"/t/", b"\xff\xff", b"a\xff"] {
             for range in &ranges {
                 let store = namespace(prefix).interval(range).unwrap();
-                assert_eq!(visible(prefix, store).as_ref(), Some(range), "{range:?} in {}", prefix.escape_ascii());
+                assert_eq!(
+                    visible(prefix, store).as_ref(),
+                    Some(range),
+                    "{range:?} in {}",
+                    prefix.escape_ascii()
+                );
             }
         }
-        assert_eq!(visible(b"/t/", KeyInterval::all()), Some(KeyInterval::all()));
-        assert_eq!(visible(b"/t/", KeyInterval::interval("/a", "/t/b")), Some(KeyInterval::interval("\0", "b")));
-        assert_eq!(visible(b"/t/", KeyInterval::interval("/t/b", "/z")), Some(KeyInterval::from_key("b")));
-        for outside in
-            [KeyInterval::key("/t/"), KeyInterval::key("/u"), KeyInterval::prefix("/s/"), KeyInterval::from_key("/t0")]
-        {
+        assert_eq!(
+            visible(b"/t/", KeyInterval::all()),
+            Some(KeyInterval::all())
+        );
+        assert_eq!(
+            visible(b"/t/", KeyInterval::interval("/a", "/t/b")),
+            Some(KeyInterval::interval("\0", "b"))
+        );
+        assert_eq!(
+            visible(b"/t/", KeyInterval::interval("/t/b", "/z")),
+            Some(KeyInterval::from_key("b"))
+        );
+        for outside in [
+            KeyInterval::key("/t/"),
+            KeyInterval::key("/u"),
+            KeyInterval::prefix("/s/"),
+            KeyInterval::from_key("/t0"),
+        ] {
             assert_eq!(visible(b"/t/", outside), None);
         }
     }
@@ -216,7 +280,10 @@ mod tests {
         assert_eq!(inner.key(Bytes::from_static(b"k")).unwrap(), "/t/x/k");
         assert_eq!(inner.seen(&Bytes::from_static(b"/t/x/k")).unwrap(), "k");
         assert_eq!(inner.seen(&Bytes::from_static(b"/t/y")), None);
-        let pair = mvccpb::KeyValue { key: Bytes::from_static(b"/t/x/k"), ..mvccpb::KeyValue::default() };
+        let pair = mvccpb::KeyValue {
+            key: Bytes::from_static(b"/t/x/k"),
+            ..mvccpb::KeyValue::default()
+        };
         assert_eq!(inner.pair(pair).key(), "k");
     }
 }

@@ -70,7 +70,11 @@ impl Namespace {
             Ok(steps)
         };
         Ok(TxnRequest {
-            compare: txn.when.iter().map(|compare| compare.to_wire(self)).collect::<Result<_>>()?,
+            compare: txn
+                .when
+                .iter()
+                .map(|compare| compare.to_wire(self))
+                .collect::<Result<_>>()?,
             success: branch(&txn.then)?,
             failure: branch(&txn.or_else)?,
         })

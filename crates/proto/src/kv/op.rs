@@ -51,17 +51,28 @@ pub struct DeleteOp {
 
 /// Reads one key; the result is [`OpResult::Get`](super::OpResult::Get).
 pub fn get(key: impl IntoBytes) -> GetOp {
-    GetOp(RangeRequest { key: key.into_bytes(), ..RangeRequest::default() })
+    GetOp(RangeRequest {
+        key: key.into_bytes(),
+        ..RangeRequest::default()
+    })
 }
 
 /// Reads a range in one message; the result is [`OpResult::List`](super::OpResult::List).
 pub fn list(range: KeyRange) -> ListOp {
-    ListOp { range, limit: None, options: RangeRequest::default() }
+    ListOp {
+        range,
+        limit: None,
+        options: RangeRequest::default(),
+    }
 }
 
 /// Creates or changes a key; the result is [`OpResult::Put`](super::OpResult::Put).
 pub fn put(key: impl IntoBytes, value: impl IntoBytes) -> PutOp {
-    PutOp(PutRequest { key: key.into_bytes(), value: value.into_bytes(), ..PutRequest::default() })
+    PutOp(PutRequest {
+        key: key.into_bytes(),
+        value: value.into_bytes(),
+        ..PutRequest::default()
+    })
 }
 
 /// Deletes a key; the result is [`OpResult::Delete`](super::OpResult::Delete).
@@ -71,7 +82,10 @@ pub fn delete(key: impl IntoBytes) -> DeleteOp {
 
 /// Deletes a range; the result is [`OpResult::Delete`](super::OpResult::Delete).
 pub fn delete_range(range: KeyRange) -> DeleteOp {
-    DeleteOp { range, prev_kv: false }
+    DeleteOp {
+        range,
+        prev_kv: false,
+    }
 }
 
 impl GetOp {
@@ -174,21 +188,33 @@ impl Op {
     }
 
     pub(super) fn to_wire(&self, namespace: &Namespace, steps: &mut Vec<RequestOp>) -> Result<()> {
-        let mut add = |request| steps.push(RequestOp { request: Some(request) });
+        let mut add = |request| {
+            steps.push(RequestOp {
+                request: Some(request),
+            })
+        };
         match &self.0 {
-            Kind::Get(GetOp(request)) => {
-                add(Request::RequestRange(RangeRequest { key: namespace.key(request.key.clone())?, ..request.clone() }))
-            }
+            Kind::Get(GetOp(request)) => add(Request::RequestRange(RangeRequest {
+                key: namespace.key(request.key.clone())?,
+                ..request.clone()
+            })),
             Kind::List(list) => {
                 let parts = list.range.parts();
                 if parts.len() > 1 && list.options.sort_order != SortOrder::None as i32 {
                     let text = "a segment is two ranges: each would be in an order of its own";
                     return Err(InvalidKeys::Other(text));
                 }
-                let limit = list.limit.map_or(0, |limit| i64::try_from(limit).unwrap_or(i64::MAX));
+                let limit = list
+                    .limit
+                    .map_or(0, |limit| i64::try_from(limit).unwrap_or(i64::MAX));
                 for part in parts {
                     let (key, range_end) = namespace.to_wire(&part)?;
-                    add(Request::RequestRange(RangeRequest { key, range_end, limit, ..list.options.clone() }));
+                    add(Request::RequestRange(RangeRequest {
+                        key,
+                        range_end,
+                        limit,
+                        ..list.options.clone()
+                    }));
                 }
             }
             Kind::Put(put) => add(Request::RequestPut(namespace.put(put.clone())?)),
@@ -196,7 +222,11 @@ impl Op {
                 for part in delete.range.parts() {
                     let (key, range_end) = namespace.to_wire(&part)?;
                     let prev_kv = delete.prev_kv;
-                    add(Request::RequestDeleteRange(DeleteRangeRequest { key, range_end, prev_kv }));
+                    add(Request::RequestDeleteRange(DeleteRangeRequest {
+                        key,
+                        range_end,
+                        prev_kv,
+                    }));
                 }
             }
             Kind::Nested(nested) => add(Request::RequestTxn(namespace.txn(nested)?)),
@@ -208,7 +238,10 @@ impl Op {
 impl Namespace {
     /// Returns the request for a put.
     pub fn put(&self, PutOp(request): PutOp) -> Result<PutRequest> {
-        Ok(PutRequest { key: self.key(request.key)?, ..request })
+        Ok(PutRequest {
+            key: self.key(request.key)?,
+            ..request
+        })
     }
 }
 

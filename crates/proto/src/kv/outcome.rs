@@ -63,8 +63,14 @@ impl TxnOutcome {
     /// Returns the result of a transaction that consists of one deletion.
     #[doc(hidden)]
     pub fn into_deleted(mut self) -> Option<Deleted> {
-        let OpResult::Delete { count, prev } = self.results.pop()? else { return None };
-        Some(Deleted { count, revision: self.revision, prev })
+        let OpResult::Delete { count, prev } = self.results.pop()? else {
+            return None;
+        };
+        Some(Deleted {
+            count,
+            revision: self.revision,
+            prev,
+        })
     }
 }
 
@@ -96,13 +102,23 @@ impl Namespace {
 
     /// Converts the response to a transaction. Returns `None` if it doesn't match the request.
     pub fn outcome(&self, txn: &Nested, response: TxnResponse) -> Option<TxnOutcome> {
-        let TxnResponse { header, succeeded, responses } = response;
+        let TxnResponse {
+            header,
+            succeeded,
+            responses,
+        } = response;
         let branch = if succeeded { &txn.then } else { &txn.or_else };
         let mut responses = responses.into_iter();
-        let results =
-            branch.iter().map(|op| self.result(op, header, || responses.next()?.response)).collect::<Option<_>>()?;
+        let results = branch
+            .iter()
+            .map(|op| self.result(op, header, || responses.next()?.response))
+            .collect::<Option<_>>()?;
         let revision = revision(header.unwrap_or_default().revision);
-        responses.next().is_none().then_some(TxnOutcome { succeeded, revision, results })
+        responses.next().is_none().then_some(TxnOutcome {
+            succeeded,
+            revision,
+            results,
+        })
     }
 
     /// Converts the responses to an operation: one for each part of its range.
@@ -118,7 +134,9 @@ impl Namespace {
             }
             (Kind::List(list), Response::ResponseRange(mut found)) => {
                 for _ in 1..list.range.parts().len() {
-                    let Response::ResponseRange(part) = next()? else { return None };
+                    let Response::ResponseRange(part) = next()? else {
+                        return None;
+                    };
                     found.kvs.extend(part.kvs);
                     found.more |= part.more;
                 }
@@ -126,13 +144,24 @@ impl Namespace {
                 let limit = list.limit.unwrap_or(usize::MAX);
                 let more = found.more || found.kvs.len() > limit;
                 found.kvs.truncate(limit);
-                OpResult::List { pairs: self.pairs(found.kvs), more }
+                OpResult::List {
+                    pairs: self.pairs(found.kvs),
+                    more,
+                }
             }
-            (Kind::Put(_), Response::ResponsePut(put)) => OpResult::Put(put.prev_kv.map(|pair| self.pair(pair))),
+            (Kind::Put(_), Response::ResponsePut(put)) => {
+                OpResult::Put(put.prev_kv.map(|pair| self.pair(pair)))
+            }
             (Kind::Delete(delete), Response::ResponseDeleteRange(first)) => {
-                let Deleted { mut count, mut prev, .. } = self.deleted(first);
+                let Deleted {
+                    mut count,
+                    mut prev,
+                    ..
+                } = self.deleted(first);
                 for _ in 1..delete.range.parts().len() {
-                    let Response::ResponseDeleteRange(part) = next()? else { return None };
+                    let Response::ResponseDeleteRange(part) = next()? else {
+                        return None;
+                    };
                     let part = self.deleted(part);
                     count += part.count;
                     prev.extend(part.prev);

@@ -20,21 +20,33 @@ pub(crate) fn app(node: &Arc<Node>, received: Arc<dyn Received>, stop: Cancellat
     let grpc = grpc.route("/{service}/{method}", any(refuse_client));
     let local = node.local.clone();
     let members = get(move || std::future::ready(list_members(&local.view())));
-    App::new(Routes::from(grpc), Router::new().route("/raft/probing", any(refuse_etcd)).route("/members", members))
+    App::new(
+        Routes::from(grpc),
+        Router::new()
+            .route("/raft/probing", any(refuse_etcd))
+            .route("/members", members),
+    )
 }
 
 /// Explains to a client that it has connected to the port for other members.
 async fn refuse_client() -> Response<Body> {
-    let message = "this port is for members of the cluster: clients are served at --listen-client-urls";
+    let message =
+        "this port is for members of the cluster: clients are served at --listen-client-urls";
     tonic::Status::unimplemented(message).into_http()
 }
 
 /// Refuses the requests with which a member of etcd looks for its peers.
 async fn refuse_etcd(request: Request<Body>) -> (StatusCode, &'static str) {
-    const MIXED: &str = "a member of etcd tries to connect, but etcd and Stentor can't be mixed in one cluster";
+    const MIXED: &str =
+        "a member of etcd tries to connect, but etcd and Stentor can't be mixed in one cluster";
     // Stentor sends this request too, to find out whether a member is etcd. Unlike etcd, it uses HTTP/1.0.
     if request.version() != Version::HTTP_10 {
-        let from = request.extensions().get::<ClientId>().copied().unwrap_or_default().peer();
+        let from = request
+            .extensions()
+            .get::<ClientId>()
+            .copied()
+            .unwrap_or_default()
+            .peer();
         tracing::warn!(%from, "{MIXED}");
     }
     (StatusCode::NOT_IMPLEMENTED, MIXED)
@@ -52,5 +64,8 @@ fn list_members(view: &View) -> impl IntoResponse + use<> {
             "isLearner": member.is_learner,
         })
     });
-    ([(CONTENT_TYPE, "application/json")], members.collect::<serde_json::Value>().to_string())
+    (
+        [(CONTENT_TYPE, "application/json")],
+        members.collect::<serde_json::Value>().to_string(),
+    )
 }

@@ -16,15 +16,19 @@ pub(super) fn browser_rules(
 ) -> Result<BrowserRules, ConfigError> {
     let named = |flag| list(values.text(flag)).filter(|name| *name != ANY);
     let has_any = |flag| list(values.text(flag)).any(|name| name == ANY);
-    for flag in ["cors", "host-whitelist"].into_iter().filter(|flag| has_any(flag)) {
+    for flag in ["cors", "host-whitelist"]
+        .into_iter()
+        .filter(|flag| has_any(flag))
+    {
         warnings.push(format!(
             "--{flag}={ANY} lets any web page use this server through the browser of a visitor who can reach it: list \
              the names that you need instead"
         ));
     }
     let origins = named("cors").map(|text| {
-        BrowserRules::parse_origin(text)
-            .ok_or_else(|| usage!("--cors: {text} is not an origin: write it as http://HOST or http://HOST:PORT"))
+        BrowserRules::parse_origin(text).ok_or_else(|| {
+            usage!("--cors: {text} is not an origin: write it as http://HOST or http://HOST:PORT")
+        })
     });
     let mut hosts: Vec<_> = named("host-whitelist").map(str::to_owned).collect();
     let host_check = match has_any("host-whitelist") {
@@ -34,7 +38,12 @@ pub(super) fn browser_rules(
         false => HostCheck::Everybody,
     };
     let advertised = values.urls("advertise-client-urls")?;
-    hosts.extend(advertised.iter().filter(|url| url.socket().is_none()).map(|url| url.host().to_owned()));
+    hosts.extend(
+        advertised
+            .iter()
+            .filter(|url| url.socket().is_none())
+            .map(|url| url.host().to_owned()),
+    );
     Ok(BrowserRules {
         origins: origins.collect::<Result<_, _>>()?,
         allows_any_origin: has_any("cors"),
@@ -51,6 +60,9 @@ impl Config {
             HostCheck::Everybody => HostCheck::Browsers,
             check => check,
         };
-        BrowserRules { host_check, ..self.browser_rules.clone() }
+        BrowserRules {
+            host_check,
+            ..self.browser_rules.clone()
+        }
     }
 }

@@ -38,9 +38,14 @@ pub(crate) fn read_args(args: &[String], values: &mut Values) -> Result<Asked, C
         match name {
             "h" | "help" => return Ok(Asked::Help),
             "version" | "check-config" => {
-                let switch = if name == "version" { &mut version } else { &mut check };
+                let switch = if name == "version" {
+                    &mut version
+                } else {
+                    &mut check
+                };
                 let text = inline.as_deref().unwrap_or("true");
-                *switch = parse_bool(text).ok_or_else(|| usage!("--{name}={text} is neither true nor false"))?;
+                *switch = parse_bool(text)
+                    .ok_or_else(|| usage!("--{name}={text} is neither true nor false"))?;
                 continue;
             }
             _ => {}
@@ -52,7 +57,10 @@ pub(crate) fn read_args(args: &[String], values: &mut Values) -> Result<Asked, C
         let value = match inline {
             Some(value) => value,
             None if flag.kind == Kind::Bool => "true".to_owned(),
-            None => rest.next().cloned().ok_or_else(|| usage!("flag needs an argument: --{name}"))?,
+            None => rest
+                .next()
+                .cloned()
+                .ok_or_else(|| usage!("flag needs an argument: --{name}"))?,
         };
         values.set(flag, value, "command line")?;
     }
@@ -87,11 +95,16 @@ pub(crate) fn read_env(
 ) -> Result<Vec<String>, ConfigError> {
     let mut unknown = Vec::new();
     for &prefix in prefixes {
-        let mut found: Vec<_> =
-            env.iter().filter(|(name, value)| name.starts_with(prefix) && !value.is_empty()).collect();
+        let mut found: Vec<_> = env
+            .iter()
+            .filter(|(name, value)| name.starts_with(prefix) && !value.is_empty())
+            .collect();
         found.sort();
         for (name, value) in found {
-            let flag_name = name.trim_start_matches(prefix).to_ascii_lowercase().replace('_', "-");
+            let flag_name = name
+                .trim_start_matches(prefix)
+                .to_ascii_lowercase()
+                .replace('_', "-");
             match find(&flag_name).filter(|flag| prefix == STENTOR || !flag.is_own()) {
                 Some(flag) => values.set(flag, value.clone(), name)?,
                 None if name == "ETCD_UNSUPPORTED_ARCH" => {}
@@ -107,6 +120,10 @@ pub(crate) fn read_env(
 
 /// Returns the name of the variable that stands for a flag.
 pub(super) fn variable(flag: &str, prefix: &str) -> String {
-    let prefix = if find(flag).is_some_and(Flag::is_own) { STENTOR } else { prefix };
+    let prefix = if find(flag).is_some_and(Flag::is_own) {
+        STENTOR
+    } else {
+        prefix
+    };
     format!("{prefix}{}", flag.to_ascii_uppercase().replace('-', "_"))
 }

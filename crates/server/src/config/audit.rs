@@ -36,7 +36,9 @@ pub(super) fn audit(values: &Values) -> Result<Option<AuditConfig>, ConfigError>
     let Some(path) = values.path("audit-log") else {
         let has_settings = values.bool("audit-log-reads")
             || values.bool("audit-log-required")
-            || ["audit-log-prefixes", "audit-log-rotation-config-json"].iter().any(|flag| values.has(flag));
+            || ["audit-log-prefixes", "audit-log-rotation-config-json"]
+                .iter()
+                .any(|flag| values.has(flag));
         return match has_settings {
             true => Err(usage!("the --audit-log-... flags need --audit-log")),
             false => Ok(None),
@@ -61,7 +63,10 @@ pub(super) fn audit(values: &Values) -> Result<Option<AuditConfig>, ConfigError>
 /// Parses a key as the audit log writes it. Returns `None` if a `%` isn't followed by two hexadecimal digits.
 pub(crate) fn unescape(text: &str) -> Option<Vec<u8>> {
     let is_escape = |rest: &str| rest.bytes().take_while(u8::is_ascii_hexdigit).count() >= 2;
-    text.split('%').skip(1).all(is_escape).then(|| percent_encoding::percent_decode_str(text).collect())
+    text.split('%')
+        .skip(1)
+        .all(is_escape)
+        .then(|| percent_encoding::percent_decode_str(text).collect())
 }
 
 #[cfg(test)]
@@ -73,12 +78,22 @@ mod tests {
     #[test]
     fn the_audit_log_is_off_by_default() {
         assert_eq!(ok(&[]).audit, None);
-        assert!(error(&["--audit-log-reads"]).to_string().contains("--audit-log"));
+        assert!(
+            error(&["--audit-log-reads"])
+                .to_string()
+                .contains("--audit-log")
+        );
     }
 
     #[test]
     fn prefixes_are_written_as_in_the_log() {
-        let audit = ok(&["--audit-log=a", "--audit-log-reads", "--audit-log-prefixes=/a b/,/%2C%FF"]).audit.unwrap();
+        let audit = ok(&[
+            "--audit-log=a",
+            "--audit-log-reads",
+            "--audit-log-prefixes=/a b/,/%2C%FF",
+        ])
+        .audit
+        .unwrap();
         assert_eq!((&*audit.path, audit.reads), (Path::new("a"), true));
         assert_eq!(audit.prefixes, [&b"/a b/"[..], b"/,\xff"]);
         let refused = error(&["--audit-log=a", "--audit-log-prefixes=100%"]);
@@ -87,15 +102,28 @@ mod tests {
 
     #[test]
     fn the_audit_log_is_rotated_like_other_logs_or_by_its_own_settings() {
-        let rotation = |flags: &[&str]| ok(&[&["--audit-log=a"], flags].concat()).audit.unwrap().rotation;
+        let rotation = |flags: &[&str]| {
+            ok(&[&["--audit-log=a"], flags].concat())
+                .audit
+                .unwrap()
+                .rotation
+        };
         let max_backups = |flags: &[&str]| rotation(flags).unwrap().max_backups;
         assert_eq!(rotation(&[]), None);
-        let all = ["--enable-log-rotation", r#"--log-rotation-config-json={"maxbackups": 2}"#];
+        let all = [
+            "--enable-log-rotation",
+            r#"--log-rotation-config-json={"maxbackups": 2}"#,
+        ];
         assert_eq!(max_backups(&all), Some(2));
         let own = r#"--audit-log-rotation-config-json={"maxbackups": 9}"#;
         assert_eq!(max_backups(&[own]), Some(9));
         assert_eq!(max_backups(&[&all[..], &[own]].concat()), Some(9));
         let refused = error(&["--audit-log=a", "--audit-log-rotation-config-json=1"]);
-        assert!(refused.to_string().contains("--audit-log-rotation-config-json"), "{refused}");
+        assert!(
+            refused
+                .to_string()
+                .contains("--audit-log-rotation-config-json"),
+            "{refused}"
+        );
     }
 }

@@ -9,7 +9,12 @@ use super::values::{Values, list};
 
 const CLUSTER: &str = "initial-cluster";
 const OWN_URLS: &str = "initial-advertise-peer-urls";
-const DISCOVERY: [&str; 4] = ["discovery", "discovery-endpoints", "discovery-srv", "discovery-token"];
+const DISCOVERY: [&str; 4] = [
+    "discovery",
+    "discovery-endpoints",
+    "discovery-srv",
+    "discovery-token",
+];
 
 /// Returns whether the data directory and the directory of the log contain a membership.
 pub(crate) type KnowsMembers = fn(&Path, &Path) -> bool;
@@ -25,7 +30,11 @@ pub(super) fn is_same_address(a: &Url, b: &Url) -> Option<bool> {
 }
 
 /// Makes sure that outdated values of these flags don't stop a member that has data.
-pub(super) fn relax_if_done(values: &mut Values, knows_members: KnowsMembers, warnings: &mut Vec<String>) {
+pub(super) fn relax_if_done(
+    values: &mut Values,
+    knows_members: KnowsMembers,
+    warnings: &mut Vec<String>,
+) {
     if values.is_given("journal") {
         return;
     }
@@ -40,7 +49,9 @@ pub(super) fn relax_if_done(values: &mut Values, knows_members: KnowsMembers, wa
 fn relax(values: &mut Values, warnings: &mut Vec<String>) {
     for flag in DISCOVERY {
         if values.take(flag).is_some_and(|text| !text.is_empty()) {
-            warnings.push(format!("--{flag} is not supported, but not needed either, because this member has data"));
+            warnings.push(format!(
+                "--{flag} is not supported, but not needed either, because this member has data"
+            ));
         }
     }
     let has_tls = values.has("peer-cert-file") || values.bool("peer-auto-tls");
@@ -48,12 +59,23 @@ fn relax(values: &mut Values, warnings: &mut Vec<String>) {
     let name = values.text("name").to_owned();
     let cluster = values.take(CLUSTER).unwrap_or_default();
     let advertised = values.take(OWN_URLS);
-    let listed = || list(&cluster).filter_map(|item| item.split_once('=')).filter(|(_, url)| is_usable(url));
-    let listed_own = || listed().filter(|(member, _)| *member == name).map(|(_, url)| url);
-    let is_same = |a: &str, b: &str| is_same_address(&Url::parse_peer(a).ok()?, &Url::parse_peer(b).ok()?);
+    let listed = || {
+        list(&cluster)
+            .filter_map(|item| item.split_once('='))
+            .filter(|(_, url)| is_usable(url))
+    };
+    let listed_own = || {
+        listed()
+            .filter(|(member, _)| *member == name)
+            .map(|(_, url)| url)
+    };
+    let is_same =
+        |a: &str, b: &str| is_same_address(&Url::parse_peer(a).ok()?, &Url::parse_peer(b).ok()?);
     let as_listed = |url| {
         let exact = listed_own().find(|own| *own == url);
-        exact.or_else(|| listed_own().find(|own| is_same(own, url) == Some(true))).unwrap_or(url)
+        exact
+            .or_else(|| listed_own().find(|own| is_same(own, url) == Some(true)))
+            .unwrap_or(url)
     };
     let mut own: Vec<_> = match &advertised {
         Some(urls) => list(urls).filter(is_usable).map(as_listed).collect(),
@@ -71,8 +93,10 @@ fn relax(values: &mut Values, warnings: &mut Vec<String>) {
             entries.push(format!("{member}={url}"));
         }
     }
-    let is_current =
-        list(&cluster).count() == entries.len() && entries.iter().all(|new| list(&cluster).any(|old| old == new));
+    let is_current = list(&cluster).count() == entries.len()
+        && entries
+            .iter()
+            .all(|new| list(&cluster).any(|old| old == new));
     if !cluster.is_empty() && !is_current {
         warnings.push(format!(
             "--{CLUSTER} is invalid, or doesn't match --name and --{OWN_URLS}. It is ignored while this member has \

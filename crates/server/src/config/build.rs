@@ -15,8 +15,8 @@ use super::flags::Effect;
 use super::gates::Gates;
 use super::values::{Values, list, parse_bool, parse_duration};
 use super::{
-    Config, ConsoleConfig, DescriptorShare, InitialClusterState, LogConfig, MetricsLevel, access, audit, corruption,
-    memory, snapshots, tls, tokens,
+    Config, ConsoleConfig, DescriptorShare, InitialClusterState, LogConfig, MetricsLevel, access,
+    audit, corruption, memory, snapshots, tls, tokens,
 };
 
 /// Quota unless another is set, or if it is set to 0.
@@ -40,7 +40,9 @@ pub(crate) fn build(values: &Values, warnings: &mut Vec<String>) -> Result<Confi
     let listen_peer_urls = values.listen_urls("listen-peer-urls")?;
     let listen_client_urls = listen_client_urls(values)?;
     let (client_tls, peer_tls) = tls::both(values, &data_dir, warnings)?;
-    let has_client_certificates = client_tls.as_ref().is_some_and(|tls| tls.trusted_ca.is_some());
+    let has_client_certificates = client_tls
+        .as_ref()
+        .is_some_and(|tls| tls.trusted_ca.is_some());
     let snapshots = snapshots::snapshots(values, &data_dir, &wal_dir)?;
     let gates = Gates::read(values, warnings)?;
     let audit = audit::audit(values)?;
@@ -61,7 +63,11 @@ pub(crate) fn build(values: &Values, warnings: &mut Vec<String>) -> Result<Confi
         snapshot_count: values.uint("snapshot-count"),
         snapshot_catchup_entries: values.uint("snapshot-catchup-entries"),
         keeps_log: values.bool("keep-log"),
-        quota: match values.text("quota-backend-bytes").parse::<i64>().unwrap_or(0) {
+        quota: match values
+            .text("quota-backend-bytes")
+            .parse::<i64>()
+            .unwrap_or(0)
+        {
             0 => Quota::Bytes(DEFAULT_QUOTA_BYTES),
             bytes => u64::try_from(bytes).map_or(Quota::Unlimited, Quota::Bytes),
         },
@@ -92,7 +98,9 @@ pub(crate) fn build(values: &Values, warnings: &mut Vec<String>) -> Result<Confi
         listen_metrics_urls: values.listen_urls("listen-metrics-urls")?,
         browser_rules: access::browser_rules(values, has_client_certificates, warnings)?,
         serves_json: values.bool("enable-grpc-gateway"),
-        console: values.bool("ui").then(|| ConsoleConfig { is_writable: values.bool("ui-write") }),
+        console: values.bool("ui").then(|| ConsoleConfig {
+            is_writable: values.bool("ui-write"),
+        }),
         client_tls,
         peer_tls,
         listen_peer_urls,
@@ -115,11 +123,18 @@ pub(crate) fn build(values: &Values, warnings: &mut Vec<String>) -> Result<Confi
         max_concurrent_streams: bounded(values, "max-concurrent-streams")?,
         keepalive: keepalive(values),
         snapshots,
-        prefix_metrics: Some(values.text("prefix-metrics").to_owned()).filter(|prefix| !prefix.is_empty()),
+        prefix_metrics: Some(values.text("prefix-metrics").to_owned())
+            .filter(|prefix| !prefix.is_empty()),
         watch_progress_notify_interval: progress_interval(values, warnings),
         slow_watcher_time: values.duration("slow-watcher-time"),
         warning_unary_request_duration: values.duration("warning-unary-request-duration"),
-        metrics: values.choice("metrics", &[("basic", MetricsLevel::Basic), ("extensive", MetricsLevel::Extensive)])?,
+        metrics: values.choice(
+            "metrics",
+            &[
+                ("basic", MetricsLevel::Basic),
+                ("extensive", MetricsLevel::Extensive),
+            ],
+        )?,
         log: LogConfig::default(),
         audit,
         read_only_after_disk_failure: values.bool("read-only-after-disk-failure"),
@@ -131,8 +146,12 @@ pub(crate) fn build(values: &Values, warnings: &mut Vec<String>) -> Result<Confi
 
 /// Returns the data directory, and the directory of the log.
 pub(super) fn directories(values: &Values) -> (PathBuf, PathBuf) {
-    let data_dir = values.path("data-dir").unwrap_or_else(|| format!("{}.etcd", values.text("name")).into());
-    let wal_dir = values.path("wal-dir").unwrap_or_else(|| data_dir.join("log"));
+    let data_dir = values
+        .path("data-dir")
+        .unwrap_or_else(|| format!("{}.etcd", values.text("name")).into());
+    let wal_dir = values
+        .path("wal-dir")
+        .unwrap_or_else(|| data_dir.join("log"));
     (data_dir, wal_dir)
 }
 
@@ -162,9 +181,11 @@ fn refuse_unsafe(values: &Values) -> Result<(), ConfigError> {
 /// Adds warnings about settings that have no effect, or put data or the quorum at risk.
 fn warn(values: &Values, warnings: &mut Vec<String>) {
     let ignored = values.given_with(Effect::Ignored);
-    warnings.extend(ignored.map(|(flag, _)| format!("--{} has no effect in this version", flag.name)));
+    warnings
+        .extend(ignored.map(|(flag, _)| format!("--{} has no effect in this version", flag.name)));
     if values.bool("unsafe-no-fsync") {
-        warnings.push("--unsafe-no-fsync: acknowledged writes are lost if the machine fails".into());
+        warnings
+            .push("--unsafe-no-fsync: acknowledged writes are lost if the machine fails".into());
     }
     if !values.bool("strict-reconfig-check") {
         warnings.push(
@@ -178,7 +199,9 @@ fn election_timeout(values: &Values) -> Result<Duration, ConfigError> {
     let heartbeat = values.uint("heartbeat-interval");
     let election = values.uint("election-timeout");
     if heartbeat == 0 || election == 0 {
-        return Err(usage!("--heartbeat-interval and --election-timeout must be greater than 0"));
+        return Err(usage!(
+            "--heartbeat-interval and --election-timeout must be greater than 0"
+        ));
     }
     if heartbeat.saturating_mul(ELECTION_PER_HEARTBEAT) > election {
         return Err(usage!(
@@ -187,21 +210,29 @@ fn election_timeout(values: &Values) -> Result<Duration, ConfigError> {
         ));
     }
     if election > MAX_ELECTION_MILLIS {
-        return Err(usage!("--election-timeout ({election} ms) must be at most {MAX_ELECTION_MILLIS} ms"));
+        return Err(usage!(
+            "--election-timeout ({election} ms) must be at most {MAX_ELECTION_MILLIS} ms"
+        ));
     }
     Ok(Duration::from_millis(election))
 }
 
 fn listen_client_urls(values: &Values) -> Result<Vec<Url>, ConfigError> {
     if values.is_given("listen-client-urls") && !values.is_given("advertise-client-urls") {
-        return Err(usage!("--advertise-client-urls is required when --listen-client-urls is set explicitly"));
+        return Err(usage!(
+            "--advertise-client-urls is required when --listen-client-urls is set explicitly"
+        ));
     }
     let urls = values.listen_urls("listen-client-urls")?;
     if urls.is_empty() && !values.is_embedded {
-        return Err(usage!("--listen-client-urls is empty: set it to a URL such as http://0.0.0.0:2379"));
+        return Err(usage!(
+            "--listen-client-urls is empty: set it to a URL such as http://0.0.0.0:2379"
+        ));
     }
     if values.urls("advertise-client-urls")?.is_empty() {
-        return Err(usage!("--advertise-client-urls is empty: set it to a URL such as http://HOST:2379"));
+        return Err(usage!(
+            "--advertise-client-urls is empty: set it to a URL such as http://HOST:2379"
+        ));
     }
     Ok(urls)
 }
@@ -211,7 +242,9 @@ fn initial_cluster(values: &Values, name: &str) -> Result<BTreeMap<String, Vec<U
     let mut members: BTreeMap<String, Vec<Url>> = BTreeMap::new();
     for item in list(values.text("initial-cluster")) {
         let Some((member, url)) = item.split_once('=') else {
-            return Err(usage!("--initial-cluster: {item:?} is not in the form NAME=URL"));
+            return Err(usage!(
+                "--initial-cluster: {item:?} is not in the form NAME=URL"
+            ));
         };
         let url = Url::parse_peer(url).map_err(|why| usage!("--initial-cluster: {url} {why}"))?;
         members.entry(member.to_owned()).or_default().push(url);
@@ -221,15 +254,21 @@ fn initial_cluster(values: &Values, name: &str) -> Result<BTreeMap<String, Vec<U
         return Ok([(name.to_owned(), peers)].into());
     }
     let Some(own) = members.get(name) else {
-        return Err(usage!("--initial-cluster does not name this member: add {name}=URL, or correct --name"));
+        return Err(usage!(
+            "--initial-cluster does not name this member: add {name}=URL, or correct --name"
+        ));
     };
     // A name that can't be resolved yet is no reason to refuse, since only the URLs in --initial-cluster are used.
     let cover = |these: &[Url], those: &[Url]| {
-        those
-            .iter()
-            .all(|that| these.contains(that) || these.iter().any(|this| is_same_address(this, that).unwrap_or(true)))
+        those.iter().all(|that| {
+            these.contains(that)
+                || these
+                    .iter()
+                    .any(|this| is_same_address(this, that).unwrap_or(true))
+        })
     };
-    if values.is_given("initial-advertise-peer-urls") && !(cover(own, &peers) && cover(&peers, own)) {
+    if values.is_given("initial-advertise-peer-urls") && !(cover(own, &peers) && cover(&peers, own))
+    {
         return Err(usage!(
             "--initial-cluster has {} for {name}, --initial-advertise-peer-urls has {}: they must be the same, or \
              resolve to the same addresses",
@@ -238,7 +277,11 @@ fn initial_cluster(values: &Values, name: &str) -> Result<BTreeMap<String, Vec<U
         ));
     }
     let mut seen = BTreeSet::new();
-    if let Some(url) = members.values().flatten().find(|url| !seen.insert(url.as_str())) {
+    if let Some(url) = members
+        .values()
+        .flatten()
+        .find(|url| !seen.insert(url.as_str()))
+    {
         return Err(usage!("--initial-cluster contains {url} twice"));
     }
     Ok(members)
@@ -279,7 +322,9 @@ fn auto_compaction(values: &Values) -> Result<AutoCompaction, ConfigError> {
                 None => Err(bad("a duration such as 5m, or a number of hours")),
             }
         }
-        other => Err(usage!("--auto-compaction-mode: {other:?} is neither periodic nor revision")),
+        other => Err(usage!(
+            "--auto-compaction-mode: {other:?} is neither periodic nor revision"
+        )),
     }
 }
 
@@ -289,7 +334,9 @@ fn progress_interval(values: &Values, warnings: &mut Vec<String>) -> Duration {
         return Values::default().duration("watch-progress-notify-interval");
     }
     if asked < MIN_PROGRESS_INTERVAL {
-        warnings.push("--watch-progress-notify-interval is too short: using the minimum of 100ms".into());
+        warnings.push(
+            "--watch-progress-notify-interval is too short: using the minimum of 100ms".into(),
+        );
     }
     asked.max(MIN_PROGRESS_INTERVAL)
 }

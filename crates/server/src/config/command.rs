@@ -112,29 +112,47 @@ pub(crate) fn load_with(
 ) -> Result<Command, ConfigError> {
     let args = args
         .into_iter()
-        .map(|arg| arg.into_string().map_err(|arg| usage!("argument {arg:?} is not UTF-8")))
+        .map(|arg| {
+            arg.into_string()
+                .map_err(|arg| usage!("argument {arg:?} is not UTF-8"))
+        })
         .collect::<Result<Vec<_>, _>>();
     // Variables of other programs may not be valid text, but those for this server must be.
     let env: Vec<_> = env
         .into_iter()
         .filter_map(|(name, value)| Some((name.into_string().ok()?, value.into_string().ok()?)))
         .collect();
-    args.and_then(|args| parse(args, &env, knows_members)).map_err(ConfigError::without_secrets)
+    args.and_then(|args| parse(args, &env, knows_members))
+        .map_err(ConfigError::without_secrets)
 }
 
-fn parse(mut args: Vec<String>, env: &[(String, String)], knows_members: KnowsMembers) -> Result<Command, ConfigError> {
+fn parse(
+    mut args: Vec<String>,
+    env: &[(String, String)],
+    knows_members: KnowsMembers,
+) -> Result<Command, ConfigError> {
     if args.first().is_some_and(|first| first == "demo") {
         return demo::read(&args[1..]);
     }
     let is_command = |first: &String| ["relay", "salvage", "journal"].contains(&first.as_str());
-    let command = if args.first().is_some_and(is_command) { args.remove(0) } else { String::new() };
+    let command = if args.first().is_some_and(is_command) {
+        args.remove(0)
+    } else {
+        String::new()
+    };
     let is_relay = command == "relay";
     let is_salvage = command == "salvage";
     let is_journal = command == "journal";
-    let verb = args.first().is_some_and(|verb| is_journal && !verb.starts_with('-')).then(|| args.remove(0));
+    let verb = args
+        .first()
+        .is_some_and(|verb| is_journal && !verb.starts_with('-'))
+        .then(|| args.remove(0));
     // These options are not in the table of flags, so that neither a variable nor a file can set them.
     let is_forced = (is_salvage || verb.as_deref() == Some("delete"))
-        && args.extract_if(.., |arg| arg == "--force" || arg == "-force").count() > 0;
+        && args
+            .extract_if(.., |arg| arg == "--force" || arg == "-force")
+            .count()
+            > 0;
     let is_given = |state: &AuthState| is_salvage && args.iter().any(|arg| arg == state.flag());
     let accepted = [AuthState::On, AuthState::Off].into_iter().find(is_given);
     args.retain(|arg| accepted.is_none_or(|state| *arg != state.flag()));
@@ -148,7 +166,11 @@ fn parse(mut args: Vec<String>, env: &[(String, String)], knows_members: KnowsMe
         Asked::Help => return Ok(Command::Print(help::text())),
         asked => asked == Asked::Check,
     };
-    let variable = |wanted: &str| env.iter().find(|(name, _)| name == wanted).map(|(_, value)| value.clone());
+    let variable = |wanted: &str| {
+        env.iter()
+            .find(|(name, _)| name == wanted)
+            .map(|(_, value)| value.clone())
+    };
     let path = if by_flag.is_given("config-file") {
         by_flag.text("config-file").to_owned()
     } else {
@@ -186,7 +208,10 @@ fn parse(mut args: Vec<String>, env: &[(String, String)], knows_members: KnowsMe
     cert_dir::derive(&mut values)?;
     if !path.is_empty() {
         // On the command line, etcd requires this flag with --listen-client-urls, but not in a file.
-        values.derive("advertise-client-urls", flags::default("advertise-client-urls"));
+        values.derive(
+            "advertise-client-urls",
+            flags::default("advertise-client-urls"),
+        );
     }
     bootstrap::relax_if_done(&mut values, knows_members, &mut warnings);
     let config = relay::relay(&values, is_relay, build::build(&values, &mut warnings)?)?;
@@ -199,14 +224,27 @@ fn parse(mut args: Vec<String>, env: &[(String, String)], knows_members: KnowsMe
             "a member on a journal has only a cache, which it replaces if it is damaged: start the member"
         ));
     }
-    let config = Box::new(Config { log: logging::read(&values, &mut warnings)?, ..config });
+    let config = Box::new(Config {
+        log: logging::read(&values, &mut warnings)?,
+        ..config
+    });
     if secrets::hide(by_flag.text("journal")) != by_flag.text("journal") {
-        warnings.push("other users can see the password in --journal: use PGPASSFILE or STENTOR_JOURNAL".into());
+        warnings.push(
+            "other users can see the password in --journal: use PGPASSFILE or STENTOR_JOURNAL"
+                .into(),
+        );
     }
-    let warnings = warnings.iter().map(|warning| secrets::hide(warning)).collect();
+    let warnings = warnings
+        .iter()
+        .map(|warning| secrets::hide(warning))
+        .collect();
     Ok(match (is_check, is_salvage) {
         (true, _) => Command::Check { config, warnings },
-        (false, true) => Command::Salvage { config, is_forced, accepted },
+        (false, true) => Command::Salvage {
+            config,
+            is_forced,
+            accepted,
+        },
         (false, false) => Command::Run { config, warnings },
     })
 }
@@ -222,12 +260,22 @@ fn journal_command(
     let command = match verb {
         Some("create") => JournalCommand::Create,
         Some("list") => JournalCommand::List,
-        Some("restore") if by_flag.has("data-dir") => JournalCommand::Restore { from: config.data_dir },
+        Some("restore") if by_flag.has("data-dir") => JournalCommand::Restore {
+            from: config.data_dir,
+        },
         Some("restore") => {
-            return Err(usage!("`stentor journal restore` needs the flag --data-dir, with what to restore"));
+            return Err(usage!(
+                "`stentor journal restore` needs the flag --data-dir, with what to restore"
+            ));
         }
-        Some("delete") if by_flag.is_given("journal-cluster") => JournalCommand::Delete { is_forced },
-        Some("delete") => return Err(usage!("`stentor journal delete` needs the flag --journal-cluster")),
+        Some("delete") if by_flag.is_given("journal-cluster") => {
+            JournalCommand::Delete { is_forced }
+        }
+        Some("delete") => {
+            return Err(usage!(
+                "`stentor journal delete` needs the flag --journal-cluster"
+            ));
+        }
         _ => {
             return Err(usage!(
                 "`stentor journal` needs one of the commands create, list, restore and delete (--help explains them)"
@@ -236,6 +284,8 @@ fn journal_command(
     };
     match config.journal {
         Some(journal) => Ok(Command::Journal { command, journal }),
-        None => Err(usage!("`stentor journal` needs the database: set --journal")),
+        None => Err(usage!(
+            "`stentor journal` needs the database: set --journal"
+        )),
     }
 }

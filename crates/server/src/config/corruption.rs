@@ -13,7 +13,8 @@ pub(super) fn checks(values: &Values, gates: &Gates<'_>) -> Result<CorruptionChe
     if compacted.is_zero() {
         return Err(usage!("--compact-hash-check-time must be greater than 0"));
     }
-    let compares_compacted = values.bool("compact-hash-check-enabled") || gates.is_on(COMPACT_HASH_CHECK);
+    let compares_compacted =
+        values.bool("compact-hash-check-enabled") || gates.is_on(COMPACT_HASH_CHECK);
     Ok(CorruptionChecks {
         initial: values.bool("initial-corrupt-check") || gates.is_on(INITIAL_CORRUPT_CHECK),
         newest: Some(newest).filter(|newest| !newest.is_zero()),
@@ -31,36 +32,82 @@ mod tests {
     #[test]
     fn every_feature_gate_has_a_flag() {
         let checks = |args: &[&str]| {
-            let CorruptionChecks { initial, newest, compacted } = ok(args).node.corruption_checks;
-            (initial, newest.map(|it| it.as_secs()), compacted.map(|it| it.as_secs()))
+            let CorruptionChecks {
+                initial,
+                newest,
+                compacted,
+            } = ok(args).node.corruption_checks;
+            (
+                initial,
+                newest.map(|it| it.as_secs()),
+                compacted.map(|it| it.as_secs()),
+            )
         };
         assert_eq!(checks(&[]), (false, None, None));
         for prefix in ["--", "--experimental-"] {
             let given = |flag: &str| format!("{prefix}{flag}");
-            assert_eq!(checks(&[&given("corrupt-check-time=5m")]), (false, Some(300), None));
-            assert_eq!(checks(&[&given("corrupt-check-time=0")]), (false, None, None));
-            assert_eq!(checks(&[&given("initial-corrupt-check")]), (true, None, None));
+            assert_eq!(
+                checks(&[&given("corrupt-check-time=5m")]),
+                (false, Some(300), None)
+            );
+            assert_eq!(
+                checks(&[&given("corrupt-check-time=0")]),
+                (false, None, None)
+            );
+            assert_eq!(
+                checks(&[&given("initial-corrupt-check")]),
+                (true, None, None)
+            );
             let enabled = given("compact-hash-check-enabled=true");
             assert_eq!(checks(&[&enabled]), (false, None, Some(60)));
-            assert_eq!(checks(&[&enabled, &given("compact-hash-check-time=5s")]), (false, None, Some(5)));
+            assert_eq!(
+                checks(&[&enabled, &given("compact-hash-check-time=5s")]),
+                (false, None, Some(5))
+            );
         }
         let gates = |text: &str| checks(&[&format!("--feature-gates={text}")]);
         assert_eq!(gates("InitialCorruptCheck=true"), (true, None, None));
-        assert_eq!(gates("CompactHashCheck=true, InitialCorruptCheck=false"), (false, None, Some(60)));
+        assert_eq!(
+            gates("CompactHashCheck=true, InitialCorruptCheck=false"),
+            (false, None, Some(60))
+        );
         assert_eq!(gates("AllAlpha=true"), (true, None, Some(60)));
-        assert_eq!(gates("AllAlpha=true,CompactHashCheck=false"), (true, None, None));
-        assert_eq!(gates("CompactHashCheck=true,CompactHashCheck=false"), (false, None, None));
+        assert_eq!(
+            gates("AllAlpha=true,CompactHashCheck=false"),
+            (true, None, None)
+        );
+        assert_eq!(
+            gates("CompactHashCheck=true,CompactHashCheck=false"),
+            (false, None, None)
+        );
     }
 
     #[test]
     fn invalid_gates_are_refused_and_ineffective_ones_reported() {
-        for args in [&["--compact-hash-check-time=0s"][..], &["--feature-gates=CompactHashCheck"]] {
+        for args in [
+            &["--compact-hash-check-time=0s"][..],
+            &["--feature-gates=CompactHashCheck"],
+        ] {
             assert_eq!(error(args).exit_code(), 2, "{args:?}");
         }
-        let (_, warnings) = run(&["--feature-gates=OfTheFuture=true,CompactHashCheck=true"], &[]).unwrap();
-        assert_eq!(warnings, ["--feature-gates: OfTheFuture has no effect in this version"]);
-        let acts = ["--corrupt-check-time=1h", "--compact-hash-check-enabled", "--initial-corrupt-check"];
+        let (_, warnings) = run(
+            &["--feature-gates=OfTheFuture=true,CompactHashCheck=true"],
+            &[],
+        )
+        .unwrap();
+        assert_eq!(
+            warnings,
+            ["--feature-gates: OfTheFuture has no effect in this version"]
+        );
+        let acts = [
+            "--corrupt-check-time=1h",
+            "--compact-hash-check-enabled",
+            "--initial-corrupt-check",
+        ];
         assert_eq!(run(&acts, &[]).unwrap().1, Vec::<String>::new());
-        assert_eq!(ok(&acts).node.corruption_checks.newest, Some(Duration::from_secs(3600)));
+        assert_eq!(
+            ok(&acts).node.corruption_checks.newest,
+            Some(Duration::from_secs(3600))
+        );
     }
 }

@@ -32,26 +32,41 @@ pub(super) fn read(args: &[String]) -> Result<Command, ConfigError> {
     let mut args = args.iter();
     let mut listen = None;
     while let Some(arg) = args.next() {
-        let (name, inline) = arg.split_once('=').map_or((arg.as_str(), None), |(name, value)| (name, Some(value)));
+        let (name, inline) = arg
+            .split_once('=')
+            .map_or((arg.as_str(), None), |(name, value)| (name, Some(value)));
         match name {
             "-h" | "-help" | "--help" => return Ok(Command::Print(HELP.to_owned())),
             "-listen" | "--listen" => {
-                listen = Some(loopback(inline.or_else(|| args.next().map(String::as_str)).unwrap_or_default())?);
+                listen = Some(loopback(
+                    inline
+                        .or_else(|| args.next().map(String::as_str))
+                        .unwrap_or_default(),
+                )?);
             }
-            _ => return Err(usage!("the demo doesn't take {name}: its only flag is --listen")),
+            _ => {
+                return Err(usage!(
+                    "the demo doesn't take {name}: its only flag is --listen"
+                ));
+            }
         }
     }
     Ok(Command::Demo { listen })
 }
 
 fn loopback(text: &str) -> Result<SocketAddr, ConfigError> {
-    match text.replace("localhost:", "127.0.0.1:").parse::<SocketAddr>() {
+    match text
+        .replace("localhost:", "127.0.0.1:")
+        .parse::<SocketAddr>()
+    {
         Ok(address) if address.ip().is_loopback() => Ok(address),
         Ok(_) => Err(refused!(
             "anyone could change the demo at {text}, so it listens only on a loopback address, such as 127.0.0.1:2379. \
              To reach it from another machine, forward that port with ssh -L"
         )),
-        Err(_) => Err(usage!("--listen needs an address such as 127.0.0.1:2379, not {text:?}")),
+        Err(_) => Err(usage!(
+            "--listen needs an address such as 127.0.0.1:2379, not {text:?}"
+        )),
     }
 }
 
@@ -60,7 +75,12 @@ mod tests {
     use super::*;
 
     fn listen(line: &str) -> Result<Option<String>, u8> {
-        match read(&line.split_whitespace().map(str::to_owned).collect::<Vec<_>>()) {
+        match read(
+            &line
+                .split_whitespace()
+                .map(str::to_owned)
+                .collect::<Vec<_>>(),
+        ) {
             Ok(Command::Demo { listen }) => Ok(listen.map(|address| address.to_string())),
             Ok(other) => panic!("{other:?}"),
             Err(error) => Err(error.exit_code()),
@@ -70,13 +90,25 @@ mod tests {
     #[test]
     fn the_demo_takes_only_a_loopback_address() {
         assert_eq!(listen(""), Ok(None));
-        assert_eq!(listen("--listen localhost:0"), Ok(Some("127.0.0.1:0".to_owned())));
+        assert_eq!(
+            listen("--listen localhost:0"),
+            Ok(Some("127.0.0.1:0".to_owned()))
+        );
         assert_eq!(listen("--listen=[::1]:5"), Ok(Some("[::1]:5".to_owned())));
-        for line in ["--listen=0.0.0.0:1", "--listen [::]:1", "--listen 10.0.0.1:1"] {
+        for line in [
+            "--listen=0.0.0.0:1",
+            "--listen [::]:1",
+            "--listen 10.0.0.1:1",
+        ] {
             assert_eq!(listen(line), Err(1), "{line}");
         }
-        for line in ["--listen", "--listen=example.org:1", "--data-dir=d", "--config-file f", "--listen-client-urls=x"]
-        {
+        for line in [
+            "--listen",
+            "--listen=example.org:1",
+            "--data-dir=d",
+            "--config-file f",
+            "--listen-client-urls=x",
+        ] {
             assert_eq!(listen(line), Err(2), "{line}");
         }
     }

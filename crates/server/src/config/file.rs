@@ -23,26 +23,37 @@ const IGNORED: [(&str, &str); 5] = [
 /// Reads the file into `values`. Returns a warning for each unknown key: etcd ignores them, so generated files have
 /// those of other versions.
 pub(crate) fn read_file(path: &str, values: &mut Values) -> Result<Vec<String>, ConfigError> {
-    let text =
-        std::fs::read_to_string(path).map_err(|error| usage!("can't read the configuration file {path}: {error}"))?;
+    let text = std::fs::read_to_string(path)
+        .map_err(|error| usage!("can't read the configuration file {path}: {error}"))?;
     if text.trim().is_empty() {
         return Ok(Vec::new());
     }
     // A snippet of the file could show a password.
     let root = serde_saphyr::from_str(&text).map_err(|error| {
-        let message = error.without_snippet().render_with_formatter(&serde_saphyr::UserMessageFormatter);
+        let message = error
+            .without_snippet()
+            .render_with_formatter(&serde_saphyr::UserMessageFormatter);
         usage!("{path}: {}", one_line(&message))
     })?;
     let entries = |name: &str, value| match value {
         Value::Object(entries) => Ok(entries),
         Value::Null => Ok(Map::new()),
-        _ => Err(usage!("{path}: {name} must contain settings in the form NAME: VALUE")),
+        _ => Err(usage!(
+            "{path}: {name} must contain settings in the form NAME: VALUE"
+        )),
     };
     // Keys are case-insensitive, as in Go's JSON decoder.
     let mut settings = Vec::new();
     for (key, value) in entries("the file", root)? {
-        match [CLIENT_TLS, PEER_TLS, SOCKETS, DISCOVERY].into_iter().find(|name| key.eq_ignore_ascii_case(name)) {
-            Some(section) => settings.extend(entries(section, value)?.into_iter().map(|entry| (section, entry))),
+        match [CLIENT_TLS, PEER_TLS, SOCKETS, DISCOVERY]
+            .into_iter()
+            .find(|name| key.eq_ignore_ascii_case(name))
+        {
+            Some(section) => settings.extend(
+                entries(section, value)?
+                    .into_iter()
+                    .map(|entry| (section, entry)),
+            ),
             None => settings.push(("", (key, value))),
         }
     }
@@ -51,20 +62,26 @@ pub(crate) fn read_file(path: &str, values: &mut Values) -> Result<Vec<String>, 
         let key = key.to_ascii_lowercase();
         match flag_of(section, &key) {
             Some(flag) if flag.name == "config-file" => {
-                return Err(usage!("{path}: config-file can't be set in the configuration file"));
+                return Err(usage!(
+                    "{path}: config-file can't be set in the configuration file"
+                ));
             }
             Some(flag) => set(flag, &value, path, values)?,
             None if IGNORED.contains(&(section, key.as_str())) => {}
-            None if !section.is_empty() => {
-                warnings.push(format!("{path}: unknown key {key:?} in {section} is ignored"))
-            }
+            None if !section.is_empty() => warnings.push(format!(
+                "{path}: unknown key {key:?} in {section} is ignored"
+            )),
             // No file for etcd has such a key, and ignoring it could turn off TLS or backups.
             None if is_misspelled_own(&key) => {
-                return Err(usage!("{path}: {key:?} is not a valid setting{}", did_you_mean(&key, str::to_owned)));
+                return Err(usage!(
+                    "{path}: {key:?} is not a valid setting{}",
+                    did_you_mean(&key, str::to_owned)
+                ));
             }
-            None => {
-                warnings.push(format!("{path}: unknown key {key:?} is ignored{}", did_you_mean(&key, str::to_owned)))
-            }
+            None => warnings.push(format!(
+                "{path}: unknown key {key:?} is ignored{}",
+                did_you_mean(&key, str::to_owned)
+            )),
         }
     }
     Ok(warnings)
@@ -85,7 +102,12 @@ fn flag_of(section: &str, key: &str) -> Option<&'static Flag> {
     find(&name).filter(|flag| section != CLIENT_TLS || SECURITY.contains(flag))
 }
 
-fn set(flag: &'static Flag, value: &Value, path: &str, values: &mut Values) -> Result<(), ConfigError> {
+fn set(
+    flag: &'static Flag,
+    value: &Value,
+    path: &str,
+    values: &mut Values,
+) -> Result<(), ConfigError> {
     let Some(mut text) = scalar(value) else {
         return Err(usage!("{path}: {} has an invalid value", flag.name));
     };
@@ -110,7 +132,11 @@ fn scalar(value: &Value) -> Option<String> {
         Value::Number(number) if number.is_f64() => number.as_f64()?.to_string(),
         Value::Number(number) => number.to_string(),
         Value::String(text) => text.clone(),
-        Value::Array(items) => items.iter().map(scalar).collect::<Option<Vec<_>>>()?.join(","),
+        Value::Array(items) => items
+            .iter()
+            .map(scalar)
+            .collect::<Option<Vec<_>>>()?
+            .join(","),
         Value::Object(entries) => entries
             .iter()
             .map(|(name, value)| Some(format!("{name}={}", scalar(value)?)))

@@ -112,7 +112,9 @@ pub(super) fn default(name: &str) -> &'static str {
 /// prefix that they once had.
 pub(super) fn is_misspelled_own(name: &str) -> bool {
     name.starts_with("stentor-")
-        || all().any(|flag| flag.is_own() && strsim::normalized_damerau_levenshtein(name, flag.name) > 0.8)
+        || all().any(|flag| {
+            flag.is_own() && strsim::normalized_damerau_levenshtein(name, flag.name) > 0.8
+        })
 }
 
 /// Returns the end of a message about an unknown name: a suggestion, if a flag has a similar name.
@@ -124,21 +126,51 @@ pub(crate) fn did_you_mean(name: &str, spell: impl Fn(&str) -> String) -> String
     const SIMILAR: f64 = 0.85;
     let similarities = all().map(|flag| (strsim::jaro(name, flag.name), flag.name));
     match similarities.max_by(|a, b| a.0.total_cmp(&b.0)) {
-        Some((similarity, meant)) if similarity > SIMILAR => format!("; did you mean {}?", spell(meant)),
+        Some((similarity, meant)) if similarity > SIMILAR => {
+            format!("; did you mean {}?", spell(meant))
+        }
         _ => String::new(),
     }
 }
 
 const fn flag(kind: Kind, name: &'static str, default: &'static str, help: &'static str) -> Flag {
-    Flag { name, kind, effect: Effect::Acts, default, help }
+    Flag {
+        name,
+        kind,
+        effect: Effect::Acts,
+        default,
+        help,
+    }
 }
 
-const fn ignored(kind: Kind, name: &'static str, default: &'static str, help: &'static str) -> Flag {
-    Flag { name, kind, effect: Effect::Ignored, default, help }
+const fn ignored(
+    kind: Kind,
+    name: &'static str,
+    default: &'static str,
+    help: &'static str,
+) -> Flag {
+    Flag {
+        name,
+        kind,
+        effect: Effect::Ignored,
+        default,
+        help,
+    }
 }
 
-const fn unsupported(kind: Kind, name: &'static str, default: &'static str, help: &'static str) -> Flag {
-    Flag { name, kind, effect: Effect::Unsafe, default, help }
+const fn unsupported(
+    kind: Kind,
+    name: &'static str,
+    default: &'static str,
+    help: &'static str,
+) -> Flag {
+    Flag {
+        name,
+        kind,
+        effect: Effect::Unsafe,
+        default,
+        help,
+    }
 }
 
 #[rustfmt::skip]
@@ -350,5 +382,10 @@ pub(crate) const LEASE_CHECKPOINT: &str = "LeaseCheckpoint";
 pub(crate) const LEASE_CHECKPOINT_PERSIST: &str = "LeaseCheckpointPersist";
 
 /// Feature gates that have an effect in Stentor.
-pub(crate) const GATES_THAT_ACT: &[&str] =
-    &[ALL_ALPHA, COMPACT_HASH_CHECK, INITIAL_CORRUPT_CHECK, LEASE_CHECKPOINT, LEASE_CHECKPOINT_PERSIST];
+pub(crate) const GATES_THAT_ACT: &[&str] = &[
+    ALL_ALPHA,
+    COMPACT_HASH_CHECK,
+    INITIAL_CORRUPT_CHECK,
+    LEASE_CHECKPOINT,
+    LEASE_CHECKPOINT_PERSIST,
+];

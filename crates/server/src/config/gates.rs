@@ -11,21 +11,29 @@ use super::values::{Values, list, parse_bool};
 pub(super) struct Gates<'v>(BTreeMap<&'v str, bool>);
 
 impl<'v> Gates<'v> {
-    pub(super) fn read(values: &'v Values, warnings: &mut Vec<String>) -> Result<Gates<'v>, ConfigError> {
+    pub(super) fn read(
+        values: &'v Values,
+        warnings: &mut Vec<String>,
+    ) -> Result<Gates<'v>, ConfigError> {
         let mut gates = BTreeMap::new();
         for item in list(values.text("feature-gates")) {
             let (name, value) = item.split_once('=').unwrap_or((item, ""));
-            let invalid = || usage!("--feature-gates: {item:?} is invalid: use NAME=true or NAME=false");
+            let invalid =
+                || usage!("--feature-gates: {item:?} is invalid: use NAME=true or NAME=false");
             gates.insert(name.trim(), parse_bool(value.trim()).ok_or_else(invalid)?);
         }
         let without = gates.keys().filter(|name| !GATES_THAT_ACT.contains(name));
-        warnings.extend(without.map(|name| format!("--feature-gates: {name} has no effect in this version")));
+        warnings.extend(
+            without.map(|name| format!("--feature-gates: {name} has no effect in this version")),
+        );
         Ok(Gates(gates))
     }
 
     /// Returns whether a feature that is disabled by default is enabled. Its own gate takes precedence over `AllAlpha`.
     pub(super) fn is_on(&self, name: &str) -> bool {
-        self.named(name).or_else(|| self.named(ALL_ALPHA)).unwrap_or(false)
+        self.named(name)
+            .or_else(|| self.named(ALL_ALPHA))
+            .unwrap_or(false)
     }
 
     fn named(&self, name: &str) -> Option<bool> {
@@ -33,14 +41,25 @@ impl<'v> Gates<'v> {
     }
 
     /// Returns whether leases are checkpointed, which is the default.
-    pub(super) fn lease_checkpoints(&self, values: &Values, warnings: &mut Vec<String>) -> Result<bool, ConfigError> {
-        let asked = |gate, flag| self.named(gate).or_else(|| values.is_given(flag).then(|| values.bool(flag)));
-        let checkpoints = asked(LEASE_CHECKPOINT, "experimental-enable-lease-checkpoint").unwrap_or(true);
-        let persists = asked(LEASE_CHECKPOINT_PERSIST, "experimental-enable-lease-checkpoint-persist");
+    pub(super) fn lease_checkpoints(
+        &self,
+        values: &Values,
+        warnings: &mut Vec<String>,
+    ) -> Result<bool, ConfigError> {
+        let asked = |gate, flag| {
+            self.named(gate)
+                .or_else(|| values.is_given(flag).then(|| values.bool(flag)))
+        };
+        let checkpoints =
+            asked(LEASE_CHECKPOINT, "experimental-enable-lease-checkpoint").unwrap_or(true);
+        let persists = asked(
+            LEASE_CHECKPOINT_PERSIST,
+            "experimental-enable-lease-checkpoint-persist",
+        );
         match (checkpoints, persists) {
-            (false, Some(true)) => {
-                Err(usage!("--feature-gates: {LEASE_CHECKPOINT_PERSIST} needs {LEASE_CHECKPOINT}, which is disabled"))
-            }
+            (false, Some(true)) => Err(usage!(
+                "--feature-gates: {LEASE_CHECKPOINT_PERSIST} needs {LEASE_CHECKPOINT}, which is disabled"
+            )),
             (true, Some(false)) => {
                 warnings.push(format!(
                     "--feature-gates: {LEASE_CHECKPOINT_PERSIST}=false has no effect: checkpoints of leases always \
@@ -61,8 +80,17 @@ mod tests {
     fn lease_checkpoints_can_be_disabled() {
         let cases: [(&[&str], bool); 6] = [
             (&[], true),
-            (&["--feature-gates=LeaseCheckpoint=true,LeaseCheckpointPersist=true"], true),
-            (&["--experimental-enable-lease-checkpoint", "--experimental-enable-lease-checkpoint-persist"], true),
+            (
+                &["--feature-gates=LeaseCheckpoint=true,LeaseCheckpointPersist=true"],
+                true,
+            ),
+            (
+                &[
+                    "--experimental-enable-lease-checkpoint",
+                    "--experimental-enable-lease-checkpoint-persist",
+                ],
+                true,
+            ),
             (&["--feature-gates=AllAlpha=false"], true),
             (&["--feature-gates=LeaseCheckpoint=false"], false),
             (&["--experimental-enable-lease-checkpoint=false"], false),
@@ -71,9 +99,17 @@ mod tests {
             assert_eq!(ok(args).node.lease_checkpoints, expected, "{args:?}");
             assert_eq!(run(args, &[]).unwrap().1, Vec::<String>::new(), "{args:?}");
         }
-        let contradiction = error(&["--feature-gates=LeaseCheckpoint=false,LeaseCheckpointPersist=true"]);
-        assert!(contradiction.to_string().contains("needs LeaseCheckpoint"), "{contradiction}");
-        let (config, warnings) = run(&["--feature-gates=LeaseCheckpointPersist=false"], &[]).unwrap();
-        assert!(config.node.lease_checkpoints && warnings[0].contains("always survive"), "{warnings:?}");
+        let contradiction =
+            error(&["--feature-gates=LeaseCheckpoint=false,LeaseCheckpointPersist=true"]);
+        assert!(
+            contradiction.to_string().contains("needs LeaseCheckpoint"),
+            "{contradiction}"
+        );
+        let (config, warnings) =
+            run(&["--feature-gates=LeaseCheckpointPersist=false"], &[]).unwrap();
+        assert!(
+            config.node.lease_checkpoints && warnings[0].contains("always survive"),
+            "{warnings:?}"
+        );
     }
 }

@@ -75,8 +75,17 @@ pub(crate) fn text() -> String {
                 Effect::Ignored => " (no effect)",
                 Effect::Unsafe => " (not supported)",
             };
-            let default = if flag.default.is_empty() { String::new() } else { format!(" '{}'", flag.default) };
-            let _ = writeln!(out, "  --{}{default}{mark}{}", flag.name, indented(flag.help));
+            let default = if flag.default.is_empty() {
+                String::new()
+            } else {
+                format!(" '{}'", flag.default)
+            };
+            let _ = writeln!(
+                out,
+                "  --{}{default}{mark}{}",
+                flag.name,
+                indented(flag.help)
+            );
         }
     }
     out

@@ -86,9 +86,14 @@ pub(super) fn read(values: &Values, warnings: &mut Vec<String>) -> Result<LogCon
         })
         .collect();
     let rotation = log_rotation::read(values)?;
-    let has_file = values.has("audit-log") || outputs.iter().any(|output| matches!(output, LogOutput::File(_)));
+    let has_file = values.has("audit-log")
+        || outputs
+            .iter()
+            .any(|output| matches!(output, LogOutput::File(_)));
     if rotation.is_some() && !has_file {
-        return Err(usage!("--enable-log-rotation needs a log file: add one to --log-outputs, or set --audit-log"));
+        return Err(usage!(
+            "--enable-log-rotation needs a log file: add one to --log-outputs, or set --audit-log"
+        ));
     }
     Ok(LogConfig {
         level: values.choice(
@@ -103,8 +108,15 @@ pub(super) fn read(values: &Values, warnings: &mut Vec<String>) -> Result<LogCon
                 ("fatal", LevelFilter::ERROR),
             ],
         )?,
-        format: values.choice("log-format", &[("json", LogFormat::Json), ("console", LogFormat::Console)])?,
-        outputs: if outputs.is_empty() { vec![LogOutput::Stderr] } else { outputs },
+        format: values.choice(
+            "log-format",
+            &[("json", LogFormat::Json), ("console", LogFormat::Console)],
+        )?,
+        outputs: if outputs.is_empty() {
+            vec![LogOutput::Stderr]
+        } else {
+            outputs
+        },
         rotation,
     })
 }

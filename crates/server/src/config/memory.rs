@@ -10,24 +10,40 @@ const DEFAULT_BYTES: u64 = 4 << 30;
 
 /// Returns the memory for the flag `--memory-bytes`, where 0 stands for the default.
 pub(super) fn memory(wanted_bytes: u64) -> Memory {
-    let wanted_bytes = if wanted_bytes == 0 { DEFAULT_BYTES } else { wanted_bytes };
+    let wanted_bytes = if wanted_bytes == 0 {
+        DEFAULT_BYTES
+    } else {
+        wanted_bytes
+    };
     let bytes = available_bytes().map_or(wanted_bytes, |available| available.min(wanted_bytes));
     Memory::of(usize::try_from(bytes).unwrap_or(usize::MAX))
 }
 
 /// Returns the memory that this process can use, or `None` on systems other than Linux.
 pub(super) fn available_bytes() -> Option<u64> {
-    limits(&|path| fs::read_to_string(path).unwrap_or_default()).into_iter().min()
+    limits(&|path| fs::read_to_string(path).unwrap_or_default())
+        .into_iter()
+        .min()
 }
 
 /// Returns the memory of the machine, and the limits of the control groups that contain this process.
 fn limits(read: &dyn Fn(&Path) -> String) -> Vec<u64> {
-    let machine = read("/proc/meminfo".as_ref())
-        .lines()
-        .find_map(|line| Some(line.strip_prefix("MemTotal:")?.strip_suffix("kB")?.trim().parse::<u64>().ok()? << 10));
+    let machine = read("/proc/meminfo".as_ref()).lines().find_map(|line| {
+        Some(
+            line.strip_prefix("MemTotal:")?
+                .strip_suffix("kB")?
+                .trim()
+                .parse::<u64>()
+                .ok()?
+                << 10,
+        )
+    });
     let groups = read("/proc/self/cgroup".as_ref());
     let files = groups.lines().filter_map(limit_files).flatten();
-    files.filter_map(|file| read(&file).trim().parse().ok()).chain(machine).collect()
+    files
+        .filter_map(|file| read(&file).trim().parse().ok())
+        .chain(machine)
+        .collect()
 }
 
 /// Returns the files with the limits for a line of `/proc/self/cgroup`: of its group, and of each that contains it. In
@@ -39,11 +55,12 @@ fn limit_files(line: &str) -> Option<impl Iterator<Item = PathBuf>> {
         version_1 if version_1.split(',').any(|name| name == "memory") => "memory.limit_in_bytes",
         _ => return None,
     };
-    Some(
-        Path::new(group)
-            .ancestors()
-            .map(move |group| Path::new("/sys/fs/cgroup").join(controllers).join(group).join(file)),
-    )
+    Some(Path::new(group).ancestors().map(move |group| {
+        Path::new("/sys/fs/cgroup")
+            .join(controllers)
+            .join(group)
+            .join(file)
+    }))
 }
 
 #[cfg(test)]
@@ -54,13 +71,28 @@ mod tests {
     fn the_limits_of_all_enclosing_groups_count_in_both_versions() {
         let files = [
             ("/proc/meminfo", "MemTotal:       24 kB\nMemFree: 1 kB\n"),
-            ("/proc/self/cgroup", "5:cpu:/x\n4:memory:/docker/a:b\n0::/system.slice/stentor.service\n"),
-            ("/sys/fs/cgroup/memory/docker/a:b/memory.limit_in_bytes", "1\n"),
+            (
+                "/proc/self/cgroup",
+                "5:cpu:/x\n4:memory:/docker/a:b\n0::/system.slice/stentor.service\n",
+            ),
+            (
+                "/sys/fs/cgroup/memory/docker/a:b/memory.limit_in_bytes",
+                "1\n",
+            ),
             ("/sys/fs/cgroup/memory/memory.limit_in_bytes", "2\n"),
-            ("/sys/fs/cgroup/system.slice/stentor.service/memory.max", "max\n"),
+            (
+                "/sys/fs/cgroup/system.slice/stentor.service/memory.max",
+                "max\n",
+            ),
             ("/sys/fs/cgroup/system.slice/memory.max", "3\n"),
         ];
-        let read = |path: &Path| files.iter().filter(|(name, _)| path == Path::new(name)).map(|file| file.1).collect();
+        let read = |path: &Path| {
+            files
+                .iter()
+                .filter(|(name, _)| path == Path::new(name))
+                .map(|file| file.1)
+                .collect()
+        };
         assert_eq!(limits(&read), [1, 2, 3, 24 << 10]);
         assert!(limits(&|_| String::new()).is_empty());
     }

@@ -183,10 +183,23 @@ impl Config {
             return Some(format!("{url}/ui/"));
         }
         // A browser can't connect to all addresses.
-        let is_alike = |other: &&Url| other.socket().is_none() && other.is_secure() == url.is_secure();
-        Some(match self.node.advertise_client_urls.iter().filter(is_alike).find(|other| other.port() == url.port()) {
-            Some(advertised) => format!("{advertised}/ui/"),
-            None => format!("{}://localhost:{}/ui/", if url.is_secure() { "https" } else { "http" }, url.port()),
-        })
+        let is_alike =
+            |other: &&Url| other.socket().is_none() && other.is_secure() == url.is_secure();
+        Some(
+            match self
+                .node
+                .advertise_client_urls
+                .iter()
+                .filter(is_alike)
+                .find(|other| other.port() == url.port())
+            {
+                Some(advertised) => format!("{advertised}/ui/"),
+                None => format!(
+                    "{}://localhost:{}/ui/",
+                    if url.is_secure() { "https" } else { "http" },
+                    url.port()
+                ),
+            },
+        )
     }
 }

@@ -12,9 +12,11 @@ impl Config {
     /// Logs a warning if the disk or the memory may be full before the quota, of which `used_bytes` are used.
     pub(crate) fn warn_about_quota(&self, used_bytes: u64) {
         // A relay copies whatever its source has, and a member in memory has no directory.
-        let (Quota::Bytes(quota_bytes), None, Some(free_bytes)) =
-            (self.node.quota, &self.relay, crate::os::files::free_bytes(&self.data_dir))
-        else {
+        let (Quota::Bytes(quota_bytes), None, Some(free_bytes)) = (
+            self.node.quota,
+            &self.relay,
+            crate::os::files::free_bytes(&self.data_dir),
+        ) else {
             return;
         };
         if free_bytes < quota_bytes.saturating_sub(used_bytes) {
@@ -26,7 +28,9 @@ impl Config {
                  but above used_bytes"
             );
         }
-        if let Some(memory_bytes) = memory::available_bytes().filter(|bytes| *bytes < quota_bytes / BYTES_PER_MEMORY) {
+        if let Some(memory_bytes) =
+            memory::available_bytes().filter(|bytes| *bytes < quota_bytes / BYTES_PER_MEMORY)
+        {
             warn!(
                 quota_bytes,
                 used_bytes,

@@ -33,29 +33,54 @@ pub struct RelayConfig {
 }
 
 /// Checks the flags of a relay, and adapts the other settings to it. Returns `config` unchanged for a normal member.
-pub(crate) fn relay(values: &Values, is_relay: bool, mut config: Config) -> Result<Config, ConfigError> {
+pub(crate) fn relay(
+    values: &Values,
+    is_relay: bool,
+    mut config: Config,
+) -> Result<Config, ConfigError> {
     let source: Vec<_> = list(values.text("source")).map(str::to_owned).collect();
     if !is_relay {
-        let given =
-            ["source", "prefix", "source-trusted-ca-file", "source-cert-file", "source-key-file", "source-user"];
+        let given = [
+            "source",
+            "prefix",
+            "source-trusted-ca-file",
+            "source-cert-file",
+            "source-key-file",
+            "source-user",
+        ];
         return match given.iter().find(|flag| values.has(flag)) {
-            Some(flag) => Err(usage!("--{flag} needs the command `relay`: stentor relay --source URL")),
+            Some(flag) => Err(usage!(
+                "--{flag} needs the command `relay`: stentor relay --source URL"
+            )),
             None => Ok(config),
         };
     }
     if source.is_empty() {
-        return Err(usage!("`stentor relay` needs a source: set --source=https://HOST:2379"));
+        return Err(usage!(
+            "`stentor relay` needs a source: set --source=https://HOST:2379"
+        ));
     }
-    let uses_tls = source.iter().any(|endpoint| endpoint.starts_with("https://"));
-    if !uses_tls && let Some(flag) = ["source-trusted-ca-file", "source-cert-file"].iter().find(|flag| values.has(flag))
+    let uses_tls = source
+        .iter()
+        .any(|endpoint| endpoint.starts_with("https://"));
+    if !uses_tls
+        && let Some(flag) = ["source-trusted-ca-file", "source-cert-file"]
+            .iter()
+            .find(|flag| values.has(flag))
     {
-        return Err(usage!("--{flag} has no effect without TLS: use https:// URLs in --source"));
+        return Err(usage!(
+            "--{flag} has no effect without TLS: use https:// URLs in --source"
+        ));
     }
     if uses_tls && !cfg!(feature = "tls") {
-        return Err(usage!("an https:// source needs the feature `tls` of stentor-server: enable it"));
+        return Err(usage!(
+            "an https:// source needs the feature `tls` of stentor-server: enable it"
+        ));
     }
     if config.node.history_retention.is_some() {
-        return Err(usage!("a relay reads history from its source: set --history-retention there"));
+        return Err(usage!(
+            "a relay reads history from its source: set --history-retention there"
+        ));
     }
     if config.snapshots.is_some() {
         return Err(usage!(
@@ -63,9 +88,13 @@ pub(crate) fn relay(values: &Values, is_relay: bool, mut config: Config) -> Resu
         ));
     }
     if values.is_given("wal-dir") || config.node.force_new_cluster {
-        return Err(usage!("`stentor relay` doesn't support --wal-dir and --force-new-cluster: remove them"));
+        return Err(usage!(
+            "`stentor relay` doesn't support --wal-dir and --force-new-cluster: remove them"
+        ));
     }
-    if config.initial_cluster_state != InitialClusterState::New || config.node.initial_cluster.len() > 1 {
+    if config.initial_cluster_state != InitialClusterState::New
+        || config.node.initial_cluster.len() > 1
+    {
         return Err(usage!(
             "a relay has no other members: remove --initial-cluster and --initial-cluster-state. For availability, run \
              several relays behind one name"
@@ -80,7 +109,8 @@ pub(crate) fn relay(values: &Values, is_relay: bool, mut config: Config) -> Resu
     if identity.is_some() && !values.bool("lend-source-cert") {
         ensure_clients_need_certificates(&config)?;
     }
-    let user = pair("source-user", "source-password-file")?.map(|_| values.text("source-user").to_owned());
+    let user =
+        pair("source-user", "source-password-file")?.map(|_| values.text("source-user").to_owned());
     let directory = values.path("data-dir");
     let relay = RelayConfig {
         source,
@@ -104,14 +134,23 @@ pub(crate) fn relay(values: &Values, is_relay: bool, mut config: Config) -> Resu
             config.node.snapshot_catchup_entries = 1;
         }
     }
-    Ok(Config { relay: Some(relay), ..config })
+    Ok(Config {
+        relay: Some(relay),
+        ..config
+    })
 }
 
 /// Refuses a listener on which anyone could use the relay's certificate for the source. Loopback addresses and Unix
 /// sockets count too, since other users of the machine may reach them without being able to read the key.
 fn ensure_clients_need_certificates(config: &Config) -> Result<(), ConfigError> {
-    let verifies_clients = config.client_tls.as_ref().is_some_and(|tls| tls.trusted_ca.is_some());
-    let mut listeners = config.listen_client_urls.iter().chain(&config.listen_client_http_urls);
+    let verifies_clients = config
+        .client_tls
+        .as_ref()
+        .is_some_and(|tls| tls.trusted_ca.is_some());
+    let mut listeners = config
+        .listen_client_urls
+        .iter()
+        .chain(&config.listen_client_http_urls);
     match listeners.find(|url| !(url.is_secure() && verifies_clients)) {
         Some(url) => Err(refused!(
             "clients of {url} need no certificate, so any of them could reach the source with --source-cert-file: listen \
@@ -131,43 +170,84 @@ mod tests {
         assert!(error(&["relay"]).to_string().contains("--source"));
         assert!(error(&["--source=a:1"]).to_string().contains("relay"));
         assert!(
-            error(&["relay", "--source=a:1", "--initial-cluster=default=http://localhost:2380,b=http://b:2380"])
-                .to_string()
-                .contains("--initial-cluster")
+            error(&[
+                "relay",
+                "--source=a:1",
+                "--initial-cluster=default=http://localhost:2380,b=http://b:2380"
+            ])
+            .to_string()
+            .contains("--initial-cluster")
         );
-        assert!(error(&["relay", "--source=a:1", "--snapshot-dir=/b"]).to_string().contains("no backup"));
-        assert!(error(&["relay", "--source=a:1", "--source-user=u"]).to_string().contains("--source-password-file"));
+        assert!(
+            error(&["relay", "--source=a:1", "--snapshot-dir=/b"])
+                .to_string()
+                .contains("no backup")
+        );
+        assert!(
+            error(&["relay", "--source=a:1", "--source-user=u"])
+                .to_string()
+                .contains("--source-password-file")
+        );
         let config = ok(&["relay", "--source", "https://a:1, b:2"]);
         assert_eq!(config.relay.unwrap().source, ["https://a:1", "b:2"]);
-        let (config, _) = run(&["relay"], &[("STENTOR_SOURCE", "c:3"), ("ETCD_SOURCE", "d:4")]).unwrap();
+        let (config, _) = run(
+            &["relay"],
+            &[("STENTOR_SOURCE", "c:3"), ("ETCD_SOURCE", "d:4")],
+        )
+        .unwrap();
         assert_eq!(config.relay.unwrap().source, ["c:3"]);
     }
 
     #[test]
     fn certificates_for_a_source_without_tls_are_refused() {
         for source in ["--source=a:1", "--source=http://a:1"] {
-            for flag in ["--source-trusted-ca-file=ca.crt", "--source-cert-file=tls.crt"] {
-                assert!(error(&["relay", source, flag]).to_string().contains("https://"));
+            for flag in [
+                "--source-trusted-ca-file=ca.crt",
+                "--source-cert-file=tls.crt",
+            ] {
+                assert!(
+                    error(&["relay", source, flag])
+                        .to_string()
+                        .contains("https://")
+                );
             }
         }
     }
 
     #[test]
     fn a_certificate_for_the_source_is_lent_only_on_request() {
-        let relay = ["relay", "--source=https://a:1", "--source-cert-file=c", "--source-key-file=k"];
-        let tls = ["--cert-file=c", "--key-file=k", "--advertise-client-urls=https://b:1"];
+        let relay = [
+            "relay",
+            "--source=https://a:1",
+            "--source-cert-file=c",
+            "--source-key-file=k",
+        ];
+        let tls = [
+            "--cert-file=c",
+            "--key-file=k",
+            "--advertise-client-urls=https://b:1",
+        ];
         let secure = "--listen-client-urls=https://0.0.0.0:1";
         let ca = "--trusted-ca-file=ca";
         ok(&[&relay[..], &tls, &[secure, ca]].concat());
         for open in [
             &[secure][..],
             &[ca, "--listen-client-urls=http://0.0.0.0:1"],
-            &[ca, "--listen-client-urls=https://0.0.0.0:1,http://127.0.0.1:2"],
-            &[ca, "--listen-client-urls=https://0.0.0.0:1,unix:///run/relay"],
+            &[
+                ca,
+                "--listen-client-urls=https://0.0.0.0:1,http://127.0.0.1:2",
+            ],
+            &[
+                ca,
+                "--listen-client-urls=https://0.0.0.0:1,unix:///run/relay",
+            ],
             &[ca, secure, "--listen-client-http-urls=http://0.0.0.0:2"],
         ] {
             let refusal = error(&[&relay[..], &tls, open].concat()).to_string();
-            assert!(refusal.contains("--lend-source-cert"), "{open:?}: {refusal}");
+            assert!(
+                refusal.contains("--lend-source-cert"),
+                "{open:?}: {refusal}"
+            );
             ok(&[&relay[..], &tls, open, &["--lend-source-cert"]].concat());
         }
     }
@@ -176,10 +256,24 @@ mod tests {
     fn a_relay_keeps_its_copy_in_memory_or_apart_from_other_data() {
         let config = ok(&["relay", "--source=a:1"]);
         assert!(config.node.is_in_memory);
-        assert_eq!(config.node.auto_compaction, AutoCompaction::Periodic(HISTORY));
-        let config = ok(&["relay", "--source=a:1", "--data-dir=/d", "--auto-compaction-retention=1h"]);
+        assert_eq!(
+            config.node.auto_compaction,
+            AutoCompaction::Periodic(HISTORY)
+        );
+        let config = ok(&[
+            "relay",
+            "--source=a:1",
+            "--data-dir=/d",
+            "--auto-compaction-retention=1h",
+        ]);
         assert_eq!(config.relay.unwrap().directory, Some("/d".into()));
-        assert_eq!((config.data_dir, config.wal_dir), ("/d/relay-copy".into(), "/d/relay-copy/log".into()));
-        assert_eq!(config.node.auto_compaction, AutoCompaction::Periodic(Duration::from_secs(3600)));
+        assert_eq!(
+            (config.data_dir, config.wal_dir),
+            ("/d/relay-copy".into(), "/d/relay-copy/log".into())
+        );
+        assert_eq!(
+            config.node.auto_compaction,
+            AutoCompaction::Periodic(Duration::from_secs(3600))
+        );
     }
 }

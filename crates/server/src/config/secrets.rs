@@ -12,7 +12,10 @@ pub(super) fn hide(text: &str) -> String {
         rest = after;
         if let Some(value) = after.trim_start().strip_prefix('=').map(str::trim_start) {
             let end = match value.starts_with('\'') {
-                true => value.rfind('\'').filter(|quote| *quote > 0).map(|quote| quote + 1),
+                true => value
+                    .rfind('\'')
+                    .filter(|quote| *quote > 0)
+                    .map(|quote| quote + 1),
                 false => value.find(' '),
             };
             shown = format!("{shown}={HIDDEN}");
@@ -36,12 +39,24 @@ mod tests {
     #[test]
     fn passwords_are_hidden_in_both_notations() {
         for (text, shown) in [
-            ("postgres://u:a b@c@h:1/d is bad", "postgres://u:***@h:1/d is bad"),
-            ("host=h password=secret user=u", "host=h password=*** user=u"),
+            (
+                "postgres://u:a b@c@h:1/d is bad",
+                "postgres://u:***@h:1/d is bad",
+            ),
+            (
+                "host=h password=secret user=u",
+                "host=h password=*** user=u",
+            ),
             ("password='a b' user=u", "password=*** user=u"),
-            ("password = password1 and a password", "password=*** and a password"),
+            (
+                "password = password1 and a password",
+                "password=*** and a password",
+            ),
             ("password='a b", "password=***"),
-            ("postgres://u@h:1/d?password=secret", "postgres://u@h:1/d?password=***"),
+            (
+                "postgres://u@h:1/d?password=secret",
+                "postgres://u@h:1/d?password=***",
+            ),
             ("http://h:1 is bad", "http://h:1 is bad"),
         ] {
             assert_eq!(hide(text), shown);

@@ -28,7 +28,10 @@ pub(super) fn snapshots(
 ) -> Result<Option<SnapshotConfig>, ConfigError> {
     let Some(directory) = values.path("snapshot-dir") else {
         let is_changed = |flag: &&str| values.text(flag) != super::flags::default(flag);
-        return match ["snapshot-interval", "snapshot-retention"].into_iter().find(is_changed) {
+        return match ["snapshot-interval", "snapshot-retention"]
+            .into_iter()
+            .find(is_changed)
+        {
             Some(flag) => Err(usage!("--{flag} needs --snapshot-dir")),
             None => Ok(None),
         };
@@ -43,16 +46,28 @@ pub(super) fn snapshots(
     }
     let interval = values.duration("snapshot-interval");
     if interval.is_zero() || interval.subsec_nanos() != 0 {
-        return Err(usage!("--snapshot-interval must be a whole number of seconds above 0, such as 1d or 30m"));
+        return Err(usage!(
+            "--snapshot-interval must be a whole number of seconds above 0, such as 1d or 30m"
+        ));
     }
-    let retention = usize::try_from(values.uint("snapshot-retention")).ok().and_then(NonZeroUsize::new);
-    Ok(Some(SnapshotConfig { directory, interval, retention }))
+    let retention = usize::try_from(values.uint("snapshot-retention"))
+        .ok()
+        .and_then(NonZeroUsize::new);
+    Ok(Some(SnapshotConfig {
+        directory,
+        interval,
+        retention,
+    }))
 }
 
 /// Returns an absolute path without links. Unlike [`Path::canonicalize`], this accepts parts that don't exist yet.
 fn resolve(path: &Path) -> PathBuf {
     let mut resolved = PathBuf::new();
-    for part in std::path::absolute(path).as_deref().unwrap_or(path).components() {
+    for part in std::path::absolute(path)
+        .as_deref()
+        .unwrap_or(path)
+        .components()
+    {
         if part == Component::ParentDir {
             resolved.pop();
         } else {
@@ -73,13 +88,33 @@ mod tests {
     #[test]
     fn snapshots_need_a_directory_and_are_daily_by_default() {
         assert_eq!(ok(&[]).snapshots, None);
-        let SnapshotConfig { interval, retention, .. } = ok(&[DIRECTORY]).snapshots.unwrap();
-        assert_eq!((interval.as_secs(), retention), (86_400, NonZeroUsize::new(7)));
-        assert_eq!(ok(&[DIRECTORY, "--snapshot-retention=0"]).snapshots.unwrap().retention, None);
-        assert!(error(&["--snapshot-interval=1h"]).to_string().contains("needs --snapshot-dir"));
+        let SnapshotConfig {
+            interval,
+            retention,
+            ..
+        } = ok(&[DIRECTORY]).snapshots.unwrap();
+        assert_eq!(
+            (interval.as_secs(), retention),
+            (86_400, NonZeroUsize::new(7))
+        );
+        assert_eq!(
+            ok(&[DIRECTORY, "--snapshot-retention=0"])
+                .snapshots
+                .unwrap()
+                .retention,
+            None
+        );
+        assert!(
+            error(&["--snapshot-interval=1h"])
+                .to_string()
+                .contains("needs --snapshot-dir")
+        );
         for interval in ["0", "-1h", "1500ms"] {
             let refused = error(&[DIRECTORY, &format!("--snapshot-interval={interval}")]);
-            assert!(refused.to_string().contains("whole number of seconds"), "{refused}");
+            assert!(
+                refused.to_string().contains("whole number of seconds"),
+                "{refused}"
+            );
         }
     }
 
@@ -89,9 +124,17 @@ mod tests {
         std::os::unix::fs::symlink(folder.path(), folder.path().join("link")).unwrap();
         let flag = |name: &str, path: &str| format!("--{name}={}/{path}", folder.path().display());
         for data in ["data-dir", "wal-dir"] {
-            for inside in ["data", "data/backups", "link/data/backups", "missing/../data/backups"] {
+            for inside in [
+                "data",
+                "data/backups",
+                "link/data/backups",
+                "missing/../data/backups",
+            ] {
                 let refused = error(&[&flag(data, "data"), &flag("snapshot-dir", inside)]);
-                assert!(refused.to_string().contains(&format!("inside --{data}")), "{refused}");
+                assert!(
+                    refused.to_string().contains(&format!("inside --{data}")),
+                    "{refused}"
+                );
             }
             for outside in ["", "data.backups", "data/../backups"] {
                 ok(&[&flag(data, "data"), &flag("snapshot-dir", outside)]);

@@ -7,18 +7,46 @@ use super::values::{Values, list};
 
 /// Cipher suites by the names that etcd accepts. The last two are older aliases.
 const TLS12: &[(&str, CipherSuite)] = &[
-    ("TLS_ECDHE_ECDSA_WITH_AES_128_GCM_SHA256", CipherSuite::EcdsaAes128),
-    ("TLS_ECDHE_ECDSA_WITH_AES_256_GCM_SHA384", CipherSuite::EcdsaAes256),
-    ("TLS_ECDHE_ECDSA_WITH_CHACHA20_POLY1305_SHA256", CipherSuite::EcdsaChaCha20),
-    ("TLS_ECDHE_RSA_WITH_AES_128_GCM_SHA256", CipherSuite::RsaAes128),
-    ("TLS_ECDHE_RSA_WITH_AES_256_GCM_SHA384", CipherSuite::RsaAes256),
-    ("TLS_ECDHE_RSA_WITH_CHACHA20_POLY1305_SHA256", CipherSuite::RsaChaCha20),
-    ("TLS_ECDHE_ECDSA_WITH_CHACHA20_POLY1305", CipherSuite::EcdsaChaCha20),
-    ("TLS_ECDHE_RSA_WITH_CHACHA20_POLY1305", CipherSuite::RsaChaCha20),
+    (
+        "TLS_ECDHE_ECDSA_WITH_AES_128_GCM_SHA256",
+        CipherSuite::EcdsaAes128,
+    ),
+    (
+        "TLS_ECDHE_ECDSA_WITH_AES_256_GCM_SHA384",
+        CipherSuite::EcdsaAes256,
+    ),
+    (
+        "TLS_ECDHE_ECDSA_WITH_CHACHA20_POLY1305_SHA256",
+        CipherSuite::EcdsaChaCha20,
+    ),
+    (
+        "TLS_ECDHE_RSA_WITH_AES_128_GCM_SHA256",
+        CipherSuite::RsaAes128,
+    ),
+    (
+        "TLS_ECDHE_RSA_WITH_AES_256_GCM_SHA384",
+        CipherSuite::RsaAes256,
+    ),
+    (
+        "TLS_ECDHE_RSA_WITH_CHACHA20_POLY1305_SHA256",
+        CipherSuite::RsaChaCha20,
+    ),
+    (
+        "TLS_ECDHE_ECDSA_WITH_CHACHA20_POLY1305",
+        CipherSuite::EcdsaChaCha20,
+    ),
+    (
+        "TLS_ECDHE_RSA_WITH_CHACHA20_POLY1305",
+        CipherSuite::RsaChaCha20,
+    ),
 ];
 
 /// Cipher suites of TLS 1.3, which can't be selected individually, as in etcd.
-const TLS13: &[&str] = &["TLS_AES_128_GCM_SHA256", "TLS_AES_256_GCM_SHA384", "TLS_CHACHA20_POLY1305_SHA256"];
+const TLS13: &[&str] = &[
+    "TLS_AES_128_GCM_SHA256",
+    "TLS_AES_256_GCM_SHA384",
+    "TLS_CHACHA20_POLY1305_SHA256",
+];
 
 /// Cipher suites that etcd accepts and rustls doesn't support, because they lack forward secrecy or authenticated
 /// encryption.
@@ -48,7 +76,10 @@ enum Version {
 }
 
 /// Reads `--tls-min-version`, `--tls-max-version` and `--cipher-suites`.
-pub(crate) fn protocols(values: &Values, warnings: &mut Vec<String>) -> Result<Protocols, ConfigError> {
+pub(crate) fn protocols(
+    values: &Values,
+    warnings: &mut Vec<String>,
+) -> Result<Protocols, ConfigError> {
     let least = version(values, "tls-min-version")?.unwrap_or(Version::Tls12);
     let most = version(values, "tls-max-version")?.unwrap_or(Version::Tls13);
     if least > most {
@@ -57,7 +88,10 @@ pub(crate) fn protocols(values: &Values, warnings: &mut Vec<String>) -> Result<P
     let suites = values.text("cipher-suites");
     if least == Version::Tls13 {
         return match list(suites).next() {
-            None => Ok(Protocols { tls12: Vec::new(), tls13: true }),
+            None => Ok(Protocols {
+                tls12: Vec::new(),
+                tls13: true,
+            }),
             Some(_) => Err(usage!(
                 "--cipher-suites applies only to TLS 1.2, which --tls-min-version disables: remove one of these flags"
             )),
@@ -73,7 +107,10 @@ pub(crate) fn protocols(values: &Values, warnings: &mut Vec<String>) -> Result<P
             ));
         }
 
-        warnings.push("--cipher-suites contains no cipher suite for TLS 1.2, so only TLS 1.3 is enabled".into());
+        warnings.push(
+            "--cipher-suites contains no cipher suite for TLS 1.2, so only TLS 1.3 is enabled"
+                .into(),
+        );
     }
     Ok(Protocols { tls12, tls13 })
 }
@@ -99,7 +136,9 @@ fn chosen(text: &str, warnings: &mut Vec<String>) -> Result<Vec<CipherSuite>, Co
                 chosen.push(*suite);
             }
         } else if WEAK.contains(&name) {
-            warnings.push(format!("--cipher-suites: {name} is too weak and has no effect"));
+            warnings.push(format!(
+                "--cipher-suites: {name} is too weak and has no effect"
+            ));
         } else if !TLS13.contains(&name) {
             return Err(usage!("--cipher-suites: unknown cipher suite {name:?}"));
         }

@@ -9,7 +9,10 @@ use stentor_node::{AutoCompaction, Quota, TokenKind};
 
 use super::*;
 
-pub(super) fn run(args: &[&str], env: &[(&str, &str)]) -> Result<(Config, Vec<String>), ConfigError> {
+pub(super) fn run(
+    args: &[&str],
+    env: &[(&str, &str)],
+) -> Result<(Config, Vec<String>), ConfigError> {
     let args = args.iter().map(OsString::from);
     let env = env.iter().map(|(name, value)| (name.into(), value.into()));
     match load(args, env)? {
@@ -24,7 +27,10 @@ pub(super) fn ok(args: &[&str]) -> Config {
 
 pub(super) fn error(args: &[&str]) -> ConfigError {
     let error = run(args, &[]).unwrap_err();
-    assert!(!error.to_string().contains('\n'), "more than one line: {error}");
+    assert!(
+        !error.to_string().contains('\n'),
+        "more than one line: {error}"
+    );
     error
 }
 
@@ -34,7 +40,11 @@ fn file(text: &str) -> tempfile::NamedTempFile {
     file
 }
 
-pub(super) fn run_file(text: &str, args: &[&str], env: &[(&str, &str)]) -> Result<(Config, Vec<String>), ConfigError> {
+pub(super) fn run_file(
+    text: &str,
+    args: &[&str],
+    env: &[(&str, &str)],
+) -> Result<(Config, Vec<String>), ConfigError> {
     let file = file(text);
     let path = file.path().to_str().unwrap();
     run(&[args, &["--config-file", path]].concat(), env)
@@ -45,15 +55,27 @@ fn defaults_match_etcd() {
     let config = ok(&[]);
     assert_eq!(config.node.name, "default");
     assert_eq!(config.data_dir, PathBuf::from("default.etcd"));
-    assert_eq!(config.listen_client_urls[0].as_str(), "http://localhost:2379");
-    assert_eq!(config.node.advertise_client_urls[0].as_str(), "http://localhost:2379");
-    assert_eq!(config.node.initial_advertise_peer_urls[0].as_str(), "http://localhost:2380");
+    assert_eq!(
+        config.listen_client_urls[0].as_str(),
+        "http://localhost:2379"
+    );
+    assert_eq!(
+        config.node.advertise_client_urls[0].as_str(),
+        "http://localhost:2379"
+    );
+    assert_eq!(
+        config.node.initial_advertise_peer_urls[0].as_str(),
+        "http://localhost:2380"
+    );
     assert_eq!(config.node.quota, Quota::Bytes(8 << 30));
     assert_eq!(config.node.max_txn_ops, 128);
     assert_eq!(config.node.max_request_bytes, 1_572_864);
     assert_eq!(config.max_concurrent_streams, u32::MAX);
     assert_eq!(config.node.auto_compaction, AutoCompaction::Off);
-    assert_eq!(config.watch_progress_notify_interval, Duration::from_secs(600));
+    assert_eq!(
+        config.watch_progress_notify_interval,
+        Duration::from_secs(600)
+    );
     assert_eq!(config.slow_watcher_time, Duration::from_secs(10));
     assert_eq!(config.node.election_timeout, Duration::from_secs(1));
     assert_eq!(config.keepalive.interval, Some(Duration::from_secs(7200)));
@@ -72,7 +94,10 @@ fn flags_have_several_notations() {
     ] {
         assert_eq!(ok(args).node.max_txn_ops, 7, "{args:?}");
     }
-    assert_eq!(ok(&["--quota-backend-bytes", "-1"]).node.quota, Quota::Unlimited);
+    assert_eq!(
+        ok(&["--quota-backend-bytes", "-1"]).node.quota,
+        Quota::Unlimited
+    );
     for (args, want) in [
         (&["--unsafe-no-fsync"][..], true),
         (&["-unsafe-no-fsync"], true),
@@ -97,7 +122,10 @@ fn small_test_values_are_accepted() {
     ]);
     assert_eq!(config.node.compaction_batch_limit, 10);
     assert_eq!(config.node.election_timeout, Duration::from_millis(271));
-    assert_eq!(config.watch_progress_notify_interval, Duration::from_millis(100));
+    assert_eq!(
+        config.watch_progress_notify_interval,
+        Duration::from_millis(100)
+    );
     assert_eq!(config.node.quota, Quota::Bytes(53_248));
     assert_eq!(config.max_concurrent_streams, 3);
 }
@@ -105,12 +133,21 @@ fn small_test_values_are_accepted() {
 #[test]
 fn deprecated_flag_names_are_aliases() {
     let config = ok(&["--experimental-watch-progress-notify-interval=5s"]);
-    assert_eq!(config.watch_progress_notify_interval, Duration::from_secs(5));
-    let config = ok(&["--experimental-compaction-batch-limit=5", "--compaction-batch-limit=6"]);
+    assert_eq!(
+        config.watch_progress_notify_interval,
+        Duration::from_secs(5)
+    );
+    let config = ok(&[
+        "--experimental-compaction-batch-limit=5",
+        "--compaction-batch-limit=6",
+    ]);
     assert_eq!(config.node.compaction_batch_limit, 6);
     assert_eq!(error(&["--experimental-data-dir=x"]).exit_code(), 2);
     let (_, warnings) = run(&["--experimental-set-member-localaddr=true"], &[]).unwrap();
-    assert_eq!(warnings, ["--experimental-set-member-localaddr has no effect in this version"]);
+    assert_eq!(
+        warnings,
+        ["--experimental-set-member-localaddr has no effect in this version"]
+    );
 }
 
 #[test]
@@ -123,7 +160,10 @@ fn unparsable_arguments_exit_with_status_2() {
         (&["gateway"], "command"),
         (&["grpc-proxy", "start"], "stentor relay --source"),
         (&["--quota-backend-bytes=8GBs"], "not a size"),
-        (&["--heartbeat-interval=1.5ms"], "whole number of milliseconds"),
+        (
+            &["--heartbeat-interval=1.5ms"],
+            "whole number of milliseconds",
+        ),
         (&["-"], "not a valid flag"),
         (&["--", "x"], "not a valid flag"),
         (&["--name"], "needs an argument"),
@@ -136,24 +176,57 @@ fn unparsable_arguments_exit_with_status_2() {
         (&["--log-level=loud"], "--log-level"),
         (&["--metrics=all"], "--metrics"),
         (&["--initial-cluster-state=old"], "--initial-cluster-state"),
-        (&["--heartbeat-interval=300", "--election-timeout=1000"], "5 times"),
+        (
+            &["--heartbeat-interval=300", "--election-timeout=1000"],
+            "5 times",
+        ),
         (&["--election-timeout=60000"], "50000"),
-        (&["--listen-client-urls=http://127.0.0.1:1"], "--advertise-client-urls is required"),
-        (&["--listen-client-urls=127.0.0.1:1", "--advertise-client-urls=http://127.0.0.1:1"], "scheme"),
-        (&["--listen-metrics-urls=http://example.org:1"], "IP address"),
-        (&["--initial-cluster=other=http://127.0.0.1:2380"], "does not name this member"),
+        (
+            &["--listen-client-urls=http://127.0.0.1:1"],
+            "--advertise-client-urls is required",
+        ),
+        (
+            &[
+                "--listen-client-urls=127.0.0.1:1",
+                "--advertise-client-urls=http://127.0.0.1:1",
+            ],
+            "scheme",
+        ),
+        (
+            &["--listen-metrics-urls=http://example.org:1"],
+            "IP address",
+        ),
+        (
+            &["--initial-cluster=other=http://127.0.0.1:2380"],
+            "does not name this member",
+        ),
         (&["--initial-cluster=default"], "NAME=URL"),
         (
-            &["--initial-cluster=default=http://localhost:1", "--initial-advertise-peer-urls=http://10.0.0.1:1"],
+            &[
+                "--initial-cluster=default=http://localhost:1",
+                "--initial-advertise-peer-urls=http://10.0.0.1:1",
+            ],
             "resolve to",
         ),
         (
-            &["--initial-cluster=default=http://127.0.0.1:1", "--initial-advertise-peer-urls=http://127.0.0.1:2"],
+            &[
+                "--initial-cluster=default=http://127.0.0.1:1",
+                "--initial-advertise-peer-urls=http://127.0.0.1:2",
+            ],
             "must be the same",
         ),
-        (&["--initial-cluster=default=http://127.0.0.1:1,other=http://127.0.0.1:1"], "twice"),
+        (
+            &["--initial-cluster=default=http://127.0.0.1:1,other=http://127.0.0.1:1"],
+            "twice",
+        ),
         (&["--auto-compaction-retention=soon"], "duration"),
-        (&["--auto-compaction-mode=revision", "--auto-compaction-retention=1h"], "number of revisions"),
+        (
+            &[
+                "--auto-compaction-mode=revision",
+                "--auto-compaction-retention=1h",
+            ],
+            "number of revisions",
+        ),
         (&["--auto-compaction-mode=never"], "periodic nor revision"),
         (&["--feature-gates=NoSuch=maybe"], "NoSuch"),
         (&["--cluster-id=0"], "id"),
@@ -177,7 +250,10 @@ fn unsafe_settings_exit_with_status_1() {
         &["--peer-key-file=a"],
         &["--peer-trusted-ca-file=a"],
         &["--peer-client-cert-auth=true"],
-        &["--listen-client-urls=https://127.0.0.1:1", "--advertise-client-urls=https://127.0.0.1:1"],
+        &[
+            "--listen-client-urls=https://127.0.0.1:1",
+            "--advertise-client-urls=https://127.0.0.1:1",
+        ],
         &["--listen-metrics-urls=https://127.0.0.1:1"],
         &["--listen-peer-urls=https://127.0.0.1:1"],
         &["--initial-advertise-peer-urls=https://127.0.0.1:1"],
@@ -186,12 +262,21 @@ fn unsafe_settings_exit_with_status_1() {
         assert_eq!(error.exit_code(), 1, "{args:?}: {error}");
     }
     // These flags have no effect if they are disabled.
-    ok(&["--client-cert-auth=false", "--auto-tls=false", "--cert-file=", "--auth-token=simple", "--proxy=off"]);
+    ok(&[
+        "--client-cert-auth=false",
+        "--auto-tls=false",
+        "--cert-file=",
+        "--auth-token=simple",
+        "--proxy=off",
+    ]);
 }
 
 #[test]
 fn settings_of_tokens_are_checked() {
-    assert_eq!(ok(&["--auth-token-ttl=7"]).node.tokens, TokenKind::Simple(Duration::from_secs(7)));
+    assert_eq!(
+        ok(&["--auth-token-ttl=7"]).node.tokens,
+        TokenKind::Simple(Duration::from_secs(7))
+    );
     for args in [
         &["--auth-token=other"][..],
         &["--auth-token=jwt"],
@@ -211,13 +296,24 @@ fn signed_tokens_use_the_keys_in_files() {
     let directory = tempfile::tempdir().unwrap();
     let key = directory.path().join("secret");
     std::fs::write(&key, "a secret").unwrap();
-    let flag = format!("--auth-token=jwt,sign-method=HS512,priv-key={},ttl=1m30s,aud=a,other=1", key.display());
+    let flag = format!(
+        "--auth-token=jwt,sign-method=HS512,priv-key={},ttl=1m30s,aud=a,other=1",
+        key.display()
+    );
     let (config, warnings) = run(&[&flag], &[]).unwrap();
-    let TokenKind::Jwt(settings) = config.node.tokens else { panic!("{:?}", config.node.tokens) };
-    assert_eq!((&*settings.sign_method, settings.ttl), ("HS512", Duration::from_secs(90)));
+    let TokenKind::Jwt(settings) = config.node.tokens else {
+        panic!("{:?}", config.node.tokens)
+    };
+    assert_eq!(
+        (&*settings.sign_method, settings.ttl),
+        ("HS512", Duration::from_secs(90))
+    );
     assert_eq!(settings.audience.as_deref(), Some("a"));
     assert!(run(&[&flag.replace("aud=a", "aud=")], &[]).is_err());
-    assert!(warnings.len() == 1 && warnings[0].contains("other"), "{warnings:?}");
+    assert!(
+        warnings.len() == 1 && warnings[0].contains("other"),
+        "{warnings:?}"
+    );
     assert!(!format!("{settings:?}").contains("secret"));
 }
 
@@ -228,7 +324,12 @@ fn a_cluster_of_one_is_fine() {
         "--initial-cluster=m=http://127.0.0.1:1,m=http://127.0.0.1:2",
         "--initial-cluster-state=existing",
     ]);
-    let urls: Vec<_> = config.node.initial_advertise_peer_urls.iter().map(Url::as_str).collect();
+    let urls: Vec<_> = config
+        .node
+        .initial_advertise_peer_urls
+        .iter()
+        .map(Url::as_str)
+        .collect();
     assert_eq!(urls, ["http://127.0.0.1:1", "http://127.0.0.1:2"]);
     assert_eq!(config.initial_cluster_state, InitialClusterState::Existing);
     assert_eq!(config.data_dir, PathBuf::from("m.etcd"));
@@ -236,25 +337,60 @@ fn a_cluster_of_one_is_fine() {
 
 #[test]
 fn the_members_of_a_cluster_are_read_by_name() {
-    let config = ok(&["--name=b", "--initial-cluster=c=http://c:1,b=http://b:1,c=http://c:2", "--max-learners=3"]);
+    let config = ok(&[
+        "--name=b",
+        "--initial-cluster=c=http://c:1,b=http://b:1,c=http://c:2",
+        "--max-learners=3",
+    ]);
     let found: Vec<_> = config
         .node
         .initial_cluster
         .iter()
         .map(|(name, urls)| (&name[..], urls.iter().map(Url::as_str).collect()))
         .collect();
-    assert_eq!(found, [("b", vec!["http://b:1"]), ("c", vec!["http://c:1", "http://c:2"])]);
-    assert_eq!(config.node.initial_advertise_peer_urls[0].as_str(), "http://b:1");
-    assert_eq!((&config.node.initial_cluster_token[..], config.node.max_learners), ("etcd-cluster", 3));
+    assert_eq!(
+        found,
+        [
+            ("b", vec!["http://b:1"]),
+            ("c", vec!["http://c:1", "http://c:2"])
+        ]
+    );
+    assert_eq!(
+        config.node.initial_advertise_peer_urls[0].as_str(),
+        "http://b:1"
+    );
+    assert_eq!(
+        (
+            &config.node.initial_cluster_token[..],
+            config.node.max_learners
+        ),
+        ("etcd-cluster", 3)
+    );
     assert!(config.node.strict_reconfig_check && !config.listens_for_peers);
 }
 
 #[test]
 fn ignored_flags_are_named_once() {
-    let (_, warnings) = run(&["--max-wals=1", "--max-wals=2", "--logger=zap", "--socket-reuse-port"], &[]).unwrap();
+    let (_, warnings) = run(
+        &[
+            "--max-wals=1",
+            "--max-wals=2",
+            "--logger=zap",
+            "--socket-reuse-port",
+        ],
+        &[],
+    )
+    .unwrap();
     assert_eq!(warnings.len(), 3, "{warnings:?}");
-    assert!(warnings.iter().any(|warning| warning.contains("--max-wals")));
-    assert_eq!(run(&["--max-txn-ops=1"], &[]).unwrap().1, Vec::<String>::new());
+    assert!(
+        warnings
+            .iter()
+            .any(|warning| warning.contains("--max-wals"))
+    );
+    assert_eq!(
+        run(&["--max-txn-ops=1"], &[]).unwrap().1,
+        Vec::<String>::new()
+    );
 }
 
 #[test]
@@ -262,15 +398,31 @@ fn parses_cors_origins_and_host_whitelists() {
     use stentor_transport::HostCheck;
     let rules = ok(&["--cors=", "--host-whitelist="]).browser_rules;
     assert_eq!(rules, ok(&[]).browser_rules);
-    assert_eq!((rules.origins.len(), rules.allows_any_origin, rules.host_check), (0, false, HostCheck::Browsers));
+    assert_eq!(
+        (
+            rules.origins.len(),
+            rules.allows_any_origin,
+            rules.host_check
+        ),
+        (0, false, HostCheck::Browsers)
+    );
     let (open, warnings) = run(&["--cors=http://a:1,*", "--host-whitelist=*"], &[]).unwrap();
     let rules = open.browser_rules;
-    assert_eq!((rules.allows_any_origin, rules.host_check, warnings.len()), (true, HostCheck::Nobody, 2));
-    let rules = ok(&["--cors=http://A.example,https://b:1/", "--host-whitelist=a.example, b"]).browser_rules;
+    assert_eq!(
+        (rules.allows_any_origin, rules.host_check, warnings.len()),
+        (true, HostCheck::Nobody, 2)
+    );
+    let rules = ok(&[
+        "--cors=http://A.example,https://b:1/",
+        "--host-whitelist=a.example, b",
+    ])
+    .browser_rules;
     assert_eq!(rules.origins, ["http://a.example:80", "https://b:1"]);
     assert_eq!(rules.hosts[..2], ["a.example", "b"]);
     for bad in ["a.example", "ftp://a", "http://a/path"] {
-        let ConfigError::Usage(text) = run(&[&format!("--cors={bad}")], &[]).unwrap_err() else { panic!("{bad}") };
+        let ConfigError::Usage(text) = run(&[&format!("--cors={bad}")], &[]).unwrap_err() else {
+            panic!("{bad}")
+        };
         assert!(text.contains(bad) && text.contains("http://HOST"), "{text}");
     }
 }
@@ -279,10 +431,16 @@ fn parses_cors_origins_and_host_whitelists() {
 fn unsafe_settings_are_logged() {
     for (flag, says) in [
         ("--unsafe-no-fsync", "lost if the machine fails"),
-        ("--strict-reconfig-check=false", "costs the cluster its quorum"),
+        (
+            "--strict-reconfig-check=false",
+            "costs the cluster its quorum",
+        ),
     ] {
         let (_, warnings) = run(&[flag], &[]).unwrap();
-        assert!(warnings.len() == 1 && warnings[0].starts_with(flag) && warnings[0].contains(says), "{warnings:?}");
+        assert!(
+            warnings.len() == 1 && warnings[0].starts_with(flag) && warnings[0].contains(says),
+            "{warnings:?}"
+        );
     }
     let safe = ["--unsafe-no-fsync=false", "--strict-reconfig-check"];
     assert_eq!(run(&safe, &[]).unwrap().1, Vec::<String>::new());
@@ -290,12 +448,22 @@ fn unsafe_settings_are_logged() {
 
 #[test]
 fn flags_of_the_replicated_log_act() {
-    let args =
-        ["--snapshot-count=10", "--snapshot-catchup-entries=11", "--heartbeat-interval=29", "--election-timeout=271"];
+    let args = [
+        "--snapshot-count=10",
+        "--snapshot-catchup-entries=11",
+        "--heartbeat-interval=29",
+        "--election-timeout=271",
+    ];
     let (config, warnings) = run(&args, &[]).unwrap();
     assert_eq!(config.node.election_timeout, Duration::from_millis(271));
     assert_eq!(config.node.heartbeat_interval, Duration::from_millis(29));
-    assert_eq!((config.node.snapshot_count, config.node.snapshot_catchup_entries), (10, 11));
+    assert_eq!(
+        (
+            config.node.snapshot_count,
+            config.node.snapshot_catchup_entries
+        ),
+        (10, 11)
+    );
     assert_eq!(config.wal_dir, config.data_dir.join("log"));
     assert_eq!(ok(&["--wal-dir=/fast"]).wal_dir, PathBuf::from("/fast"));
     assert_eq!(warnings, Vec::<String>::new());
@@ -305,13 +473,18 @@ fn flags_of_the_replicated_log_act() {
 fn journald_output_falls_back_to_stderr() {
     let (config, warnings) = run(&["--log-outputs=systemd/journal"], &[]).unwrap();
     assert_eq!(config.log.outputs, [LogOutput::Stderr]);
-    assert!(warnings.len() == 1 && warnings[0].contains("systemd/journal"), "{warnings:?}");
+    assert!(
+        warnings.len() == 1 && warnings[0].contains("systemd/journal"),
+        "{warnings:?}"
+    );
 }
 
 #[test]
 fn every_flag_of_the_table_parses() {
     // An empty --journal is refused.
-    for flag in flags::all().filter(|flag| flag.name != "config-file" && !flag.name.starts_with("journal")) {
+    for flag in
+        flags::all().filter(|flag| flag.name != "config-file" && !flag.name.starts_with("journal"))
+    {
         let mut args = vec![format!("--{}={}", flag.name, flag.default)];
         if flag.name == "listen-client-urls" {
             args.push("--advertise-client-urls=http://localhost:2379".into());
@@ -327,32 +500,64 @@ fn flags_override_stentor_and_etcd_variables() {
     let stentor = ("STENTOR_NAME", "stentor");
     assert_eq!(run(&[], &[etcd]).unwrap().0.node.name, "etcd");
     assert_eq!(run(&[], &[stentor, etcd]).unwrap().0.node.name, "stentor");
-    assert_eq!(run(&["--name=flag"], &[stentor, etcd]).unwrap().0.node.name, "flag");
-    assert_eq!(run(&[], &[("ETCD_NAME", "")]).unwrap().0.node.name, "default");
+    assert_eq!(
+        run(&["--name=flag"], &[stentor, etcd]).unwrap().0.node.name,
+        "flag"
+    );
+    assert_eq!(
+        run(&[], &[("ETCD_NAME", "")]).unwrap().0.node.name,
+        "default"
+    );
     let (config, _) = run(&[], &[("ETCD_EXPERIMENTAL_COMPACTION_BATCH_LIMIT", "3")]).unwrap();
     assert_eq!(config.node.compaction_batch_limit, 3);
-    let (config, _) = run(&[], &[("STENTOR_CLUSTER_ID", "0xff"), ("STENTOR_MEMBER_ID", "5")]).unwrap();
-    assert_eq!((config.node.cluster_id, config.node.member_id), (Some(255), Some(5)));
+    let (config, _) = run(
+        &[],
+        &[("STENTOR_CLUSTER_ID", "0xff"), ("STENTOR_MEMBER_ID", "5")],
+    )
+    .unwrap();
+    assert_eq!(
+        (config.node.cluster_id, config.node.member_id),
+        (Some(255), Some(5))
+    );
 }
 
 #[test]
 fn own_flags_have_only_stentor_variables() {
     assert!(flags::all().all(|flag| !flag.name.starts_with("stentor")));
-    assert!(run(&[], &[("STENTOR_AUDIT_LOG", "a")]).unwrap().0.audit.is_some());
+    assert!(
+        run(&[], &[("STENTOR_AUDIT_LOG", "a")])
+            .unwrap()
+            .0
+            .audit
+            .is_some()
+    );
     let (config, warnings) = run(&[], &[("ETCD_SNAPSHOT_DIR", "a")]).unwrap();
     assert!(config.snapshots.is_none());
-    assert!(warnings[0].ends_with("; did you mean STENTOR_SNAPSHOT_DIR?"), "{warnings:?}");
+    assert!(
+        warnings[0].ends_with("; did you mean STENTOR_SNAPSHOT_DIR?"),
+        "{warnings:?}"
+    );
 }
 
 #[test]
 fn unknown_variables_only_warn() {
-    let env = [("ETCD_NO_SUCH", "1"), ("STENTOR_SERVICE_HOST", "10.0.0.1"), ("ETCDCTL_API", "3"), ("HOME", "")];
+    let env = [
+        ("ETCD_NO_SUCH", "1"),
+        ("STENTOR_SERVICE_HOST", "10.0.0.1"),
+        ("ETCDCTL_API", "3"),
+        ("HOME", ""),
+    ];
     let (_, warnings) = run(&[], &env).unwrap();
     assert_eq!(warnings.len(), 2, "{warnings:?}");
     assert!(warnings[0].contains("ETCD_NO_SUCH") && warnings[1].contains("STENTOR_SERVICE_HOST"));
     let error = run(&[], &[("ETCD_MAX_TXN_OPS", "many")]).unwrap_err();
     assert!(error.to_string().contains("ETCD_MAX_TXN_OPS"), "{error}");
-    assert_eq!(run(&[], &[("ETCD_CERT_FILE", "a")]).unwrap_err().exit_code(), 1);
+    assert_eq!(
+        run(&[], &[("ETCD_CERT_FILE", "a")])
+            .unwrap_err()
+            .exit_code(),
+        1
+    );
 }
 
 #[test]
@@ -360,18 +565,38 @@ fn misspelled_flags_get_a_suggestion() {
     for (flag, meant) in [
         ("--data-dri=a", "; did you mean --data-dir?"),
         ("--datadir=a", "; did you mean --data-dir?"),
-        ("--listen-clients-urls=a", "; did you mean --listen-client-urls?"),
+        (
+            "--listen-clients-urls=a",
+            "; did you mean --listen-client-urls?",
+        ),
         ("--no-such-thing", "(--help lists all)"),
     ] {
         let error = error(&[flag]).to_string();
         assert!(error.ends_with(meant), "{flag}: {error}");
     }
-    let (_, warnings) = run(&[], &[("ETCD_DATADIR", "a"), ("STENTOR_MEMORY_BYTE", "1"), ("ETCD_PORT", "1")]).unwrap();
-    assert!(warnings[0].ends_with("ETCD_DATADIR; did you mean ETCD_DATA_DIR?"), "{warnings:?}");
+    let (_, warnings) = run(
+        &[],
+        &[
+            ("ETCD_DATADIR", "a"),
+            ("STENTOR_MEMORY_BYTE", "1"),
+            ("ETCD_PORT", "1"),
+        ],
+    )
+    .unwrap();
+    assert!(
+        warnings[0].ends_with("ETCD_DATADIR; did you mean ETCD_DATA_DIR?"),
+        "{warnings:?}"
+    );
     assert!(warnings[1].ends_with("ETCD_PORT"), "{warnings:?}");
-    assert!(warnings[2].ends_with("; did you mean STENTOR_MEMORY_BYTES?"), "{warnings:?}");
+    assert!(
+        warnings[2].ends_with("; did you mean STENTOR_MEMORY_BYTES?"),
+        "{warnings:?}"
+    );
     let (_, warnings) = run_file("data-dri: a", &[], &[]).unwrap();
-    assert!(warnings[0].ends_with("; did you mean data-dir?"), "{warnings:?}");
+    assert!(
+        warnings[0].ends_with("; did you mean data-dir?"),
+        "{warnings:?}"
+    );
     let error = run_file("cert-dri: a", &[], &[]).unwrap_err().to_string();
     assert!(error.ends_with("; did you mean cert-dir?"), "{error}");
     assert!(run_file("stentor-cert-dir: a", &[], &[]).is_err());
@@ -385,30 +610,61 @@ fn a_config_file_replaces_flags_and_variables() {
                 heartbeat-interval: 50\nauto-compaction-retention: 5m\nlog-outputs: [stderr, /tmp/x.log]\n\
                 client-transport-security:\n  cert-file: ''\n  client-cert-auth: false\n\
                 peer-transport-security:\n  auto-tls: false\n";
-    let (config, warnings) =
-        run_file(text, &["--max-txn-ops=1", "--name=flag"], &[("ETCD_MAX_REQUEST_BYTES", "1"), ("ETCD_X", "1")])
-            .unwrap();
+    let (config, warnings) = run_file(
+        text,
+        &["--max-txn-ops=1", "--name=flag"],
+        &[("ETCD_MAX_REQUEST_BYTES", "1"), ("ETCD_X", "1")],
+    )
+    .unwrap();
     assert_eq!(config.node.name, "from-file");
-    assert_eq!((config.node.max_txn_ops, config.node.max_request_bytes), (128, 1_572_864));
+    assert_eq!(
+        (config.node.max_txn_ops, config.node.max_request_bytes),
+        (128, 1_572_864)
+    );
     assert_eq!(config.listen_client_urls.len(), 2);
-    assert_eq!(config.watch_progress_notify_interval, Duration::from_secs(5));
+    assert_eq!(
+        config.watch_progress_notify_interval,
+        Duration::from_secs(5)
+    );
     assert_eq!(config.keepalive.interval, Some(Duration::from_secs(3)));
     assert!(config.node.unsafe_no_fsync);
     assert_eq!(config.node.quota, Quota::Bytes(53_248));
-    assert_eq!(config.node.auto_compaction, AutoCompaction::Periodic(Duration::from_secs(300)));
-    assert_eq!(config.log.outputs, [LogOutput::Stderr, LogOutput::File("/tmp/x.log".into())]);
+    assert_eq!(
+        config.node.auto_compaction,
+        AutoCompaction::Periodic(Duration::from_secs(300))
+    );
+    assert_eq!(
+        config.log.outputs,
+        [LogOutput::Stderr, LogOutput::File("/tmp/x.log".into())]
+    );
     assert_eq!(config.node.heartbeat_interval, Duration::from_millis(50));
-    assert!(warnings.len() == 3 && warnings[1].ends_with("or use STENTOR_NAME"), "{warnings:?}");
-    assert_eq!(run_file(text, &[], &[("STENTOR_NAME", "own")]).unwrap().0.node.name, "own");
+    assert!(
+        warnings.len() == 3 && warnings[1].ends_with("or use STENTOR_NAME"),
+        "{warnings:?}"
+    );
+    assert_eq!(
+        run_file(text, &[], &[("STENTOR_NAME", "own")])
+            .unwrap()
+            .0
+            .node
+            .name,
+        "own"
+    );
 
     let by_variable = file("name: by-variable");
     let path = by_variable.path().to_str().unwrap();
-    assert_eq!(run(&[], &[("ETCD_CONFIG_FILE", path)]).unwrap().0.node.name, "by-variable");
+    assert_eq!(
+        run(&[], &[("ETCD_CONFIG_FILE", path)]).unwrap().0.node.name,
+        "by-variable"
+    );
     assert_eq!(run_file("", &[], &[]).unwrap().0.node.name, "default");
 
     // On the command line, this flag requires --advertise-client-urls.
     let (config, _) = run_file("listen-client-urls: http://0.0.0.0:2379", &[], &[]).unwrap();
-    assert_eq!(config.node.advertise_client_urls, ok(&[]).node.advertise_client_urls);
+    assert_eq!(
+        config.node.advertise_client_urls,
+        ok(&[]).node.advertise_client_urls
+    );
 }
 
 #[test]
@@ -423,15 +679,27 @@ fn the_schema_of_etcd_is_accepted_and_other_keys_are_reported() {
     let (config, warnings) = run_file(text, &[], &[]).unwrap();
     let default = ok(&[]);
     assert_eq!(
-        (&*config.node.name, config.node.quota, config.node.snapshot_catchup_entries),
+        (
+            &*config.node.name,
+            config.node.quota,
+            config.node.snapshot_catchup_entries
+        ),
         ("k3s", Quota::Bytes(8 << 30), 9)
     );
     assert_eq!(config.listen_client_urls, default.listen_client_urls);
-    assert_eq!(config.node.initial_cluster_token, default.node.initial_cluster_token);
+    assert_eq!(
+        config.node.initial_cluster_token,
+        default.node.initial_cluster_token
+    );
     assert!(config.peer_tls.unwrap().compares_addresses);
-    let unknown: Vec<_> =
-        warnings.iter().filter_map(|line| line.split_once("unknown key ")?.1.split(' ').next()).collect();
-    assert!(unknown.len() == 2 && unknown.contains(&"\"name\"") && unknown.contains(&"\"no-such\""), "{warnings:?}");
+    let unknown: Vec<_> = warnings
+        .iter()
+        .filter_map(|line| line.split_once("unknown key ")?.1.split(' ').next())
+        .collect();
+    assert!(
+        unknown.len() == 2 && unknown.contains(&"\"name\"") && unknown.contains(&"\"no-such\""),
+        "{warnings:?}"
+    );
 }
 
 #[test]
@@ -447,16 +715,35 @@ fn sizes_and_times_have_units_in_every_source() {
     ];
     let flags = settings.map(|(name, value)| format!("--{name}={value}"));
     let names = settings.map(|(name, _)| args::variable(name, args::STENTOR));
-    let variables: Vec<_> = names.iter().zip(settings).map(|(name, (_, value))| (name.as_str(), value)).collect();
-    let text = settings.map(|(name, value)| format!("{name}: {value}\n")).concat();
+    let variables: Vec<_> = names
+        .iter()
+        .zip(settings)
+        .map(|(name, (_, value))| (name.as_str(), value))
+        .collect();
+    let text = settings
+        .map(|(name, value)| format!("{name}: {value}\n"))
+        .concat();
     let week = Duration::from_secs(7 * 86_400);
-    for loaded in [run(&flags.each_ref().map(String::as_str), &[]), run(&[], &variables), run_file(&text, &[], &[])] {
+    for loaded in [
+        run(&flags.each_ref().map(String::as_str), &[]),
+        run(&[], &variables),
+        run_file(&text, &[], &[]),
+    ] {
         let (config, _) = loaded.unwrap();
-        assert_eq!((config.node.quota, config.node.max_request_bytes), (Quota::Bytes(8_000_000_000), 2 << 20));
+        assert_eq!(
+            (config.node.quota, config.node.max_request_bytes),
+            (Quota::Bytes(8_000_000_000), 2 << 20)
+        );
         assert_eq!(config.node.history_retention.unwrap().age, week);
         assert_eq!(config.node.auto_compaction, AutoCompaction::Periodic(week));
-        assert_eq!((config.node.election_timeout, config.node.max_txn_ops), (Duration::from_secs(2), 256));
-        assert_eq!(config.node.tokens, TokenKind::Simple(Duration::from_secs(3600)));
+        assert_eq!(
+            (config.node.election_timeout, config.node.max_txn_ops),
+            (Duration::from_secs(2), 256)
+        );
+        assert_eq!(
+            config.node.tokens,
+            TokenKind::Simple(Duration::from_secs(3600))
+        );
     }
 }
 
@@ -484,12 +771,30 @@ fn invalid_config_files_are_refused() {
 #[test]
 fn retention_is_hours_durations_or_a_count() {
     for (args, want) in [
-        (&["--auto-compaction-retention=2"][..], AutoCompaction::Periodic(Duration::from_secs(7200))),
-        (&["--auto-compaction-retention=90s"], AutoCompaction::Periodic(Duration::from_secs(90))),
+        (
+            &["--auto-compaction-retention=2"][..],
+            AutoCompaction::Periodic(Duration::from_secs(7200)),
+        ),
+        (
+            &["--auto-compaction-retention=90s"],
+            AutoCompaction::Periodic(Duration::from_secs(90)),
+        ),
         (&["--auto-compaction-retention=0s"], AutoCompaction::Off),
         (&["--auto-compaction-retention="], AutoCompaction::Off),
-        (&["--auto-compaction-mode=revision", "--auto-compaction-retention=0"], AutoCompaction::Off),
-        (&["--auto-compaction-mode=revision", "--auto-compaction-retention=9"], AutoCompaction::Revisions(9)),
+        (
+            &[
+                "--auto-compaction-mode=revision",
+                "--auto-compaction-retention=0",
+            ],
+            AutoCompaction::Off,
+        ),
+        (
+            &[
+                "--auto-compaction-mode=revision",
+                "--auto-compaction-retention=9",
+            ],
+            AutoCompaction::Revisions(9),
+        ),
     ] {
         assert_eq!(ok(args).node.auto_compaction, want, "{args:?}");
     }
@@ -498,39 +803,83 @@ fn retention_is_hours_durations_or_a_count() {
 #[test]
 fn progress_interval_has_a_floor() {
     let (config, warnings) = run(&["--watch-progress-notify-interval=1ms"], &[]).unwrap();
-    assert_eq!(config.watch_progress_notify_interval, Duration::from_millis(100));
+    assert_eq!(
+        config.watch_progress_notify_interval,
+        Duration::from_millis(100)
+    );
     assert_eq!(warnings.len(), 1);
 }
 
 #[test]
 fn version_and_help_take_precedence() {
     let command = |args: &[&str]| load(args.iter().map(OsString::from), []).unwrap();
-    assert!(matches!(command(&["--version"]), Command::Print(text) if text == crate::version::text()));
-    assert!(matches!(command(&["--cert-file=a", "-version"]), Command::Print(text) if text == crate::version::text()));
+    assert!(
+        matches!(command(&["--version"]), Command::Print(text) if text == crate::version::text())
+    );
+    assert!(
+        matches!(command(&["--cert-file=a", "-version"]), Command::Print(text) if text == crate::version::text())
+    );
     assert!(matches!(command(&["--version=false"]), Command::Run { .. }));
-    assert!(matches!(command(&["salvage", "--data-dir=d"]), Command::Salvage { is_forced: false, .. }));
-    assert!(matches!(command(&["salvage", "--force"]), Command::Salvage { is_forced: true, .. }));
-    assert!(matches!(command(&["salvage", "-h"]), Command::Print(text) if text.contains("--force")));
+    assert!(matches!(
+        command(&["salvage", "--data-dir=d"]),
+        Command::Salvage {
+            is_forced: false,
+            ..
+        }
+    ));
+    assert!(matches!(
+        command(&["salvage", "--force"]),
+        Command::Salvage {
+            is_forced: true,
+            ..
+        }
+    ));
+    assert!(
+        matches!(command(&["salvage", "-h"]), Command::Print(text) if text.contains("--force"))
+    );
     for args in [&["--help"][..], &["-h"], &["--name", "x", "-help"]] {
-        let Command::Print(text) = command(args) else { panic!("no help for {args:?}") };
+        let Command::Print(text) = command(args) else {
+            panic!("no help for {args:?}")
+        };
         for flag in flags::all() {
-            assert!(text.contains(&format!("--{}", flag.name)), "{} is missing", flag.name);
+            assert!(
+                text.contains(&format!("--{}", flag.name)),
+                "{} is missing",
+                flag.name
+            );
         }
     }
 }
 
 #[test]
 fn the_url_of_the_console_is_one_that_a_browser_can_open() {
-    let url = |flags: &str| Config::from_flags(&flags.split(' ').collect::<Vec<_>>()).unwrap().console_url();
+    let url = |flags: &str| {
+        Config::from_flags(&flags.split(' ').collect::<Vec<_>>())
+            .unwrap()
+            .console_url()
+    };
     let advertised = "--advertise-client-urls=http://db.example:1";
     for (flags, expected) in [
-        ("--listen-client-urls=unix://a.sock,http://[::1]:1", Some("http://[::1]:1/ui/")),
-        ("--listen-client-urls=http://0.0.0.0:1", Some("http://db.example:1/ui/")),
-        ("--listen-client-http-urls=http://0.0.0.0:2", Some("http://localhost:2/ui/")),
+        (
+            "--listen-client-urls=unix://a.sock,http://[::1]:1",
+            Some("http://[::1]:1/ui/"),
+        ),
+        (
+            "--listen-client-urls=http://0.0.0.0:1",
+            Some("http://db.example:1/ui/"),
+        ),
+        (
+            "--listen-client-http-urls=http://0.0.0.0:2",
+            Some("http://localhost:2/ui/"),
+        ),
         ("--listen-client-urls=unix://a.sock", None),
         ("--ui=false", None),
         ("--enable-grpc-gateway=false", None),
     ] {
-        assert_eq!(url(&format!("{advertised} {flags}")).as_deref(), expected, "{flags}");
+        assert_eq!(
+            url(&format!("{advertised} {flags}")).as_deref(),
+            expected,
+            "{flags}"
+        );
     }
 }

@@ -105,7 +105,10 @@ impl Side {
             let needs = [
                 (self.required, is_required),
                 (self.crl, crl.is_some()),
-                (self.common_names, matches!(allowed, Allowed::CommonNames(_))),
+                (
+                    self.common_names,
+                    matches!(allowed, Allowed::CommonNames(_)),
+                ),
                 (self.hosts, matches!(allowed, Allowed::Hosts(_))),
             ];
             if let Some((flag, _)) = needs.iter().find(|(_, given)| *given) {
@@ -117,9 +120,14 @@ impl Side {
         }
         let [certificate_flag, key_flag] = self.certificate;
         let Some(certificate) = self.certificate(values, data_dir, warnings)? else {
-            let idle = [(self.trusted_ca, trusted_ca.is_some()), (self.as_client[0], as_client.is_some())];
+            let idle = [
+                (self.trusted_ca, trusted_ca.is_some()),
+                (self.as_client[0], as_client.is_some()),
+            ];
             if let Some((flag, _)) = idle.iter().find(|(_, given)| *given) {
-                return Err(refused!("--{flag} needs --{certificate_flag} and --{key_flag}"));
+                return Err(refused!(
+                    "--{flag} needs --{certificate_flag} and --{key_flag}"
+                ));
             }
             for flag in self.listen.iter().chain(self.further) {
                 if let Some(url) = values.urls(flag)?.iter().find(|url| url.is_secure()) {
@@ -130,7 +138,11 @@ impl Side {
         };
         for flag in self.listen {
             for url in values.urls(flag)?.iter().filter(|url| !url.is_secure()) {
-                let what = if trusted_ca.is_some() { "neither encrypted nor authenticated" } else { "not encrypted" };
+                let what = if trusted_ca.is_some() {
+                    "neither encrypted nor authenticated"
+                } else {
+                    "not encrypted"
+                };
                 warnings.push(format!(
                     "--{flag}: {url} is {what}, although --{certificate_flag} or --{} is set",
                     self.auto
@@ -138,12 +150,23 @@ impl Side {
             }
         }
 
-        Ok(Some(TlsConfig { certificate, as_client, trusted_ca, crl, allowed, compares_addresses: false, protocols }))
+        Ok(Some(TlsConfig {
+            certificate,
+            as_client,
+            trusted_ca,
+            crl,
+            allowed,
+            compares_addresses: false,
+            protocols,
+        }))
     }
 
     fn needs_certificate(&self, flag: &str, url: &Url) -> ConfigError {
         let [certificate, key] = self.certificate;
-        refused!("--{flag}: {url} requires TLS: set --{certificate} and --{key}, or --{}", self.auto)
+        refused!(
+            "--{flag}: {url} requires TLS: set --{certificate} and --{key}, or --{}",
+            self.auto
+        )
     }
 
     fn certificate(
@@ -157,15 +180,24 @@ impl Side {
             return Ok(given.map(OwnCertificate::Files));
         }
         if let Some(given) = given {
-            warnings.push(format!("--{} has no effect, because a certificate is set", self.auto));
+            warnings.push(format!(
+                "--{} has no effect, because a certificate is set",
+                self.auto
+            ));
             return Ok(Some(OwnCertificate::Files(given)));
         }
         let years = values.uint("self-signed-cert-validity");
         if !(1..=MAX_VALIDITY_YEARS).contains(&years) {
-            return Err(usage!("--self-signed-cert-validity: {years} is out of range"));
+            return Err(usage!(
+                "--self-signed-cert-validity: {years} is out of range"
+            ));
         }
         let directory = data_dir.join(OWN_DIRECTORY).join(self.directory);
-        Ok(Some(OwnCertificate::SelfSigned { directory, hosts: self.own_hosts(values)?, years }))
+        Ok(Some(OwnCertificate::SelfSigned {
+            directory,
+            hosts: self.own_hosts(values)?,
+            years,
+        }))
     }
 
     /// Returns the host names and addresses of this member that appear in the flags.
@@ -173,7 +205,10 @@ impl Side {
         let mut hosts = Vec::new();
         for flag in self.listen.iter().chain([&self.advertise]) {
             for url in values.urls(flag)? {
-                if url.socket().is_none() && !is_everywhere(&url) && !hosts.iter().any(|host| host == url.host()) {
+                if url.socket().is_none()
+                    && !is_everywhere(&url)
+                    && !hosts.iter().any(|host| host == url.host())
+                {
                     hosts.push(url.host().to_owned());
                 }
             }
@@ -182,12 +217,20 @@ impl Side {
     }
 
     fn allowed(&self, values: &Values) -> Result<Allowed, ConfigError> {
-        let words = |flag| list(values.text(flag)).map(str::to_owned).collect::<Vec<_>>();
+        let words = |flag| {
+            list(values.text(flag))
+                .map(str::to_owned)
+                .collect::<Vec<_>>()
+        };
         match (words(self.common_names), words(self.hosts)) {
             (names, hosts) if names.is_empty() && hosts.is_empty() => Ok(Allowed::Any),
             (names, hosts) if hosts.is_empty() => Ok(Allowed::CommonNames(names)),
             (names, hosts) if names.is_empty() => Ok(Allowed::Hosts(hosts)),
-            _ => Err(refused!("--{} and --{} can't be combined: remove one of them", self.common_names, self.hosts)),
+            _ => Err(refused!(
+                "--{} and --{} can't be combined: remove one of them",
+                self.common_names,
+                self.hosts
+            )),
         }
     }
 }
@@ -210,8 +253,10 @@ mod tests {
     use super::*;
     use crate::config::Config;
 
-    const HTTPS: [&str; 2] =
-        ["--listen-client-urls=https://127.0.0.1:1", "--advertise-client-urls=https://a.example:1"];
+    const HTTPS: [&str; 2] = [
+        "--listen-client-urls=https://127.0.0.1:1",
+        "--advertise-client-urls=https://a.example:1",
+    ];
     const PAIR: [&str; 2] = ["--cert-file=c", "--key-file=k"];
     const PEER_PAIR: [&str; 2] = ["--peer-cert-file=c", "--peer-key-file=k"];
 
@@ -224,7 +269,10 @@ mod tests {
     }
 
     fn files(certificate: &str, key: &str) -> FilePair {
-        FilePair { certificate: certificate.into(), key: key.into() }
+        FilePair {
+            certificate: certificate.into(),
+            key: key.into(),
+        }
     }
 
     #[test]
@@ -247,11 +295,23 @@ mod tests {
         assert_eq!(tls.as_client, Some(files("cc", "ck")));
         assert_eq!(tls.trusted_ca, Some("ca".into()));
         assert_eq!(tls.crl, Some("crl".into()));
-        assert_eq!(tls.allowed, Allowed::Hosts(vec!["a.example".into(), "10.0.0.1".into()]));
+        assert_eq!(
+            tls.allowed,
+            Allowed::Hosts(vec!["a.example".into(), "10.0.0.1".into()])
+        );
         assert!(!tls.compares_addresses);
-        assert_eq!(tls.protocols, Protocols { tls12: CipherSuite::ALL.to_vec(), tls13: true });
+        assert_eq!(
+            tls.protocols,
+            Protocols {
+                tls12: CipherSuite::ALL.to_vec(),
+                tls13: true
+            }
+        );
         // Setting an authority makes client certificates mandatory, as in etcd.
-        assert_eq!(clients(&["--trusted-ca-file=ca"]).trusted_ca, Some("ca".into()));
+        assert_eq!(
+            clients(&["--trusted-ca-file=ca"]).trusted_ca,
+            Some("ca".into())
+        );
     }
 
     #[test]
@@ -268,8 +328,14 @@ mod tests {
         let tls = ok(&args).peer_tls.unwrap();
         assert_eq!(tls.certificate, OwnCertificate::Files(files("c", "k")));
         assert_eq!(tls.as_client, Some(files("cc", "ck")));
-        assert_eq!((tls.trusted_ca, tls.crl), (Some("ca".into()), Some("crl".into())));
-        assert_eq!(tls.allowed, Allowed::CommonNames(vec!["m1".into(), "m2".into()]));
+        assert_eq!(
+            (tls.trusted_ca, tls.crl),
+            (Some("ca".into()), Some("crl".into()))
+        );
+        assert_eq!(
+            tls.allowed,
+            Allowed::CommonNames(vec!["m1".into(), "m2".into()])
+        );
         assert!(tls.compares_addresses);
         let args = [&args[..], &["--peer-skip-client-san-verification"]].concat();
         assert!(!ok(&args).peer_tls.unwrap().compares_addresses);
@@ -291,8 +357,17 @@ mod tests {
         let clients = config.client_tls.unwrap();
         let peers = config.peer_tls.unwrap();
         assert_eq!(clients.certificate, OwnCertificate::Files(files("c", "k")));
-        assert_eq!(clients.allowed, Allowed::Hosts(vec!["a".into(), "b".into()]));
-        assert_eq!(clients.protocols, Protocols { tls12: vec![], tls13: true });
+        assert_eq!(
+            clients.allowed,
+            Allowed::Hosts(vec!["a".into(), "b".into()])
+        );
+        assert_eq!(
+            clients.protocols,
+            Protocols {
+                tls12: vec![],
+                tls13: true
+            }
+        );
         assert_eq!(peers.certificate, OwnCertificate::Files(files("pc", "pk")));
         assert_eq!(peers.allowed, Allowed::CommonNames(vec!["m".into()]));
         assert!(!peers.compares_addresses);
@@ -303,16 +378,46 @@ mod tests {
         for (flags, says) in [
             (&["--cert-file=c"][..], "--cert-file needs --key-file"),
             (&["--key-file=k"], "--key-file needs --cert-file"),
-            (&["--peer-key-file=k"], "--peer-key-file needs --peer-cert-file"),
-            (&["--cert-file=c", "--key-file=k", "--client-cert-file=c"], "--client-cert-file needs --client-key-file"),
-            (&["--trusted-ca-file=ca"], "--trusted-ca-file needs --cert-file and --key-file"),
-            (&["--client-cert-file=c", "--client-key-file=k"], "--client-cert-file needs --cert-file"),
-            (&["--cert-file=c", "--key-file=k", "--client-cert-auth"], "--client-cert-auth needs --trusted-ca-file"),
-            (&["--cert-file=c", "--key-file=k", "--client-crl-file=x"], "--client-crl-file needs --trusted-ca-file"),
-            (&["--peer-auto-tls", "--peer-client-cert-auth"], "--peer-client-cert-auth needs --peer-trusted-ca-file"),
-            (&["--peer-auto-tls", "--peer-cert-allowed-cn=m"], "--peer-cert-allowed-cn needs --peer-trusted-ca-file"),
-            (&["--auto-tls", "--client-cert-allowed-hostname=m"], "--client-cert-allowed-hostname needs --trusted-ca"),
-            (&["--peer-auto-tls", "--peer-trusted-ca-file=ca"], "remove one of them"),
+            (
+                &["--peer-key-file=k"],
+                "--peer-key-file needs --peer-cert-file",
+            ),
+            (
+                &["--cert-file=c", "--key-file=k", "--client-cert-file=c"],
+                "--client-cert-file needs --client-key-file",
+            ),
+            (
+                &["--trusted-ca-file=ca"],
+                "--trusted-ca-file needs --cert-file and --key-file",
+            ),
+            (
+                &["--client-cert-file=c", "--client-key-file=k"],
+                "--client-cert-file needs --cert-file",
+            ),
+            (
+                &["--cert-file=c", "--key-file=k", "--client-cert-auth"],
+                "--client-cert-auth needs --trusted-ca-file",
+            ),
+            (
+                &["--cert-file=c", "--key-file=k", "--client-crl-file=x"],
+                "--client-crl-file needs --trusted-ca-file",
+            ),
+            (
+                &["--peer-auto-tls", "--peer-client-cert-auth"],
+                "--peer-client-cert-auth needs --peer-trusted-ca-file",
+            ),
+            (
+                &["--peer-auto-tls", "--peer-cert-allowed-cn=m"],
+                "--peer-cert-allowed-cn needs --peer-trusted-ca-file",
+            ),
+            (
+                &["--auto-tls", "--client-cert-allowed-hostname=m"],
+                "--client-cert-allowed-hostname needs --trusted-ca",
+            ),
+            (
+                &["--peer-auto-tls", "--peer-trusted-ca-file=ca"],
+                "remove one of them",
+            ),
             (
                 &[
                     "--auto-tls",
@@ -322,13 +427,31 @@ mod tests {
                 ],
                 "can't be combined",
             ),
-            (&HTTPS, "https://127.0.0.1:1 requires TLS: set --cert-file and --key-file, or --auto-tls"),
-            (&["--listen-client-http-urls=https://127.0.0.1:1"], "requires TLS"),
-            (&["--listen-metrics-urls=https://127.0.0.1:1"], "requires TLS"),
+            (
+                &HTTPS,
+                "https://127.0.0.1:1 requires TLS: set --cert-file and --key-file, or --auto-tls",
+            ),
+            (
+                &["--listen-client-http-urls=https://127.0.0.1:1"],
+                "requires TLS",
+            ),
+            (
+                &["--listen-metrics-urls=https://127.0.0.1:1"],
+                "requires TLS",
+            ),
             (&["--listen-metrics-urls=unixs:///a"], "requires TLS"),
-            (&["--listen-peer-urls=https://127.0.0.1:1"], "set --peer-cert-file and --peer-key-file"),
-            (&["--initial-advertise-peer-urls=https://127.0.0.1:1"], "requires TLS"),
-            (&["--initial-cluster=default=https://127.0.0.1:1"], "--initial-cluster: https://127.0.0.1:1 requires TLS"),
+            (
+                &["--listen-peer-urls=https://127.0.0.1:1"],
+                "set --peer-cert-file and --peer-key-file",
+            ),
+            (
+                &["--initial-advertise-peer-urls=https://127.0.0.1:1"],
+                "requires TLS",
+            ),
+            (
+                &["--initial-cluster=default=https://127.0.0.1:1"],
+                "--initial-cluster: https://127.0.0.1:1 requires TLS",
+            ),
         ] {
             let error = error(flags);
             assert!(error.to_string().contains(says), "{flags:?}: {error}");
@@ -338,12 +461,21 @@ mod tests {
 
     #[test]
     fn unencrypted_urls_are_reported() {
-        let plain =
-            ["--listen-client-urls=http://127.0.0.1:1,https://127.0.0.1:2", "--advertise-client-urls=http://a:1"];
+        let plain = [
+            "--listen-client-urls=http://127.0.0.1:1,https://127.0.0.1:2",
+            "--advertise-client-urls=http://a:1",
+        ];
         let (_, warnings) = run(&[&plain[..], &PAIR].concat(), &[]).unwrap();
-        assert!(warnings.len() == 1 && warnings[0].contains("http://127.0.0.1:1 is not encrypted"), "{warnings:?}");
-        let (_, warnings) = run(&[&plain[..], &PAIR, &["--trusted-ca-file=a"]].concat(), &[]).unwrap();
-        assert!(warnings.len() == 1 && warnings[0].contains("neither encrypted nor authenticated"), "{warnings:?}");
+        assert!(
+            warnings.len() == 1 && warnings[0].contains("http://127.0.0.1:1 is not encrypted"),
+            "{warnings:?}"
+        );
+        let (_, warnings) =
+            run(&[&plain[..], &PAIR, &["--trusted-ca-file=a"]].concat(), &[]).unwrap();
+        assert!(
+            warnings.len() == 1 && warnings[0].contains("neither encrypted nor authenticated"),
+            "{warnings:?}"
+        );
         // Metrics without TLS are common, so there is no warning.
         let (_, warnings) = with(&["--listen-metrics-urls=http://127.0.0.1:3"]);
         assert_eq!(warnings, Vec::<String>::new());
@@ -351,21 +483,44 @@ mod tests {
 
     #[test]
     fn generated_certificates_cover_the_listen_addresses() {
-        let flags = ["--auto-tls", "--self-signed-cert-validity=3", "--data-dir=/d"];
-        let listen = "--listen-client-http-urls=https://0.0.0.0:2,https://[::1]:2,https://127.0.0.1:3";
+        let flags = [
+            "--auto-tls",
+            "--self-signed-cert-validity=3",
+            "--data-dir=/d",
+        ];
+        let listen =
+            "--listen-client-http-urls=https://0.0.0.0:2,https://[::1]:2,https://127.0.0.1:3";
         let config = ok(&[&HTTPS[..], &flags, &[listen]].concat());
-        let hosts = ["127.0.0.1", "::1", "a.example"].map(str::to_owned).to_vec();
-        let made = OwnCertificate::SelfSigned { directory: "/d/fixtures/client".into(), hosts, years: 3 };
+        let hosts = ["127.0.0.1", "::1", "a.example"]
+            .map(str::to_owned)
+            .to_vec();
+        let made = OwnCertificate::SelfSigned {
+            directory: "/d/fixtures/client".into(),
+            hosts,
+            years: 3,
+        };
         assert_eq!(config.client_tls.unwrap().certificate, made);
         assert_eq!(config.peer_tls, None);
 
         let (config, warnings) = with(&["--auto-tls"]);
-        assert_eq!(config.client_tls.unwrap().certificate, OwnCertificate::Files(files("c", "k")));
-        assert!(warnings.len() == 1 && warnings[0].contains("--auto-tls has no effect"), "{warnings:?}");
+        assert_eq!(
+            config.client_tls.unwrap().certificate,
+            OwnCertificate::Files(files("c", "k"))
+        );
+        assert!(
+            warnings.len() == 1 && warnings[0].contains("--auto-tls has no effect"),
+            "{warnings:?}"
+        );
 
         for years in ["0", "1001"] {
-            let error = error(&["--peer-auto-tls", &format!("--self-signed-cert-validity={years}")]);
-            assert!(error.to_string().contains("out of range") && error.exit_code() == 2, "{error}");
+            let error = error(&[
+                "--peer-auto-tls",
+                &format!("--self-signed-cert-validity={years}"),
+            ]);
+            assert!(
+                error.to_string().contains("out of range") && error.exit_code() == 2,
+                "{error}"
+            );
         }
     }
 
@@ -373,28 +528,71 @@ mod tests {
     fn versions_and_suites() {
         let protocols = |flags: &[&str]| clients(flags).protocols;
         let all = CipherSuite::ALL.to_vec();
-        assert_eq!(protocols(&["--tls-max-version=TLS1.2"]), Protocols { tls12: all.clone(), tls13: false });
-        assert_eq!(protocols(&["--tls-min-version=TLS1.3"]), Protocols { tls12: vec![], tls13: true });
+        assert_eq!(
+            protocols(&["--tls-max-version=TLS1.2"]),
+            Protocols {
+                tls12: all.clone(),
+                tls13: false
+            }
+        );
+        assert_eq!(
+            protocols(&["--tls-min-version=TLS1.3"]),
+            Protocols {
+                tls12: vec![],
+                tls13: true
+            }
+        );
         assert_eq!(
             protocols(&["--tls-min-version=", "--tls-max-version=TLS1.3"]),
-            Protocols { tls12: all, tls13: true }
+            Protocols {
+                tls12: all,
+                tls13: true
+            }
         );
-        let (config, warnings) =
-            with(&["--cipher-suites=TLS_ECDHE_RSA_WITH_CHACHA20_POLY1305,TLS_ECDHE_RSA_WITH_AES_128_GCM_SHA256,\
-             TLS_RSA_WITH_RC4_128_SHA,TLS_AES_128_GCM_SHA256,TLS_ECDHE_RSA_WITH_CHACHA20_POLY1305_SHA256"]);
+        let (config, warnings) = with(&[
+            "--cipher-suites=TLS_ECDHE_RSA_WITH_CHACHA20_POLY1305,TLS_ECDHE_RSA_WITH_AES_128_GCM_SHA256,\
+             TLS_RSA_WITH_RC4_128_SHA,TLS_AES_128_GCM_SHA256,TLS_ECDHE_RSA_WITH_CHACHA20_POLY1305_SHA256",
+        ]);
         let tls12 = vec![CipherSuite::RsaChaCha20, CipherSuite::RsaAes128];
-        assert_eq!(config.client_tls.unwrap().protocols, Protocols { tls12, tls13: true });
-        assert!(warnings.len() == 1 && warnings[0].contains("TLS_RSA_WITH_RC4_128_SHA is too weak"), "{warnings:?}");
+        assert_eq!(
+            config.client_tls.unwrap().protocols,
+            Protocols { tls12, tls13: true }
+        );
+        assert!(
+            warnings.len() == 1 && warnings[0].contains("TLS_RSA_WITH_RC4_128_SHA is too weak"),
+            "{warnings:?}"
+        );
         let (config, warnings) = with(&["--cipher-suites=TLS_AES_128_GCM_SHA256"]);
-        assert_eq!(config.client_tls.unwrap().protocols, Protocols { tls12: vec![], tls13: true });
-        assert!(warnings.len() == 1 && warnings[0].contains("only TLS 1.3"), "{warnings:?}");
+        assert_eq!(
+            config.client_tls.unwrap().protocols,
+            Protocols {
+                tls12: vec![],
+                tls13: true
+            }
+        );
+        assert!(
+            warnings.len() == 1 && warnings[0].contains("only TLS 1.3"),
+            "{warnings:?}"
+        );
         for (flags, code) in [
             (&["--tls-min-version=TLS1.1"][..], 2),
             (&["--tls-max-version=SSL3"], 2),
             (&["--tls-min-version=TLS1.3", "--tls-max-version=TLS1.2"], 2),
-            (&["--tls-min-version=TLS1.3", "--cipher-suites=TLS_AES_128_GCM_SHA256"], 2),
+            (
+                &[
+                    "--tls-min-version=TLS1.3",
+                    "--cipher-suites=TLS_AES_128_GCM_SHA256",
+                ],
+                2,
+            ),
             (&["--cipher-suites=TLS_NO_SUCH"], 2),
-            (&["--cipher-suites=TLS_RSA_WITH_RC4_128_SHA", "--tls-max-version=TLS1.2"], 1),
+            (
+                &[
+                    "--cipher-suites=TLS_RSA_WITH_RC4_128_SHA",
+                    "--tls-max-version=TLS1.2",
+                ],
+                1,
+            ),
         ] {
             assert_eq!(error(flags).exit_code(), code, "{flags:?}");
         }

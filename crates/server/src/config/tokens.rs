@@ -16,18 +16,27 @@ const COSTS: std::ops::RangeInclusive<u64> = 4..=31;
 ///
 /// # Errors
 /// Returns an error if the kind is unknown, or if a key can't be read or used.
-pub(super) fn tokens(values: &Values, warnings: &mut Vec<String>) -> Result<TokenKind, ConfigError> {
+pub(super) fn tokens(
+    values: &Values,
+    warnings: &mut Vec<String>,
+) -> Result<TokenKind, ConfigError> {
     let text = values.text("auth-token");
     let (kind, options) = text.split_once(',').unwrap_or((text, ""));
     match kind {
         "simple" => {
             if !options.is_empty() {
-                warnings.push(format!("--auth-token: simple tokens have no options, so {options} has no effect"));
+                warnings.push(format!(
+                    "--auth-token: simple tokens have no options, so {options} has no effect"
+                ));
             }
-            Ok(TokenKind::Simple(Duration::from_secs(values.uint("auth-token-ttl").max(1))))
+            Ok(TokenKind::Simple(Duration::from_secs(
+                values.uint("auth-token-ttl").max(1),
+            )))
         }
         "jwt" => jwt(options, warnings),
-        _ => Err(usage!("--auth-token={text}: the type of token must be simple or jwt")),
+        _ => Err(usage!(
+            "--auth-token={text}: the type of token must be simple or jwt"
+        )),
     }
 }
 
@@ -43,13 +52,17 @@ pub(super) fn bcrypt_cost(values: &Values) -> Result<u32, ConfigError> {
 
 #[cfg(not(feature = "jwt"))]
 fn jwt(_: &str, _: &mut Vec<String>) -> Result<TokenKind, ConfigError> {
-    Err(usage!("--auth-token=jwt: this server was built without the feature `jwt`"))
+    Err(usage!(
+        "--auth-token=jwt: this server was built without the feature `jwt`"
+    ))
 }
 
 #[cfg(feature = "jwt")]
 fn jwt(options: &str, warnings: &mut Vec<String>) -> Result<TokenKind, ConfigError> {
     let read = |path: &str| {
-        std::fs::read(path).map(Key).map_err(|error| usage!("--auth-token=jwt: {path} can't be read: {error}"))
+        std::fs::read(path)
+            .map(Key)
+            .map_err(|error| usage!("--auth-token=jwt: {path} can't be read: {error}"))
     };
     let mut settings = JwtSettings {
         sign_method: String::new(),
@@ -73,11 +86,15 @@ fn jwt(options: &str, warnings: &mut Vec<String>) -> Result<TokenKind, ConfigErr
                 settings.ttl = stentor_proto::parse_duration(value)
                     .map_err(|error| usage!("--auth-token=jwt: ttl={value}: {error}"))?;
             }
-            _ => warnings.push(format!("--auth-token=jwt: unknown option {name} has no effect")),
+            _ => warnings.push(format!(
+                "--auth-token=jwt: unknown option {name} has no effect"
+            )),
         }
     }
     if settings.sign_method.is_empty() {
-        return Err(usage!("--auth-token=jwt: sign-method is missing, for example sign-method=RS256"));
+        return Err(usage!(
+            "--auth-token=jwt: sign-method is missing, for example sign-method=RS256"
+        ));
     }
     // Reports invalid keys before anything is started.
     Jwt::new(&settings).map_err(|error| usage!("--auth-token=jwt: {error}"))?;

@@ -16,8 +16,13 @@ const MESSAGE_OVERHEAD_BYTES: usize = 512 << 10;
 const PEER_PING_INTERVAL: Duration = Duration::from_secs(2);
 
 /// Paths of the methods whose calls are never reported as slow.
-static WAITING: LazyLock<Vec<&str>> =
-    LazyLock::new(|| METHODS.iter().filter(|method| method.waits()).map(|method| method.path).collect());
+static WAITING: LazyLock<Vec<&str>> = LazyLock::new(|| {
+    METHODS
+        .iter()
+        .filter(|method| method.waits())
+        .map(|method| method.path)
+        .collect()
+});
 
 /// Paths of the methods that keep leases alive, release locks, and check health.
 const URGENT: &[&str] = &[
@@ -36,7 +41,10 @@ const MAX_WINDOW_BYTES: usize = 1 << 20;
 impl Config {
     /// Returns the URLs of all sockets that use the certificates for clients.
     pub(crate) fn client_listeners(&self) -> impl Iterator<Item = &Url> {
-        self.listen_client_urls.iter().chain(&self.listen_client_http_urls).chain(&self.listen_metrics_urls)
+        self.listen_client_urls
+            .iter()
+            .chain(&self.listen_client_http_urls)
+            .chain(&self.listen_metrics_urls)
     }
 
     /// Removes all sockets.
@@ -56,7 +64,8 @@ impl Config {
     pub fn client_transport(&self) -> Settings {
         Settings {
             // The largest number means that there is no limit, as in etcd.
-            max_concurrent_streams: Some(self.max_concurrent_streams).filter(|max| *max != u32::MAX),
+            max_concurrent_streams: Some(self.max_concurrent_streams)
+                .filter(|max| *max != u32::MAX),
             keepalive: self.keepalive,
             max_message_bytes: self.max_message_bytes(),
             max_buffer_bytes: self.node.memory.buffer_bytes,
@@ -64,7 +73,8 @@ impl Config {
             waiting_calls: &WAITING,
             urgent_calls: URGENT,
             // Lets about 900 uploads wait, each of which may fill its window.
-            stream_window_bytes: (self.node.memory.buffer_bytes / 2048).clamp(64 << 10, MAX_WINDOW_BYTES) as u32,
+            stream_window_bytes: (self.node.memory.buffer_bytes / 2048)
+                .clamp(64 << 10, MAX_WINDOW_BYTES) as u32,
         }
     }
 
@@ -94,6 +104,12 @@ mod tests {
 
     #[test]
     fn urgent_methods_exist() {
-        assert_eq!(METHODS.iter().filter(|method| URGENT.contains(&method.path)).count(), URGENT.len());
+        assert_eq!(
+            METHODS
+                .iter()
+                .filter(|method| URGENT.contains(&method.path))
+                .count(),
+            URGENT.len()
+        );
     }
 }

@@ -33,23 +33,49 @@ struct Given {
 impl Values {
     /// Returns empty values for a server inside another program.
     pub(crate) fn embedded() -> Values {
-        Values { is_embedded: true, ..Values::default() }
+        Values {
+            is_embedded: true,
+            ..Values::default()
+        }
     }
 
     /// Sets a value, replacing an earlier one. `origin` is its source, for error messages.
-    pub(crate) fn set(&mut self, flag: &'static Flag, text: String, origin: &str) -> Result<(), ConfigError> {
+    pub(crate) fn set(
+        &mut self,
+        flag: &'static Flag,
+        text: String,
+        origin: &str,
+    ) -> Result<(), ConfigError> {
         let text = normalize(flag.kind, &text)
             .map_err(|why| usage!("{origin}: the value {text:?} of --{} {why}", flag.name))?;
-        let text = if text == "0" && ZERO_IS_DEFAULT.contains(&flag.name) { flag.default.to_owned() } else { text };
-        let is_read = self.given.get(flag.name).is_some_and(|old| old.is_read.get() && old.text == text);
-        self.given.insert(flag.name, Given { flag, text, is_read: is_read.into() });
+        let text = if text == "0" && ZERO_IS_DEFAULT.contains(&flag.name) {
+            flag.default.to_owned()
+        } else {
+            text
+        };
+        let is_read = self
+            .given
+            .get(flag.name)
+            .is_some_and(|old| old.is_read.get() && old.text == text);
+        self.given.insert(
+            flag.name,
+            Given {
+                flag,
+                text,
+                is_read: is_read.into(),
+            },
+        );
         Ok(())
     }
 
     /// Gives a flag a valid value, unless it has one.
     pub(crate) fn derive(&mut self, name: &str, text: &str) {
         if let Some(flag) = find(name) {
-            self.given.entry(flag.name).or_insert_with(|| Given { flag, text: text.to_owned(), is_read: true.into() });
+            self.given.entry(flag.name).or_insert_with(|| Given {
+                flag,
+                text: text.to_owned(),
+                is_read: true.into(),
+            });
         }
     }
 
@@ -65,7 +91,10 @@ impl Values {
 
     /// Returns the flags whose values were given but never read, apart from those that are known to be ignored.
     pub(crate) fn unread(&self) -> impl Iterator<Item = &'static str> {
-        let unread = self.given.values().filter(|given| !given.is_read.get() && given.flag.effect != Effect::Ignored);
+        let unread = self
+            .given
+            .values()
+            .filter(|given| !given.is_read.get() && given.flag.effect != Effect::Ignored);
         unread.map(|given| given.flag.name)
     }
 
@@ -123,7 +152,9 @@ impl Values {
     /// Returns the valid entries of `--initial-cluster`. The others are reported where the flag itself is read.
     pub(super) fn members(&self) -> Vec<(String, Url)> {
         let entries = list(self.text("initial-cluster")).filter_map(|item| item.split_once('='));
-        entries.filter_map(|(name, url)| Some((name.to_owned(), Url::parse_peer(url).ok()?))).collect()
+        entries
+            .filter_map(|(name, url)| Some((name.to_owned(), Url::parse_peer(url).ok()?)))
+            .collect()
     }
 
     /// Returns whether a flag has a value that is not empty.
@@ -133,31 +164,58 @@ impl Values {
 
     /// Returns the path that a flag contains, if any.
     pub(crate) fn path(&self, name: &str) -> Option<PathBuf> {
-        Some(self.text(name)).filter(|text| !text.is_empty()).map(PathBuf::from)
+        Some(self.text(name))
+            .filter(|text| !text.is_empty())
+            .map(PathBuf::from)
     }
 
     /// Parses one of a fixed set of words. An empty value selects the default.
-    pub(super) fn choice<T: Copy>(&self, name: &str, words: &[(&str, T)]) -> Result<T, ConfigError> {
-        let text = if self.has(name) { self.text(name) } else { default(name) };
-        words.iter().find(|(word, _)| *word == text).map(|(_, value)| *value).ok_or_else(|| {
-            let known: Vec<_> = words.iter().map(|(word, _)| *word).collect();
-            usage!("--{name}: {text:?} is not one of {}", known.join(", "))
-        })
+    pub(super) fn choice<T: Copy>(
+        &self,
+        name: &str,
+        words: &[(&str, T)],
+    ) -> Result<T, ConfigError> {
+        let text = if self.has(name) {
+            self.text(name)
+        } else {
+            default(name)
+        };
+        words
+            .iter()
+            .find(|(word, _)| *word == text)
+            .map(|(_, value)| *value)
+            .ok_or_else(|| {
+                let known: Vec<_> = words.iter().map(|(word, _)| *word).collect();
+                usage!("--{name}: {text:?} is not one of {}", known.join(", "))
+            })
     }
 
-    fn urls_by(&self, name: &str, parse: fn(&str) -> Result<Url, UrlError>) -> Result<Vec<Url>, ConfigError> {
-        list(self.text(name)).map(|text| parse(text).map_err(|why| usage!("--{name}: {text} {why}"))).collect()
+    fn urls_by(
+        &self,
+        name: &str,
+        parse: fn(&str) -> Result<Url, UrlError>,
+    ) -> Result<Vec<Url>, ConfigError> {
+        list(self.text(name))
+            .map(|text| parse(text).map_err(|why| usage!("--{name}: {text} {why}")))
+            .collect()
     }
 }
 
 /// Returns the items of a comma-separated list, without empty ones.
 pub(crate) fn list(text: &str) -> impl Iterator<Item = &str> {
-    text.split(',').map(str::trim).filter(|item| !item.is_empty())
+    text.split(',')
+        .map(str::trim)
+        .filter(|item| !item.is_empty())
 }
 
 /// Returns whether a URL stands for all addresses of the machine, so that nobody can connect to it.
 pub(super) fn is_everywhere(url: &Url) -> bool {
-    url.socket().is_none() && (url.host().is_empty() || url.host().parse().is_ok_and(|ip: IpAddr| ip.is_unspecified()))
+    url.socket().is_none()
+        && (url.host().is_empty()
+            || url
+                .host()
+                .parse()
+                .is_ok_and(|ip: IpAddr| ip.is_unspecified()))
 }
 
 /// Parses a boolean in any form that etcd accepts on its command line or in files.
@@ -173,8 +231,12 @@ pub(crate) fn parse_bool(text: &str) -> Option<bool> {
 fn normalize(kind: Kind, text: &str) -> Result<String, &'static str> {
     const SIZE: &str = "is not a size such as 1048576, 512MB or 8GiB";
     let unchanged = |is_valid: bool| is_valid.then(|| text.to_owned());
-    let signed = parse_integer(text).and_then(|number| i64::try_from(number).ok()).map(|number| number.to_string());
-    let unsigned = parse_integer(text).and_then(|number| u64::try_from(number).ok()).map(|number| number.to_string());
+    let signed = parse_integer(text)
+        .and_then(|number| i64::try_from(number).ok())
+        .map(|number| number.to_string());
+    let unsigned = parse_integer(text)
+        .and_then(|number| u64::try_from(number).ok())
+        .map(|number| number.to_string());
     let size = parse_size(text).ok().map(|bytes| bytes.to_string());
     let whole = |unit: Duration| {
         let nanos = stentor_proto::parse_duration(text).ok()?.as_nanos();
@@ -186,15 +248,14 @@ fn normalize(kind: Kind, text: &str) -> Result<String, &'static str> {
         Kind::Int => signed.ok_or("is not an integer"),
         Kind::Uint => unsigned.ok_or("is not a non-negative integer"),
         Kind::Float => unchanged(text.parse().is_ok_and(f64::is_finite)).ok_or("is not a number"),
-        Kind::Duration => {
-            unchanged(parse_duration(text).is_some()).ok_or("is not a duration such as 100ms, 1m30s or 7d")
-        }
+        Kind::Duration => unchanged(parse_duration(text).is_some())
+            .ok_or("is not a duration such as 100ms, 1m30s or 7d"),
         Kind::Millis => unsigned
             .or(whole(Duration::from_millis(1)))
             .ok_or("is not a whole number of milliseconds, such as 100, 100ms or 1s"),
-        Kind::Seconds => {
-            unsigned.or(whole(Duration::from_secs(1))).ok_or("is not a whole number of seconds, such as 300 or 5m")
-        }
+        Kind::Seconds => unsigned
+            .or(whole(Duration::from_secs(1)))
+            .ok_or("is not a whole number of seconds, such as 300 or 5m"),
         Kind::Size => unsigned.or(size).ok_or(SIZE),
         Kind::Limit => signed.or(size).ok_or(SIZE),
         // URLs are validated only where they are used, since ignored flags may contain URLs of any form.
@@ -227,7 +288,12 @@ mod tests {
     #[test]
     fn every_default_parses_as_its_type() {
         for flag in flags::all() {
-            assert_eq!(normalize(flag.kind, flag.default).as_deref(), Ok(flag.default), "--{}", flag.name);
+            assert_eq!(
+                normalize(flag.kind, flag.default).as_deref(),
+                Ok(flag.default),
+                "--{}",
+                flag.name
+            );
             if flag.kind == Kind::Urls {
                 Values::default().urls(flag.name).unwrap();
             }
@@ -238,7 +304,11 @@ mod tests {
     fn every_size_and_time_takes_a_unit() {
         for flag in flags::all().filter(|flag| matches!(flag.kind, Kind::Int | Kind::Uint)) {
             let words = ["bytes", "size", "time", "timeout", "interval", "ttl"];
-            assert!(!flag.name.split('-').any(|word| words.contains(&word)), "--{}", flag.name);
+            assert!(
+                !flag.name.split('-').any(|word| words.contains(&word)),
+                "--{}",
+                flag.name
+            );
         }
     }
 
@@ -254,6 +324,14 @@ mod tests {
     #[test]
     fn negative_durations_are_zero() {
         let parsed = ["-1s", "1m30s", "-x", "5"].map(parse_duration);
-        assert_eq!(parsed, [Some(Duration::ZERO), Some(Duration::from_secs(90)), None, None]);
+        assert_eq!(
+            parsed,
+            [
+                Some(Duration::ZERO),
+                Some(Duration::from_secs(90)),
+                None,
+                None
+            ]
+        );
     }
 }

@@ -35,23 +35,35 @@ const UNFINISHED: &str = "repair-unfinished";
 /// Returns the folders of earlier repairs, oldest first.
 pub(super) fn earlier(path: &Path) -> io::Result<Vec<PathBuf>> {
     let is_earlier = |name: &String| name.starts_with(PREFIX) && name != MOVING;
-    Ok(names(path)?.into_iter().filter(is_earlier).map(|name| path.join(name)).collect())
+    Ok(names(path)?
+        .into_iter()
+        .filter(is_earlier)
+        .map(|name| path.join(name))
+        .collect())
 }
 
 /// Returns the folders with writes that the cluster has lost, oldest first.
 pub(crate) fn lost_writes(path: &Path) -> io::Result<Vec<PathBuf>> {
-    Ok(names(path)?.into_iter().filter(|name| name.starts_with(LOST_WRITES)).map(|name| path.join(name)).collect())
+    Ok(names(path)?
+        .into_iter()
+        .filter(|name| name.starts_with(LOST_WRITES))
+        .map(|name| path.join(name))
+        .collect())
 }
 
 /// Returns the names of the stores and the archive, and of the log's end marker.
 fn parts(path: &Path) -> io::Result<Vec<String>> {
-    let is_part = |name: &String| stores::is_part(name) || name == history::HISTORY || name == log::END_MARKER;
+    let is_part = |name: &String| {
+        stores::is_part(name) || name == history::HISTORY || name == log::END_MARKER
+    };
     Ok(names(path)?.into_iter().filter(is_part).collect())
 }
 
 /// Returns whether a store or the archive is still open, in any process.
 pub(super) fn is_any_open(path: &Path) -> io::Result<bool> {
-    Ok(parts(path)?.iter().any(|name| stores::is_open(&path.join(name))))
+    Ok(parts(path)?
+        .iter()
+        .any(|name| stores::is_open(&path.join(name))))
 }
 
 /// Moves the data of a member aside, and replaces its file `identity` by `next`. Other files, such as certificates,
@@ -72,14 +84,22 @@ pub(super) fn set_aside(path: &Path, log: &Path, next: &MemberFile) -> io::Resul
         unless_missing(fs::rename(path.join(MEMBER_FILE), moving.join(MEMBER_FILE)))?;
     }
     // If the move is interrupted, the next start finds the peers here, and doesn't use the remaining files.
-    MemberFile { damage: Some("a repair was interrupted".to_owned()), ..next.clone() }.write(path)?;
+    MemberFile {
+        damage: Some("a repair was interrupted".to_owned()),
+        ..next.clone()
+    }
+    .write(path)?;
     move_all(&parts, path, &moving)?;
     match move_all(&log_files, log, &moving.join("log")) {
-        Err(error) if error.kind() == ErrorKind::CrossesDevices => move_all(&log_files, log, &moving_log)?,
+        Err(error) if error.kind() == ErrorKind::CrossesDevices => {
+            move_all(&log_files, log, &moving_log)?
+        }
         moved => moved?,
     }
     let name = match MemberFile::read(&moving)? {
-        Found::Valid(file) if file.damage.as_deref() == Some(LOST_WRITES_NOTE) => new_name(LOST_WRITES),
+        Found::Valid(file) if file.damage.as_deref() == Some(LOST_WRITES_NOTE) => {
+            new_name(LOST_WRITES)
+        }
         _ => new_name(PREFIX),
     };
     // The folder in the data directory is renamed last, since only that one makes the next repair continue.
@@ -110,18 +130,32 @@ pub(super) fn mark_unfinished(path: &Path, folder: Option<&Path>) -> io::Result<
     for marked in unfinished(path)? {
         fs::remove_file(marked.join(UNFINISHED))?;
     }
-    folder.map_or(Ok(()), |folder| stentor_proto::durable::replace(&folder.join(UNFINISHED), &[], 0o600))
+    folder.map_or(Ok(()), |folder| {
+        stentor_proto::durable::replace(&folder.join(UNFINISHED), &[], 0o600)
+    })
 }
 
 fn unfinished(path: &Path) -> io::Result<Vec<PathBuf>> {
-    Ok(earlier(path)?.into_iter().chain(lost_writes(path)?).filter(|folder| folder.join(UNFINISHED).exists()).collect())
+    Ok(earlier(path)?
+        .into_iter()
+        .chain(lost_writes(path)?)
+        .filter(|folder| folder.join(UNFINISHED).exists())
+        .collect())
 }
 
 /// Deletes the stores in the folder of the unfinished repair, unless they are known to differ from the cluster's. The
 /// folder and its log stay.
 pub(super) fn delete_last_stores(path: &Path) -> io::Result<()> {
-    let Some(folder) = unfinished(path)?.pop() else { return Ok(()) };
-    let has_damage_note = matches!(MemberFile::read(&folder)?, Found::Valid(MemberFile { damage: Some(_), .. }));
+    let Some(folder) = unfinished(path)?.pop() else {
+        return Ok(());
+    };
+    let has_damage_note = matches!(
+        MemberFile::read(&folder)?,
+        Found::Valid(MemberFile {
+            damage: Some(_),
+            ..
+        })
+    );
     if has_damage_note || lost_writes(path)?.contains(&folder) {
         tracing::warn!(folder = %folder.display(), "this folder is kept: to make room, move it to another disk");
         return Ok(());
@@ -134,7 +168,10 @@ pub(super) fn delete_last_stores(path: &Path) -> io::Result<()> {
 }
 
 fn new_name(prefix: &str) -> String {
-    format!("{prefix}{}", jiff::Timestamp::now().strftime("%Y-%m-%dT%H-%M-%S%.3fZ"))
+    format!(
+        "{prefix}{}",
+        jiff::Timestamp::now().strftime("%Y-%m-%dT%H-%M-%S%.3fZ")
+    )
 }
 
 fn move_all(names: &[String], from: &Path, to: &Path) -> io::Result<()> {
@@ -164,8 +201,12 @@ mod tests {
         for directory in ["store", "store.received.1", "history", "fixtures"] {
             fs::create_dir(path.join(directory)).unwrap();
         }
-        for file in [path.join(MEMBER_FILE), path.join("store.present"), path.join(log::END_MARKER), log.join(SEGMENT)]
-        {
+        for file in [
+            path.join(MEMBER_FILE),
+            path.join("store.present"),
+            path.join(log::END_MARKER),
+            log.join(SEGMENT),
+        ] {
             fs::write(file, "old").unwrap();
         }
         fs::write(log.join("audit.log"), "").unwrap();
@@ -173,7 +214,15 @@ mod tests {
 
     #[test]
     fn an_interrupted_move_is_continued() {
-        let moved = ["history", MEMBER_FILE, "log", log::END_MARKER, "store", "store.present", "store.received.1"];
+        let moved = [
+            "history",
+            MEMBER_FILE,
+            "log",
+            log::END_MARKER,
+            "store",
+            "store.present",
+            "store.received.1",
+        ];
         for done in 0..=4 {
             let folder = tempfile::tempdir().unwrap();
             let path = &folder.path().join("data");
@@ -181,17 +230,25 @@ mod tests {
             fs::create_dir(path).unwrap();
             fill(path, log);
             fs::create_dir(path.join(MOVING)).unwrap();
-            for name in [MEMBER_FILE, "history", log::END_MARKER, "store"].into_iter().take(done) {
+            for name in [MEMBER_FILE, "history", log::END_MARKER, "store"]
+                .into_iter()
+                .take(done)
+            {
                 fs::rename(path.join(name), path.join(MOVING).join(name)).unwrap();
             }
             assert!(Contents::of(path, log).unwrap().fault().is_some());
 
-            let aside = set_aside(path, log, &MemberFile::default()).unwrap().unwrap();
+            let aside = set_aside(path, log, &MemberFile::default())
+                .unwrap()
+                .unwrap();
             assert_eq!(earlier(path).unwrap(), std::slice::from_ref(&aside));
             assert_eq!(names(&aside).unwrap(), moved);
             assert_eq!(fs::read(aside.join(MEMBER_FILE)).unwrap(), b"old");
             assert_eq!(names(&aside.join("log")).unwrap(), [SEGMENT]);
-            assert!(path.join("fixtures").is_dir() && names(log).unwrap() == ["audit.log"], "other files stay");
+            assert!(
+                path.join("fixtures").is_dir() && names(log).unwrap() == ["audit.log"],
+                "other files stay"
+            );
             assert!(Contents::of(path, log).unwrap().is_new());
         }
     }
@@ -204,10 +261,20 @@ mod tests {
             let older = path.join("damaged.1999/store");
             fs::create_dir_all(&older).unwrap();
             fill(path, &path.join("log"));
-            MemberFile { damage: damage.map(str::to_owned), ..MemberFile::default() }.write(path).unwrap();
-            let aside = set_aside(path, &path.join("log"), &MemberFile::default()).unwrap().unwrap();
+            MemberFile {
+                damage: damage.map(str::to_owned),
+                ..MemberFile::default()
+            }
+            .write(path)
+            .unwrap();
+            let aside = set_aside(path, &path.join("log"), &MemberFile::default())
+                .unwrap()
+                .unwrap();
             delete_last_stores(path).unwrap();
-            assert!(aside.join("store").exists(), "it may be the folder of a salvage");
+            assert!(
+                aside.join("store").exists(),
+                "it may be the folder of a salvage"
+            );
             mark_unfinished(path, older.parent()).unwrap();
             mark_unfinished(path, Some(&aside)).unwrap();
             delete_last_stores(path).unwrap();
@@ -221,6 +288,9 @@ mod tests {
         let folder = tempfile::tempdir().unwrap();
         let path = folder.path();
         assert_eq!(set_aside(path, path, &MemberFile::default()).unwrap(), None);
-        assert_eq!(MemberFile::read(path).unwrap(), Found::Valid(MemberFile::default()));
+        assert_eq!(
+            MemberFile::read(path).unwrap(),
+            Found::Valid(MemberFile::default())
+        );
     }
 }

@@ -13,7 +13,9 @@ use stentor_node::{Memory, Storage};
 use stentor_proto::durable;
 
 use super::files::{create_private, unless_missing};
-use super::{Contents, DataDirError, Fault, IfMissing, LOG, aside, history, keep_etcd_out, lock, stores};
+use super::{
+    Contents, DataDirError, Fault, IfMissing, LOG, aside, history, keep_etcd_out, lock, stores,
+};
 use crate::os::fd_limit::DescriptorShare;
 use crate::os::permissions;
 
@@ -40,25 +42,37 @@ impl Cache {
             contents => contents?,
         };
         if contents.awaits_restore() {
-            Err(DataDirError::RestoreIntoJournal { path: path.to_path_buf() })
+            Err(DataDirError::RestoreIntoJournal {
+                path: path.to_path_buf(),
+            })
         } else if contents.is_new() {
             Ok(())
         } else {
-            Err(DataDirError::OfRaft { path: path.to_path_buf() })
+            Err(DataDirError::OfRaft {
+                path: path.to_path_buf(),
+            })
         }
     }
 
     /// Locks the directory, and creates it if it is missing.
     pub(crate) fn lock(path: &Path) -> Result<Cache, DataDirError> {
         Cache::check(path)?;
-        let lock = lock(path).map_err(|cause| DataDirError::io(path, cause).or_wrong_owner(&[path]))?;
+        let lock =
+            lock(path).map_err(|cause| DataDirError::io(path, cause).or_wrong_owner(&[path]))?;
         keep_etcd_out(path)?;
         permissions::protect(path, |name| name == CACHE);
-        Ok(Cache { path: path.to_path_buf(), _lock: lock })
+        Ok(Cache {
+            path: path.to_path_buf(),
+            _lock: lock,
+        })
     }
 
     /// Opens the store, and creates it if there is none.
-    pub(crate) fn open(&self, memory: Memory, descriptors: DescriptorShare) -> Result<Storage, DataDirError> {
+    pub(crate) fn open(
+        &self,
+        memory: Memory,
+        descriptors: DescriptorShare,
+    ) -> Result<Storage, DataDirError> {
         let cache = self.path.join(CACHE);
         let failed = |cause| self.failed(cause);
         create_private(&cache).map_err(failed)?;
@@ -69,10 +83,13 @@ impl Cache {
         // log: frequent flushes would each leave a table.
         let mut options = stores::options(memory, descriptors);
         options.write_ahead_log = true;
-        let (engine, received) = stores::open(&cache, IfMissing::Create, options).map_err(|error| match error {
-            EngineError::NeedsLog(_) => Fault::Noted("the cache has an earlier format".to_owned()).into(),
-            error => DataDirError::from(error).or_wrong_owner(&[&cache]),
-        })?;
+        let (engine, received) =
+            stores::open(&cache, IfMissing::Create, options).map_err(|error| match error {
+                EngineError::NeedsLog(_) => {
+                    Fault::Noted("the cache has an earlier format".to_owned()).into()
+                }
+                error => DataDirError::from(error).or_wrong_owner(&[&cache]),
+            })?;
         Ok(Storage {
             engine,
             // The log is in the database.
@@ -89,8 +106,12 @@ impl Cache {
 
     /// Makes later attempts to open this cache fail.
     pub(crate) fn note_damage(&self, damage: &dyn std::error::Error) -> Result<(), DataDirError> {
-        durable::replace(&self.path.join(CACHE).join(DAMAGE), damage.to_string().as_bytes(), 0o666)
-            .map_err(|cause| self.failed(cause))
+        durable::replace(
+            &self.path.join(CACHE).join(DAMAGE),
+            damage.to_string().as_bytes(),
+            0o666,
+        )
+        .map_err(|cause| self.failed(cause))
     }
 
     /// Moves a damaged cache aside, which must be closed. It can't be compared with the journal, so it may have writes
@@ -98,9 +119,13 @@ impl Cache {
     pub(crate) fn set_aside(&self) -> Result<(), DataDirError> {
         let failed = |cause| self.failed(cause);
         if aside::earlier(&self.path).map_err(failed)?.len() >= MAX_DAMAGED {
-            return Err(DataDirError::DamagedTooOften { path: self.path.clone() });
+            return Err(DataDirError::DamagedTooOften {
+                path: self.path.clone(),
+            });
         }
-        aside::set_stores_aside(&self.path, &[self.path.join(CACHE)]).map(drop).map_err(failed)
+        aside::set_stores_aside(&self.path, &[self.path.join(CACHE)])
+            .map(drop)
+            .map_err(failed)
     }
 
     fn failed(&self, cause: io::Error) -> DataDirError {
@@ -121,18 +146,33 @@ mod tests {
             DataDir::lock(path, &path.join(LOG))
                 .and_then(|directory| directory.open(false, Memory::of(0), DescriptorShare::All))
         };
-        Cache::lock(cache.path()).unwrap().open(Memory::of(0), DescriptorShare::All).unwrap();
+        Cache::lock(cache.path())
+            .unwrap()
+            .open(Memory::of(0), DescriptorShare::All)
+            .unwrap();
         for_raft(raft.path()).unwrap();
         let before = [&cache, &raft].map(|folder| files::names(folder.path()).unwrap());
 
-        assert!(matches!(for_raft(cache.path()), Err(DataDirError::OfJournal { .. })));
-        assert!(matches!(Cache::lock(raft.path()), Err(DataDirError::OfRaft { .. })));
-        assert_eq!([&cache, &raft].map(|folder| files::names(folder.path()).unwrap()), before);
+        assert!(matches!(
+            for_raft(cache.path()),
+            Err(DataDirError::OfJournal { .. })
+        ));
+        assert!(matches!(
+            Cache::lock(raft.path()),
+            Err(DataDirError::OfRaft { .. })
+        ));
+        assert_eq!(
+            [&cache, &raft].map(|folder| files::names(folder.path()).unwrap()),
+            before
+        );
     }
 
     #[test]
     fn a_relay_or_a_restore_is_no_cache() {
-        for (name, says) in [(crate::config::relay::COPY, "relay"), (SNAPSHOT, "stentor journal restore")] {
+        for (name, says) in [
+            (crate::config::relay::COPY, "relay"),
+            (SNAPSHOT, "stentor journal restore"),
+        ] {
             let folder = tempfile::tempdir().unwrap();
             fs::write(folder.path().join(name), "").unwrap();
             let refused = Cache::lock(folder.path()).err().unwrap().to_string();
@@ -144,17 +184,36 @@ mod tests {
     fn a_damaged_cache_is_kept_but_not_opened_again() {
         let folder = tempfile::tempdir().unwrap();
         let cache = Cache::lock(folder.path()).unwrap();
-        assert!(matches!(Cache::lock(folder.path()), Err(DataDirError::InUse { .. })));
+        assert!(matches!(
+            Cache::lock(folder.path()),
+            Err(DataDirError::InUse { .. })
+        ));
         let storage = cache.open(Memory::of(0), DescriptorShare::All).unwrap();
         assert!(cache.is_open().unwrap());
         drop(storage);
         cache.note_damage(&Fault::StoreEmpty).unwrap();
-        assert!(cache.open(Memory::of(0), DescriptorShare::All).err().unwrap().is_damage());
+        assert!(
+            cache
+                .open(Memory::of(0), DescriptorShare::All)
+                .err()
+                .unwrap()
+                .is_damage()
+        );
         cache.set_aside().unwrap();
         cache.open(Memory::of(0), DescriptorShare::All).unwrap();
-        assert!(aside::earlier(folder.path()).unwrap()[0].join(CACHE).join(DAMAGE).exists());
+        assert!(
+            aside::earlier(folder.path()).unwrap()[0]
+                .join(CACHE)
+                .join(DAMAGE)
+                .exists()
+        );
 
-        (1..MAX_DAMAGED).for_each(|number| fs::create_dir(folder.path().join(format!("damaged.{number}"))).unwrap());
-        assert!(matches!(cache.set_aside(), Err(DataDirError::DamagedTooOften { .. })));
+        (1..MAX_DAMAGED).for_each(|number| {
+            fs::create_dir(folder.path().join(format!("damaged.{number}"))).unwrap()
+        });
+        assert!(matches!(
+            cache.set_aside(),
+            Err(DataDirError::DamagedTooOften { .. })
+        ));
     }
 }

@@ -31,7 +31,9 @@ impl Contents {
     /// Fails if a directory can't be read, if etcd or a newer version has written to it, or if it is a bare store,
     /// the cache of a journal, or the directory of a relay.
     pub(crate) fn of(path: &Path, log: &Path) -> Result<Contents, DataDirError> {
-        let unreadable = |directory| move |cause| DataDirError::io(directory, cause).or_wrong_owner(&[path, log]);
+        let unreadable = |directory| {
+            move |cause| DataDirError::io(directory, cause).or_wrong_owner(&[path, log])
+        };
         let names = files::names(path).map_err(unreadable(path))?;
         let log_names = files::names(log).map_err(unreadable(log))?;
         let has = |wanted: &str| names.iter().any(|name| name == wanted);
@@ -43,24 +45,32 @@ impl Contents {
             is_half_moved: has(aside::MOVING),
         };
         let is_of_member = contents.is_of_member() || contents.has_log;
-        let has_only = |kind: &str| !is_of_member && names.iter().any(|name| name.starts_with(kind));
+        let has_only =
+            |kind: &str| !is_of_member && names.iter().any(|name| name.starts_with(kind));
         let is_of_etcd = placeholder::is_of_etcd(path).map_err(unreadable(path))?;
         let path = path.to_path_buf();
         match contents.member {
             _ if is_of_etcd && contents.holds_keys() => Err(DataDirError::UsedByEtcd { path }),
             _ if is_of_etcd => Err(DataDirError::OfEtcd { path }),
-            Found::Newer(found) => Err(DataDirError::TooNew { path, found, supported: FORMAT }),
+            Found::Newer(found) => Err(DataDirError::TooNew {
+                path,
+                found,
+                supported: FORMAT,
+            }),
             _ if has_only(CACHE) => Err(DataDirError::OfJournal { path }),
             _ if has_only(COPY) => Err(DataDirError::OfRelay { path }),
             // `stentor-watch` would refuse its directory once the files of a member are in it.
-            _ if contents.is_new() && has("FORMAT") && has("CURRENT") => Err(DataDirError::OfStore { path }),
+            _ if contents.is_new() && has("FORMAT") && has("CURRENT") => {
+                Err(DataDirError::OfStore { path })
+            }
             _ => Ok(contents),
         }
     }
 
     /// Returns whether nothing of a member exists. Only then may a cluster be created or joined.
     pub(crate) fn is_new(&self) -> bool {
-        let is_unnamed = self.member == Found::Missing || self.member == Found::Valid(MemberFile::default());
+        let is_unnamed =
+            self.member == Found::Missing || self.member == Found::Valid(MemberFile::default());
         is_unnamed && self.is_empty()
     }
 
@@ -94,13 +104,19 @@ impl Contents {
 
     /// Returns whether a start has got so far that there must be a complete store.
     pub(super) fn needs_store(&self) -> bool {
-        self.has_log || self.ownership().is_some_and(|member| member.log_id.is_some())
+        self.has_log
+            || self
+                .ownership()
+                .is_some_and(|member| member.log_id.is_some())
     }
 
     /// Returns the damage that shows without opening the store or the log.
     pub(super) fn fault(&self) -> Option<Fault> {
         match &self.member {
-            Found::Valid(MemberFile { damage: Some(damage), .. }) => Some(Fault::Noted(damage.clone())),
+            Found::Valid(MemberFile {
+                damage: Some(damage),
+                ..
+            }) => Some(Fault::Noted(damage.clone())),
             Found::Invalid => Some(Fault::MemberFile),
             _ if self.is_half_moved => Some(Fault::RepairInterrupted),
             _ if self.needs_store() && !self.has_store => Some(Fault::StoreMissing),

@@ -38,7 +38,10 @@ impl CopyDir {
     pub(crate) fn lock(path: &Path, prefix: &str) -> Result<CopyDir, DataDirError> {
         CopyDir::check(path)?;
         let failed = |cause| DataDirError::io(path, cause).or_wrong_owner(&[path]);
-        let directory = CopyDir { path: path.to_path_buf(), _lock: lock(path).map_err(failed)? };
+        let directory = CopyDir {
+            path: path.to_path_buf(),
+            _lock: lock(path).map_err(failed)?,
+        };
         keep_etcd_out(path)?;
         permissions::protect(path, |name| name.starts_with(COPY) || holds_data(name));
         files::remove_all(&path.join(REMOVED)).map_err(failed)?;

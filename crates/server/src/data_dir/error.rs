@@ -78,7 +78,11 @@ pub(crate) enum DataDirError {
     #[error(
         "{path} has format {found}, but this version supports only format {supported}: use the version that wrote it"
     )]
-    TooNew { path: PathBuf, found: u32, supported: u32 },
+    TooNew {
+        path: PathBuf,
+        found: u32,
+        supported: u32,
+    },
     /// The directory contains both the data of a member and a snapshot to restore.
     #[error(
         "{path} contains both the data of a member and a snapshot to restore: move {SNAPSHOT} away to continue with the \
@@ -104,7 +108,9 @@ pub(crate) enum DataDirError {
     #[error("can't use the snapshot in {path}: {cause}")]
     Restored { path: PathBuf, cause: RestoredError },
     /// The directory of a relay belongs to a normal member.
-    #[error("--data-dir contains the data of a cluster member, which is no copy: choose another directory")]
+    #[error(
+        "--data-dir contains the data of a cluster member, which is no copy: choose another directory"
+    )]
     OfMember,
     /// A member was started on the directory of a relay.
     #[error(
@@ -130,7 +136,9 @@ pub(crate) enum Fault {
     Noted(String),
     #[error("the file `identity` is damaged")]
     MemberFile,
-    #[error("the store is missing, although --data-dir or --wal-dir contains other files of a member")]
+    #[error(
+        "the store is missing, although --data-dir or --wal-dir contains other files of a member"
+    )]
     StoreMissing,
     #[error("the store is empty, although the file `identity` names a member that has run here")]
     StoreEmpty,
@@ -145,7 +153,9 @@ impl DataDirError {
         let path = path.to_path_buf();
         // Only locks give these kinds without a code of the operating system.
         match cause.kind() {
-            io::ErrorKind::ResourceBusy | io::ErrorKind::WouldBlock if cause.raw_os_error().is_none() => {
+            io::ErrorKind::ResourceBusy | io::ErrorKind::WouldBlock
+                if cause.raw_os_error().is_none() =>
+            {
                 DataDirError::InUse { path }
             }
             _ => DataDirError::Directory { path, cause },
@@ -156,7 +166,11 @@ impl DataDirError {
     pub(super) fn or_wrong_owner(self, directories: &[&Path]) -> DataDirError {
         // RocksDB reports errors as text.
         let is_denied = self.to_string().contains("Permission denied");
-        let owner = if is_denied { WrongOwner::find(directories) } else { None };
+        let owner = if is_denied {
+            WrongOwner::find(directories)
+        } else {
+            None
+        };
         owner.map_or(self, DataDirError::WrongOwner)
     }
 

@@ -34,7 +34,9 @@ pub(super) struct HistoryDir {
 
 impl HistoryDir {
     pub(super) fn of(data_dir: &Path) -> HistoryDir {
-        HistoryDir { data_dir: data_dir.to_path_buf() }
+        HistoryDir {
+            data_dir: data_dir.to_path_buf(),
+        }
     }
 }
 
@@ -42,9 +44,16 @@ impl ArchiveDisk for HistoryDir {
     fn open(&self) -> Result<Arc<dyn Engine>, EngineError> {
         files::remove_all(&self.data_dir.join(REMOVED)).map_err(failed)?;
         // The archive is rarely read, and its file descriptors come from the reserve.
-        let options =
-            Options { block_cache_bytes: 2 << 20, memtable_bytes: 8 << 20, max_open_tables: 32, ..Options::replayed() };
-        Ok(Arc::new(RocksDbEngine::open(self.data_dir.join(HISTORY), &options)?))
+        let options = Options {
+            block_cache_bytes: 2 << 20,
+            memtable_bytes: 8 << 20,
+            max_open_tables: 32,
+            ..Options::replayed()
+        };
+        Ok(Arc::new(RocksDbEngine::open(
+            self.data_dir.join(HISTORY),
+            &options,
+        )?))
     }
 
     fn exists(&self) -> bool {
@@ -54,25 +63,42 @@ impl ArchiveDisk for HistoryDir {
 
     fn set_aside(&self) -> Result<(), EngineError> {
         let directory = self.data_dir.join(SET_ASIDE);
-        let failed = |error| EngineError::from_io(&format!("move {HISTORY} to {}", directory.display()), &error);
+        let failed = |error| {
+            EngineError::from_io(
+                &format!("move {HISTORY} to {}", directory.display()),
+                &error,
+            )
+        };
         fs::create_dir_all(&directory).map_err(failed)?;
         let mut number = 1_u64;
-        while directory.join(number.to_string()).try_exists().map_err(failed)? {
+        while directory
+            .join(number.to_string())
+            .try_exists()
+            .map_err(failed)?
+        {
             number += 1;
         }
-        fs::rename(self.data_dir.join(HISTORY), directory.join(number.to_string())).map_err(failed)
+        fs::rename(
+            self.data_dir.join(HISTORY),
+            directory.join(number.to_string()),
+        )
+        .map_err(failed)
     }
 
     fn remove_set_aside(&self) -> Result<(), EngineError> {
         let path = self.data_dir.join(SET_ASIDE);
-        if files::unless_missing(fs::remove_dir_all(&path)).map_err(failed)?.is_some() {
+        if files::unless_missing(fs::remove_dir_all(&path))
+            .map_err(failed)?
+            .is_some()
+        {
             info!(path = %path.display(), "removed the compacted history that was set aside");
         }
         Ok(())
     }
 
     fn remove(&self) -> Result<(), EngineError> {
-        files::remove_atomically(&self.data_dir.join(HISTORY), &self.data_dir.join(REMOVED)).map_err(failed)
+        files::remove_atomically(&self.data_dir.join(HISTORY), &self.data_dir.join(REMOVED))
+            .map_err(failed)
     }
 
     fn space(&self) -> Space {
@@ -104,7 +130,14 @@ mod tests {
     const HOUR: Duration = Duration::from_secs(3_600);
 
     fn open(store: &Store, directory: &Path) -> Result<Archive, EngineError> {
-        Archive::new(store, Arc::new(HistoryDir::of(directory)), Retention { age: HOUR, quota_bytes: u64::MAX })
+        Archive::new(
+            store,
+            Arc::new(HistoryDir::of(directory)),
+            Retention {
+                age: HOUR,
+                quota_bytes: u64::MAX,
+            },
+        )
     }
 
     fn settle(archive: &Archive, store: &Store, now: Duration) {
@@ -113,11 +146,21 @@ mod tests {
 
     /// Returns a store whose closed archive contains the secret.
     fn with_secret(directory: &Path) -> Store {
-        let store = Store::open(MemoryEngine::open(&Disk::new()).unwrap(), Default::default()).unwrap();
+        let store = Store::open(
+            MemoryEngine::open(&Disk::new()).unwrap(),
+            Default::default(),
+        )
+        .unwrap();
         let archive = open(&store, directory).unwrap();
         settle(&archive, &store, Duration::ZERO);
         for value in [SECRET, b"replaced", b"again"] {
-            store.put(PutRequest { key: "k".into(), value: value.into(), ..Default::default() }).unwrap();
+            store
+                .put(PutRequest {
+                    key: "k".into(),
+                    value: value.into(),
+                    ..Default::default()
+                })
+                .unwrap();
         }
         store.compact(store.view().revision()).unwrap();
         settle(&archive, &store, HOUR / 10);
@@ -125,7 +168,9 @@ mod tests {
     }
 
     fn has_secret(archive: &Path) -> bool {
-        let mut contents = fs::read_dir(archive).unwrap().filter_map(|file| fs::read(file.unwrap().path()).ok());
+        let mut contents = fs::read_dir(archive)
+            .unwrap()
+            .filter_map(|file| fs::read(file.unwrap().path()).ok());
         contents.any(|content| content.windows(SECRET.len()).any(|bytes| bytes == SECRET))
     }
 
@@ -148,19 +193,34 @@ mod tests {
         let store = with_secret(directory.path());
         let path = directory.path().join(HISTORY);
         let other_process = HistoryDir::of(directory.path()).open().unwrap();
-        assert!(open(&store, directory.path()).unwrap().step(&store, 1, Duration::ZERO).is_err());
+        assert!(
+            open(&store, directory.path())
+                .unwrap()
+                .step(&store, 1, Duration::ZERO)
+                .is_err()
+        );
         drop(other_process);
 
         let format = fs::read_to_string(path.join("FORMAT")).unwrap();
-        fs::write(path.join("FORMAT"), format.replace(|c: char| c.is_ascii_digit(), "99")).unwrap();
-        assert!(matches!(open(&store, directory.path()), Err(EngineError::TooNew { .. })));
+        fs::write(
+            path.join("FORMAT"),
+            format.replace(|c: char| c.is_ascii_digit(), "99"),
+        )
+        .unwrap();
+        assert!(matches!(
+            open(&store, directory.path()),
+            Err(EngineError::TooNew { .. })
+        ));
         assert!(has_secret(&path));
 
         // The second archive doesn't replace the first one.
         for _ in 0..2 {
             fs::write(path.join("FORMAT"), "damaged").unwrap();
             let archive = open(&store, directory.path()).unwrap();
-            assert_eq!(archive.step(&store, 1, Duration::ZERO).unwrap(), Step::SetAside(Unusable::Damaged));
+            assert_eq!(
+                archive.step(&store, 1, Duration::ZERO).unwrap(),
+                Step::SetAside(Unusable::Damaged)
+            );
             settle(&archive, &store, Duration::ZERO);
         }
         assert!(has_secret(&directory.path().join(SET_ASIDE).join("1")) && !has_secret(&path));

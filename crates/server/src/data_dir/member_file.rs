@@ -71,9 +71,19 @@ pub(crate) struct Ownership {
 
 impl Ownership {
     /// Describes one of the members of a cluster, without a lineage.
-    pub(super) fn new<'a>(identity: &Identity, members: impl IntoIterator<Item = &'a MemberRecord>) -> Ownership {
-        let (own, others): (Vec<_>, Vec<_>) = members.into_iter().partition(|member| member.id == identity.member_id);
-        let urls = |members: &[&MemberRecord]| members.iter().flat_map(|member| member.peer_urls.clone()).collect();
+    pub(super) fn new<'a>(
+        identity: &Identity,
+        members: impl IntoIterator<Item = &'a MemberRecord>,
+    ) -> Ownership {
+        let (own, others): (Vec<_>, Vec<_>) = members
+            .into_iter()
+            .partition(|member| member.id == identity.member_id);
+        let urls = |members: &[&MemberRecord]| {
+            members
+                .iter()
+                .flat_map(|member| member.peer_urls.clone())
+                .collect()
+        };
         Ownership {
             id: Id(identity.member_id),
             name: own.first().map(|own| own.name.clone()).unwrap_or_default(),
@@ -81,7 +91,9 @@ impl Ownership {
             cluster_id: Id(identity.cluster_id),
             lineage: None,
             log_id: identity.log_id.map(Id),
-            floor: identity.repair.map(|repair| (repair.floor_term, repair.floor_index)),
+            floor: identity
+                .repair
+                .map(|repair| (repair.floor_term, repair.floor_index)),
             others: urls(&others),
         }
     }
@@ -90,14 +102,22 @@ impl Ownership {
     pub(crate) fn of(node: &Node) -> Ownership {
         let view = node.view();
         let member = Ownership::new(node.identity(), view.members().iter());
-        Ownership { lineage: Id::unless_zero(view.lineage().id), ..member }
+        Ownership {
+            lineage: Id::unless_zero(view.lineage().id),
+            ..member
+        }
     }
 
     /// Describes the member that a store belongs to, if any. After a crash, this may be outdated.
     pub(crate) fn stored(engine: &dyn Engine) -> Result<Option<Ownership>, stentor_mvcc::Error> {
-        let Some(identity) = stentor_state::identity(engine)? else { return Ok(None) };
+        let Some(identity) = stentor_state::identity(engine)? else {
+            return Ok(None);
+        };
         let member = Ownership::new(&identity, stentor_state::members(engine)?.iter());
-        Ok(Some(Ownership { lineage: Id::unless_zero(stentor_state::lineage(engine)?.id), ..member }))
+        Ok(Some(Ownership {
+            lineage: Id::unless_zero(stentor_state::lineage(engine)?.id),
+            ..member
+        }))
     }
 }
 
@@ -146,7 +166,11 @@ impl MemberFile {
 
     /// Replaces the file in a directory, atomically and durably.
     pub(super) fn write(&self, directory: &Path) -> io::Result<()> {
-        durable::replace(&directory.join(MEMBER_FILE), self.encode()?.as_bytes(), 0o666)
+        durable::replace(
+            &directory.join(MEMBER_FILE),
+            self.encode()?.as_bytes(),
+            0o666,
+        )
     }
 
     fn encode(&self) -> serde_json::Result<String> {
@@ -158,7 +182,11 @@ impl MemberFile {
             file: &'a MemberFile,
         }
         let about = "This is a data directory of Stentor. Don't edit or remove this file.";
-        let text = serde_json::to_string_pretty(&Written { about, format: FORMAT, file: self })? + "\n";
+        let text = serde_json::to_string_pretty(&Written {
+            about,
+            format: FORMAT,
+            file: self,
+        })? + "\n";
         Ok(format!("{text}{}", checksum_line(&text)))
     }
 }
@@ -190,9 +218,18 @@ mod tests {
             peer_urls: vec![format!("http://{name}:2380")],
             ..MemberRecord::default()
         };
-        let identity = Identity { cluster_id: 0xc1, member_id: 0xa, log_id: Some(u64::MAX), ..Identity::default() };
+        let identity = Identity {
+            cluster_id: 0xc1,
+            member_id: 0xa,
+            log_id: Some(u64::MAX),
+            ..Identity::default()
+        };
         let member = Ownership::new(&identity, &[member(0xa, "a"), member(0xb, "b")]);
-        MemberFile { member: Some(member), damage: Some("two \"lines\"\nsha1 0".to_owned()), ..MemberFile::default() }
+        MemberFile {
+            member: Some(member),
+            damage: Some("two \"lines\"\nsha1 0".to_owned()),
+            ..MemberFile::default()
+        }
     }
 
     #[test]
@@ -212,6 +249,9 @@ mod tests {
     #[test]
     fn a_later_format_is_no_damage() {
         let text = "{\"format\": 7, \"member\": \"something else\"}\n";
-        assert_eq!(decode(format!("{text}{}", checksum_line(text)).as_bytes()), Some(Found::Newer(7)));
+        assert_eq!(
+            decode(format!("{text}{}", checksum_line(text)).as_bytes()),
+            Some(Found::Newer(7))
+        );
     }
 }

@@ -88,12 +88,21 @@ impl DataDir {
     pub(crate) fn lock(path: &Path, log_path: &Path) -> Result<DataDir, DataDirError> {
         // Refuse a directory of etcd or of a newer version before creating any file in it.
         Contents::of(path, log_path)?;
-        let failed = |directory| move |cause| DataDirError::io(directory, cause).or_wrong_owner(&[path, log_path]);
+        let failed = |directory| {
+            move |cause| DataDirError::io(directory, cause).or_wrong_owner(&[path, log_path])
+        };
         let lock = lock(path).map_err(failed(path))?;
-        let log = create_private(log_path).and_then(|()| SystemDisk::new(log_path, path)).map_err(failed(log_path))?;
+        let log = create_private(log_path)
+            .and_then(|()| SystemDisk::new(log_path, path))
+            .map_err(failed(log_path))?;
         permissions::protect(path, holds_data);
         permissions::protect(log_path, holds_data);
-        Ok(DataDir { path: path.to_path_buf(), log_path: log_path.to_path_buf(), log, _lock: lock })
+        Ok(DataDir {
+            path: path.to_path_buf(),
+            log_path: log_path.to_path_buf(),
+            log,
+            _lock: lock,
+        })
     }
 
     /// Opens the store. It is created only if the member has never run, or if it `is_joining` its cluster after a
@@ -127,15 +136,26 @@ impl DataDir {
             return Err(fault.into());
         }
         match contents.member {
-            Found::RestoreNote => return Err(DataDirError::SnapshotMissing { path: self.path.clone() }),
+            Found::RestoreNote => {
+                return Err(DataDirError::SnapshotMissing {
+                    path: self.path.clone(),
+                });
+            }
             Found::Missing if contents.is_new() => self.write(&MemberFile::default())?,
-            Found::Missing => warn!("the file `identity` is missing: writing it again if the store and the log agree"),
+            Found::Missing => warn!(
+                "the file `identity` is missing: writing it again if the store and the log agree"
+            ),
             _ => {}
         }
         // This precedes the store, so that etcd refuses the directory as soon as it has data.
         placeholder::create(&self.path).map_err(|cause| self.failed(cause))?;
-        let if_missing = if contents.needs_store() { IfMissing::Fail } else { IfMissing::Create };
-        let (engine, received) = stores::open(&self.path, if_missing, stores::options(memory, descriptors))?;
+        let if_missing = if contents.needs_store() {
+            IfMissing::Fail
+        } else {
+            IfMissing::Create
+        };
+        let (engine, received) =
+            stores::open(&self.path, if_missing, stores::options(memory, descriptors))?;
         match (contents.ownership(), stentor_state::identity(&*engine)?) {
             (Some(named), Some(stored)) => compare(named, &stored)?,
             (Some(named), None) if named.log_id.is_some() => return Err(Fault::StoreEmpty.into()),
@@ -143,7 +163,10 @@ impl DataDir {
             _ => {}
         }
         if let Some(damage) = self.read()?.store_damage {
-            warn!(damage, "an earlier run has found damage: reading the whole store to see whether it is still there");
+            warn!(
+                damage,
+                "an earlier run has found damage: reading the whole store to see whether it is still there"
+            );
             stentor_mvcc::verify(&*engine)?;
         }
         Ok(self.storage(engine, received))
@@ -162,13 +185,22 @@ impl DataDir {
 
     fn storage(&self, engine: Arc<dyn Engine>, received: stores::Stores) -> Storage {
         let archive = Arc::new(history::HistoryDir::of(&self.path));
-        Storage { engine, log: Arc::new(self.log.clone()), received: Arc::new(received), archive }
+        Storage {
+            engine,
+            log: Arc::new(self.log.clone()),
+            received: Arc::new(received),
+            archive,
+        }
     }
 
     /// Adds the ids of a member that has just started to the file `identity`, unless it has them.
     pub(crate) fn claim(&self, node: &Node) -> Result<(), DataDirError> {
         // Prefer the file: after a crash, the store lags behind it until the log is applied.
-        if self.read()?.member.is_none_or(|named| named.log_id.is_none()) {
+        if self
+            .read()?
+            .member
+            .is_none_or(|named| named.log_id.is_none())
+        {
             self.record(Ownership::of(node))?;
         }
         placeholder::complete(&self.path).map_err(|cause| self.failed(cause))
@@ -178,16 +210,26 @@ impl DataDir {
     pub(crate) fn record(&self, mut member: Ownership) -> Result<(), DataDirError> {
         let old = self.read()?;
         member.lineage = member.lineage.or_else(|| old.member.as_ref()?.lineage);
-        let elsewhere = std::path::absolute(&self.log_path).ok().filter(|_| self.log_path != self.path.join(LOG));
+        let elsewhere = std::path::absolute(&self.log_path)
+            .ok()
+            .filter(|_| self.log_path != self.path.join(LOG));
         let wal_dir = elsewhere.map(|path| path.display().to_string());
-        let new = MemberFile { member: Some(member), wal_dir, store_damage: None, ..old.clone() };
+        let new = MemberFile {
+            member: Some(member),
+            wal_dir,
+            store_damage: None,
+            ..old.clone()
+        };
         if new == old { Ok(()) } else { self.write(&new) }
     }
 
     /// Notes what a running member has found, so that the next start doesn't overlook it.
     pub(crate) fn note_finding(&self, damage: &Damage) -> Result<(), DataDirError> {
         match damage {
-            Damage::Store(_) => self.write(&MemberFile { store_damage: Some(damage.to_string()), ..self.read()? }),
+            Damage::Store(_) => self.write(&MemberFile {
+                store_damage: Some(damage.to_string()),
+                ..self.read()?
+            }),
             // No note is needed: every start reads the log and compares it with the others', and this copy may be
             // the best one by then.
             Damage::Log(_) | Damage::Conflict { .. } | Damage::StoreNotReplaced => Ok(()),
@@ -198,13 +240,24 @@ impl DataDir {
     /// Notes damage in the file `identity`, so that no later start uses this data.
     pub(crate) fn note_damage(&self, damage: &dyn std::error::Error) -> Result<(), DataDirError> {
         let old = self.read()?;
-        if old.damage.is_some() { Ok(()) } else { self.write(&MemberFile { damage: Some(damage.to_string()), ..old }) }
+        if old.damage.is_some() {
+            Ok(())
+        } else {
+            self.write(&MemberFile {
+                damage: Some(damage.to_string()),
+                ..old
+            })
+        }
     }
 
     /// Notes that the data has writes that the cluster lacks, right before it is [set aside](DataDir::set_aside).
     pub(crate) fn note_lost_writes(&self) -> Result<(), DataDirError> {
         // A salvage of the folder must not be sent to the log of the repaired member.
-        self.write(&MemberFile { damage: Some(aside::LOST_WRITES_NOTE.to_owned()), wal_dir: None, ..self.read()? })
+        self.write(&MemberFile {
+            damage: Some(aside::LOST_WRITES_NOTE.to_owned()),
+            wal_dir: None,
+            ..self.read()?
+        })
     }
 
     /// Returns the member that damaged data belongs to. Returns `None` if neither the file `identity` nor the store
@@ -214,13 +267,24 @@ impl DataDir {
         if file.damage.is_some() {
             return Ok(file.member);
         }
-        let stored = stores::open(&self.path, IfMissing::Fail, stores::options(Memory::of(0), DescriptorShare::All))
-            .ok()
-            .and_then(|(engine, _)| Ownership::stored(&*engine).ok()?);
+        let stored = stores::open(
+            &self.path,
+            IfMissing::Fail,
+            stores::options(Memory::of(0), DescriptorShare::All),
+        )
+        .ok()
+        .and_then(|(engine, _)| Ownership::stored(&*engine).ok()?);
         Ok(match (file.member, stored) {
-            (Some(named), Some(stored)) if (named.cluster_id, named.id) != (stored.cluster_id, stored.id) => None,
+            (Some(named), Some(stored))
+                if (named.cluster_id, named.id) != (stored.cluster_id, stored.id) =>
+            {
+                None
+            }
             // The store may have a newer floor, since it is written there first.
-            (Some(named), Some(stored)) => Some(Ownership { floor: named.floor.max(stored.floor), ..named }),
+            (Some(named), Some(stored)) => Some(Ownership {
+                floor: named.floor.max(stored.floor),
+                ..named
+            }),
             (named, stored) => named.or(stored),
         })
     }
@@ -239,7 +303,11 @@ impl DataDir {
     /// it.
     pub(crate) fn note_floor(&self, floor: (u64, u64)) -> Result<(), DataDirError> {
         let mut file = self.read()?;
-        let Some(member) = file.member.as_mut().filter(|it| it.floor.unwrap_or_default() < floor) else {
+        let Some(member) = file
+            .member
+            .as_mut()
+            .filter(|it| it.floor.unwrap_or_default() < floor)
+        else {
             return Ok(());
         };
         member.floor = Some(floor);
@@ -249,11 +317,20 @@ impl DataDir {
     /// Moves the data into a new folder, after the member was allowed to rejoin its cluster. Returns the folder, unless
     /// there was no data.
     pub(crate) fn set_aside(&self, joined: &Joined) -> Result<Option<PathBuf>, DataDirError> {
-        let identity = Identity { cluster_id: joined.cluster_id, member_id: joined.member_id, ..Identity::default() };
-        let next = MemberFile { member: Some(Ownership::new(&identity, &joined.members)), ..MemberFile::default() };
-        let folder = aside::set_aside(&self.path, &self.log_path, &next).map_err(|cause| self.failed(cause))?;
+        let identity = Identity {
+            cluster_id: joined.cluster_id,
+            member_id: joined.member_id,
+            ..Identity::default()
+        };
+        let next = MemberFile {
+            member: Some(Ownership::new(&identity, &joined.members)),
+            ..MemberFile::default()
+        };
+        let folder = aside::set_aside(&self.path, &self.log_path, &next)
+            .map_err(|cause| self.failed(cause))?;
         if folder.is_some() {
-            aside::mark_unfinished(&self.path, folder.as_deref()).map_err(|cause| self.failed(cause))?;
+            aside::mark_unfinished(&self.path, folder.as_deref())
+                .map_err(|cause| self.failed(cause))?;
         }
         Ok(folder)
     }
@@ -291,7 +368,9 @@ impl DataDir {
             return Err(DataDirError::Occupied { path: path.clone() });
         }
         if contents.has_log {
-            return Err(DataDirError::LogBeforeRestore { path: self.log_path.clone() });
+            return Err(DataDirError::LogBeforeRestore {
+                path: self.log_path.clone(),
+            });
         }
         if !contents.has_store {
             let source = if is_untouched { &file } else { &taken };
@@ -304,7 +383,9 @@ impl DataDir {
         // Replace the note of `stentorctl snapshot restore` first: without a snapshot, it is refused as
         // `SnapshotMissing`.
         self.write(&MemberFile::default())?;
-        fs::remove_file(&taken).and_then(|()| durable::sync(path)).map_err(failed)
+        fs::remove_file(&taken)
+            .and_then(|()| durable::sync(path))
+            .map_err(failed)
     }
 }
 
@@ -312,15 +393,28 @@ impl DataDir {
 /// [`io::ErrorKind::WouldBlock`] if it is locked.
 fn lock(path: &Path) -> io::Result<File> {
     create_private(path)?;
-    let file = File::options().write(true).create(true).truncate(false).open(path.join(LOCK))?;
+    let file = File::options()
+        .write(true)
+        .create(true)
+        .truncate(false)
+        .open(path.join(LOCK))?;
     file.try_lock()?;
     Ok(file)
 }
 
 /// Returns whether an entry of a data directory or a log directory belongs to the server, and may hold secrets.
 pub(crate) fn holds_data(name: &str) -> bool {
-    [LOG, SNAPSHOT, TAKEN, RESTORING, history::HISTORY, history::SET_ASIDE, salvage::WORK, OWN_DIRECTORY]
-        .contains(&name)
+    [
+        LOG,
+        SNAPSHOT,
+        TAKEN,
+        RESTORING,
+        history::HISTORY,
+        history::SET_ASIDE,
+        salvage::WORK,
+        OWN_DIRECTORY,
+    ]
+    .contains(&name)
         || name.starts_with(aside::PREFIX)
         || name.starts_with(aside::LOST_WRITES)
         || stores::is_part(name)
@@ -329,9 +423,18 @@ pub(crate) fn holds_data(name: &str) -> bool {
 
 /// Returns a path as one word of a shell command that works in any directory.
 pub(crate) fn quoted(path: &Path) -> String {
-    let path = std::path::absolute(path).unwrap_or_else(|_| path.to_path_buf()).display().to_string();
-    let is_plain = path.chars().all(|c| c.is_alphanumeric() || "/._-".contains(c));
-    if is_plain { path } else { format!("'{}'", path.replace('\'', r"'\''")) }
+    let path = std::path::absolute(path)
+        .unwrap_or_else(|_| path.to_path_buf())
+        .display()
+        .to_string();
+    let is_plain = path
+        .chars()
+        .all(|c| c.is_alphanumeric() || "/._-".contains(c));
+    if is_plain {
+        path
+    } else {
+        format!("'{}'", path.replace('\'', r"'\''"))
+    }
 }
 
 /// Checks the ids of a store against those in the file `identity`. [`Node::start`] checks the log against the store.
@@ -342,7 +445,10 @@ fn compare(named: &Ownership, stored: &Identity) -> Result<(), Fault> {
         Err(Fault::Differs("cluster"))
     } else if named.id.0 != stored.member_id {
         Err(Fault::Differs("member"))
-    } else if named.log_id.is_some_and(|id| stored.log_id.map(Id) != Some(id)) {
+    } else if named
+        .log_id
+        .is_some_and(|id| stored.log_id.map(Id) != Some(id))
+    {
         Err(Fault::Differs("log"))
     } else {
         Ok(())
@@ -375,14 +481,17 @@ fn snapshot_has_members(path: &Path) -> io::Result<bool> {
 /// Returns whether a store is empty and belongs to no cluster. A restored snapshot counts as data.
 pub(crate) fn is_unclaimed(storage: &Storage) -> Result<bool, DataDirError> {
     let engine = &*storage.engine;
-    Ok(stentor_state::identity(engine)?.is_none() && stentor_mvcc::applied_position(engine)?.is_none())
+    Ok(stentor_state::identity(engine)?.is_none()
+        && stentor_mvcc::applied_position(engine)?.is_none())
 }
 
 /// Returns whether a member has rejoined its cluster, but has not received the data yet.
 pub(crate) fn awaits_repair(storage: &Storage) -> Result<bool, DataDirError> {
     let engine = &*storage.engine;
-    let has_rejoined = stentor_state::identity(engine)?.is_some_and(|identity| identity.repair.is_some());
-    Ok(has_rejoined && stentor_mvcc::applied_position(engine)?.is_none_or(|applied| applied.index == 0))
+    let has_rejoined =
+        stentor_state::identity(engine)?.is_some_and(|identity| identity.repair.is_some());
+    Ok(has_rejoined
+        && stentor_mvcc::applied_position(engine)?.is_none_or(|applied| applied.index == 0))
 }
 
 /// Restores the snapshot `source` to the directory `restoring`, and syncs it to disk.
@@ -391,9 +500,17 @@ fn build(path: &Path, source: &Path, restoring: &Path) -> Result<(), DataDirErro
     files::remove_all(restoring).map_err(failed)?;
     let file = File::open(source).map_err(failed)?;
     let mut source = BufReader::with_capacity(1 << 20, Uncached::new(&file));
-    let unreadable = |cause| DataDirError::Restore { path: path.to_path_buf(), cause };
-    let restore = read_restore(&mut source).map_err(|error| unreadable(error.into()))?.unwrap_or_default();
-    let len = file.metadata().and_then(|file| Ok(file.len() - source.stream_position()?)).map_err(failed)?;
+    let unreadable = |cause| DataDirError::Restore {
+        path: path.to_path_buf(),
+        cause,
+    };
+    let restore = read_restore(&mut source)
+        .map_err(|error| unreadable(error.into()))?
+        .unwrap_or_default();
+    let len = file
+        .metadata()
+        .and_then(|file| Ok(file.len() - source.stream_position()?))
+        .map_err(failed)?;
     let options = RestoreOptions {
         // A saved snapshot ends with its hash. A file copied in another way may lack it.
         trailer: len % BLOCK == HASH && !restore.skip_hash_check,
@@ -405,11 +522,18 @@ fn build(path: &Path, source: &Path, restoring: &Path) -> Result<(), DataDirErro
     let engine = Arc::new(RocksDbEngine::open(restoring, &Options::replayed())?);
     let restored = snapshot::restore(&mut source, &*engine, &options).map_err(unreadable)?;
     let store = Store::open_shared(engine.clone(), StoreOptions::default())?;
-    begin_restored(&store, &restore).map_err(|cause| DataDirError::Restored { path: path.to_path_buf(), cause })?;
+    begin_restored(&store, &restore).map_err(|cause| DataDirError::Restored {
+        path: path.to_path_buf(),
+        cause,
+    })?;
     drop(store);
     // The engine has no log of its own, and the caller deletes the snapshot.
     engine.flush()?;
-    info!(snapshot_revision = restored.header.revision, keys = restored.header.total_keys, "restored the snapshot");
+    info!(
+        snapshot_revision = restored.header.revision,
+        keys = restored.header.total_keys,
+        "restored the snapshot"
+    );
     Ok(())
 }
 
@@ -434,8 +558,18 @@ mod tests {
 
     /// Creates a snapshot of a single pair, without its hash.
     fn snapshot() -> Vec<u8> {
-        let store = Store::open(MemoryEngine::open(&Disk::new()).unwrap(), StoreOptions::default()).unwrap();
-        store.execute(Op::Put(PutRequest { key: "k".into(), value: "v".into(), ..PutRequest::default() })).unwrap();
+        let store = Store::open(
+            MemoryEngine::open(&Disk::new()).unwrap(),
+            StoreOptions::default(),
+        )
+        .unwrap();
+        store
+            .execute(Op::Put(PutRequest {
+                key: "k".into(),
+                value: "v".into(),
+                ..PutRequest::default()
+            }))
+            .unwrap();
         let mut reader = store.snapshot("test").unwrap();
         let mut bytes = Vec::new();
         while let Some(chunk) = reader.next_chunk(1 << 20).unwrap() {
@@ -447,9 +581,20 @@ mod tests {
     /// Opens the directory, and checks that the store has the data of the snapshot and that no temporary files remain.
     fn holds_it(path: &Path) {
         let engine = open(path, &path.join(LOG)).unwrap().engine;
-        let view = Store::open_shared(engine, StoreOptions::default()).unwrap().view();
-        assert_eq!(view.pair_at(b"k", Revision::new(2).unwrap()).unwrap().unwrap().value, "v");
-        assert_eq!(files::names(path).unwrap(), [MEMBER_FILE, LOG, "member", LOCK, STORE]);
+        let view = Store::open_shared(engine, StoreOptions::default())
+            .unwrap()
+            .view();
+        assert_eq!(
+            view.pair_at(b"k", Revision::new(2).unwrap())
+                .unwrap()
+                .unwrap()
+                .value,
+            "v"
+        );
+        assert_eq!(
+            files::names(path).unwrap(),
+            [MEMBER_FILE, LOG, "member", LOCK, STORE]
+        );
     }
 
     #[test]
@@ -486,7 +631,10 @@ mod tests {
         holds_it(path);
         fs::write(path.join(SNAPSHOT), snapshot()).unwrap();
         let refused = open(path, &path.join(LOG)).err().unwrap();
-        assert!(matches!(refused, DataDirError::Occupied { .. }), "{refused}");
+        assert!(
+            matches!(refused, DataDirError::Occupied { .. }),
+            "{refused}"
+        );
         fs::remove_file(path.join(SNAPSHOT)).unwrap();
         holds_it(path);
     }
@@ -532,11 +680,20 @@ mod tests {
             let folder = tempfile::tempdir().unwrap();
             let file = [encode_restore(restore), snapshot()].concat();
             fs::write(folder.path().join(SNAPSHOT), file).unwrap();
-            let engine = open(folder.path(), &folder.path().join(LOG)).unwrap().engine;
+            let engine = open(folder.path(), &folder.path().join(LOG))
+                .unwrap()
+                .engine;
             let store = Store::open_shared(engine, StoreOptions::default()).unwrap();
             let view = store.view();
-            assert_eq!((view.revision().get(), view.compacted()), (1_002, Some(view.revision())));
-            let names: Vec<_> = view.members().iter().map(|member| (member.id, member.name.clone())).collect();
+            assert_eq!(
+                (view.revision().get(), view.compacted()),
+                (1_002, Some(view.revision()))
+            );
+            let names: Vec<_> = view
+                .members()
+                .iter()
+                .map(|member| (member.id, member.name.clone()))
+                .collect();
             let own = store.identity().unwrap().unwrap();
             let hash = view.hash(stentor_mvcc::Hashed::History(None)).unwrap().hash;
             ((own.cluster_id, names, view.applied(), hash), own.member_id)
@@ -545,26 +702,40 @@ mod tests {
         let (b, b_id) = begun(&restore_of("b", &members, b"one"));
         assert_eq!(a, b);
         assert_ne!(a_id, b_id);
-        assert!(a.1.contains(&(a_id, "a".to_owned())) && a.1.contains(&(b_id, "b".to_owned())), "{a:?}");
+        assert!(
+            a.1.contains(&(a_id, "a".to_owned())) && a.1.contains(&(b_id, "b".to_owned())),
+            "{a:?}"
+        );
         let (other, _) = begun(&restore_of("a", &members, b"another"));
-        assert_ne!(other.0, a.0, "another snapshot must give another cluster id");
+        assert_ne!(
+            other.0, a.0,
+            "another snapshot must give another cluster id"
+        );
     }
 
     #[test]
     fn restoring_requires_a_member_with_an_address() {
         for (name, url) in [("b", "http://127.0.0.1:1"), ("a", "127.0.0.1")] {
             let folder = tempfile::tempdir().unwrap();
-            let file = [encode_restore(&restore_of(name, &[("a", url)], b"")), snapshot()].concat();
+            let file = [
+                encode_restore(&restore_of(name, &[("a", url)], b"")),
+                snapshot(),
+            ]
+            .concat();
             fs::write(folder.path().join(SNAPSHOT), file).unwrap();
             let refused = open(folder.path(), &folder.path().join(LOG)).err().unwrap();
-            assert!(matches!(refused, DataDirError::Restored { .. }), "{refused}");
+            assert!(
+                matches!(refused, DataDirError::Restored { .. }),
+                "{refused}"
+            );
         }
     }
 
     #[test]
     fn two_members_share_no_directory() {
         let folder = tempfile::tempdir().unwrap();
-        let [a, b, log, other_log] = ["a", "b", "log", "other"].map(|name| folder.path().join(name));
+        let [a, b, log, other_log] =
+            ["a", "b", "log", "other"].map(|name| folder.path().join(name));
         let locked = DataDir::lock(&a, &log).unwrap();
         for (path, log) in [(&b, &log), (&a, &other_log)] {
             let refused = open(path, log).err().unwrap();
@@ -577,7 +748,11 @@ mod tests {
 
     #[test]
     fn an_interrupted_first_start_is_continued() {
-        for files in [&[LOCK, "identity.tmp"][..], &[MEMBER_FILE], &[MEMBER_FILE, "store/FORMAT.tmp"]] {
+        for files in [
+            &[LOCK, "identity.tmp"][..],
+            &[MEMBER_FILE],
+            &[MEMBER_FILE, "store/FORMAT.tmp"],
+        ] {
             let folder = tempfile::tempdir().unwrap();
             let path = folder.path();
             for file in files.iter().map(|name| path.join(name)) {
@@ -587,20 +762,32 @@ mod tests {
                     MemberFile::default().write(path).unwrap();
                 }
             }
-            assert!(is_unclaimed(&open(path, &path.join(LOG)).unwrap()).unwrap(), "{files:?}");
+            assert!(
+                is_unclaimed(&open(path, &path.join(LOG)).unwrap()).unwrap(),
+                "{files:?}"
+            );
         }
     }
 
     #[test]
     fn nothing_that_remains_of_a_member_is_taken_for_a_new_one() {
         let segment = "log/0000000000000001.log";
-        for name in [MEMBER_FILE, "store.present", stentor_raft::log::END_MARKER, segment, aside::MOVING] {
+        for name in [
+            MEMBER_FILE,
+            "store.present",
+            stentor_raft::log::END_MARKER,
+            segment,
+            aside::MOVING,
+        ] {
             let folder = tempfile::tempdir().unwrap();
             let path = folder.path();
             fs::create_dir(path.join(LOG)).unwrap();
             fs::write(path.join(name), "").unwrap();
             let refused = open(path, &path.join(LOG)).err().unwrap();
-            assert!(refused.is_damage() && !is_new(path) && !path.join(STORE).exists(), "{name}: {refused}");
+            assert!(
+                refused.is_damage() && !is_new(path) && !path.join(STORE).exists(),
+                "{name}: {refused}"
+            );
         }
     }
 
@@ -612,7 +799,10 @@ mod tests {
             // Even root can't read a link to itself.
             std::os::unix::fs::symlink(name, path.join(name)).unwrap();
             let refused = open(path, &path.join(LOG)).err().unwrap();
-            assert!(!refused.is_damage() && !path.join(STORE).exists(), "{name}: {refused}");
+            assert!(
+                !refused.is_damage() && !path.join(STORE).exists(),
+                "{name}: {refused}"
+            );
         }
     }
 
@@ -620,11 +810,26 @@ mod tests {
     fn a_member_whose_files_were_moved_aside_starts_only_by_rejoining() {
         let folder = tempfile::tempdir().unwrap();
         let directory = DataDir::lock(folder.path(), &folder.path().join(LOG)).unwrap();
-        let member = Ownership::new(&Identity { cluster_id: 1, member_id: 2, ..Identity::default() }, []);
+        let member = Ownership::new(
+            &Identity {
+                cluster_id: 1,
+                member_id: 2,
+                ..Identity::default()
+            },
+            [],
+        );
         directory.record(member.clone()).unwrap();
-        assert!(directory.open(false, Memory::of(0), DescriptorShare::All).err().unwrap().is_damage());
+        assert!(
+            directory
+                .open(false, Memory::of(0), DescriptorShare::All)
+                .err()
+                .unwrap()
+                .is_damage()
+        );
         assert_eq!(directory.ownership().unwrap(), Some(member));
-        directory.open(true, Memory::of(0), DescriptorShare::All).unwrap();
+        directory
+            .open(true, Memory::of(0), DescriptorShare::All)
+            .unwrap();
     }
 
     #[test]
@@ -633,7 +838,10 @@ mod tests {
         let path = folder.path();
         fs::write(path.join(MEMBER_FILE), RESTORE_NOTE).unwrap();
         let refused = open(path, &path.join(LOG)).err().unwrap();
-        assert!(matches!(refused, DataDirError::SnapshotMissing { .. }), "{refused}");
+        assert!(
+            matches!(refused, DataDirError::SnapshotMissing { .. }),
+            "{refused}"
+        );
         fs::write(path.join(SNAPSHOT), snapshot()).unwrap();
         holds_it(path);
     }
@@ -645,7 +853,10 @@ mod tests {
         fs::write(folder.path().join(SNAPSHOT), snapshot()).unwrap();
         fs::write(old.path().join("0000000000000001.log"), "").unwrap();
         let refused = open(folder.path(), old.path()).err().unwrap();
-        assert!(matches!(refused, DataDirError::LogBeforeRestore { .. }), "{refused}");
+        assert!(
+            matches!(refused, DataDirError::LogBeforeRestore { .. }),
+            "{refused}"
+        );
         holds_it(folder.path());
     }
 

@@ -43,7 +43,9 @@ fn foreign_file(path: &Path, uid: u32) -> Option<(PathBuf, u32)> {
         return None;
     }
     let entries = fs::read_dir(path).ok()?;
-    entries.flatten().find_map(|entry| foreign_file(&entry.path(), uid))
+    entries
+        .flatten()
+        .find_map(|entry| foreign_file(&entry.path(), uid))
 }
 
 /// Looks up a user name in /etc/passwd.
@@ -69,11 +71,14 @@ mod tests {
         fs::write(&file, "").unwrap();
         let own = geteuid().as_raw();
         assert!(WrongOwner::find_by(&[folder.path()], own, 7).is_none());
-        let other = WrongOwner::find_by(&[folder.path()], own + 54_321, 7).unwrap().to_string();
+        let other = WrongOwner::find_by(&[folder.path()], own + 54_321, 7)
+            .unwrap()
+            .to_string();
         let root = folder.path().display();
         let command = format!("run `chown -R {}:7 {root}`", own + 54_321);
         assert!(
-            other.starts_with(&format!("{root} belongs to {}", name_of(own))) && other.contains(&command),
+            other.starts_with(&format!("{root} belongs to {}", name_of(own)))
+                && other.contains(&command),
             "{other}"
         );
         assert_eq!(other.contains("start the server as"), own != 0, "{other}");

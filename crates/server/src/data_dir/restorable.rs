@@ -9,7 +9,10 @@ use stentor_state::Store;
 
 use super::cache::CACHE;
 use super::member_file::MemberFile;
-use super::{Cache, Contents, DataDirError, LOG, RESTORING, SNAPSHOT, build, files, lock, snapshot_has_members};
+use super::{
+    Cache, Contents, DataDirError, LOG, RESTORING, SNAPSHOT, build, files, lock,
+    snapshot_has_members,
+};
 use crate::os::fd_limit::DescriptorShare;
 
 /// The store in a directory that `stentorctl snapshot restore` has prepared, or in the cache of a stopped member.
@@ -27,11 +30,19 @@ enum Source {
 impl Restorable {
     /// Opens the store, and locks the directory. A snapshot stays in place until [`Restorable::finish`].
     pub(crate) fn open(path: &Path) -> Result<Restorable, DataDirError> {
-        let unusable = |why| DataDirError::NotRestorable { path: path.to_path_buf(), why };
+        let unusable = |why| DataDirError::NotRestorable {
+            path: path.to_path_buf(),
+            why,
+        };
         let (engine, source) = match Contents::of(path, &path.join(LOG)) {
             Err(DataDirError::OfJournal { .. }) => {
                 let cache = Cache::lock(path)?;
-                (cache.open(stentor_node::Memory::of(0), DescriptorShare::All)?.engine, Source::Cache { _lock: cache })
+                (
+                    cache
+                        .open(stentor_node::Memory::of(0), DescriptorShare::All)?
+                        .engine,
+                    Source::Cache { _lock: cache },
+                )
             }
             Ok(contents) if contents.awaits_restore() => {
                 let failed = |cause| DataDirError::io(path, cause).or_wrong_owner(&[path]);
@@ -42,10 +53,21 @@ impl Restorable {
                     ));
                 }
                 build(path, &path.join(SNAPSHOT), &path.join(RESTORING))?;
-                let engine = RocksDbEngine::open_existing(path.join(RESTORING), &Options::replayed())?;
-                (Arc::new(engine) as _, Source::Snapshot { path: path.to_path_buf(), _lock: lock })
+                let engine =
+                    RocksDbEngine::open_existing(path.join(RESTORING), &Options::replayed())?;
+                (
+                    Arc::new(engine) as _,
+                    Source::Snapshot {
+                        path: path.to_path_buf(),
+                        _lock: lock,
+                    },
+                )
             }
-            Ok(_) => return Err(unusable("it contains neither a snapshot to restore nor the cache of a journal")),
+            Ok(_) => {
+                return Err(unusable(
+                    "it contains neither a snapshot to restore nor the cache of a journal",
+                ));
+            }
             Err(error) => return Err(error),
         };
         let store = Store::open_shared(engine, stentor_mvcc::Options::default())?;
@@ -59,7 +81,9 @@ impl Restorable {
     pub(crate) fn finish(self) -> Result<(), DataDirError> {
         let Restorable { store, source } = self;
         drop(store);
-        let Source::Snapshot { path, .. } = &source else { return Ok(()) };
+        let Source::Snapshot { path, .. } = &source else {
+            return Ok(());
+        };
         // The cache precedes the new file `identity`, so that a start without --journal never finds the directory new.
         files::remove_all(&path.join(RESTORING))
             .and_then(|()| fs::create_dir(path.join(CACHE)))

@@ -24,7 +24,9 @@ use stentor_raft::log::{self, Log, LogError, ReadError, ReadOnlyLog, SalvagedLog
 use stentor_state::{Store, Tables};
 
 use super::member_file::{Found, MemberFile};
-use super::{Contents, DataDir, DataDirError, LOG, Ownership, STORE, aside, compare, files, stores};
+use super::{
+    Contents, DataDir, DataDirError, LOG, Ownership, STORE, aside, compare, files, stores,
+};
 use crate::config::{AuthState, Config};
 
 /// Name of the folder with the copies.
@@ -47,7 +49,9 @@ pub(crate) enum SalvageError {
     )]
     HasOthers(Vec<String>),
     /// Contains what the result would be.
-    #[error("the lost writes may have changed users, passwords or permissions, or enabled authentication")]
+    #[error(
+        "the lost writes may have changed users, passwords or permissions, or enabled authentication"
+    )]
     NotAccepted(Box<Salvaged>),
     /// Contains the damage that was found.
     #[error("nothing can be saved: {}", .0.join("; "))]
@@ -110,10 +114,22 @@ struct Candidate {
 }
 
 impl Candidate {
-    fn new(original: Option<PathBuf>, path: PathBuf, store: Store) -> Result<Candidate, stentor_mvcc::Error> {
+    fn new(
+        original: Option<PathBuf>,
+        path: PathBuf,
+        store: Store,
+    ) -> Result<Candidate, stentor_mvcc::Error> {
         let identity = store.identity()?;
         let replayed_after = store.view().revision();
-        Ok(Candidate { original, path, store, identity, replayed_after, log_end: 0, losses: None })
+        Ok(Candidate {
+            original,
+            path,
+            store,
+            identity,
+            replayed_after,
+            log_end: 0,
+            losses: None,
+        })
     }
 
     fn log_id(&self) -> Option<u64> {
@@ -159,9 +175,14 @@ pub(crate) fn salvage(
     if contents.has_snapshot && !contents.has_store {
         return Err(SalvageError::Restoring);
     }
-    let has_log = |path: &Path| files::names(path).is_ok_and(|names| names.iter().any(|name| log::is_log_file(name)));
+    let has_log = |path: &Path| {
+        files::names(path).is_ok_and(|names| names.iter().any(|name| log::is_log_file(name)))
+    };
     let recorded = match &contents.member {
-        Found::Valid(MemberFile { wal_dir: Some(recorded), .. }) => PathBuf::from(recorded),
+        Found::Valid(MemberFile {
+            wal_dir: Some(recorded),
+            ..
+        }) => PathBuf::from(recorded),
         _ => config.data_dir.join(LOG),
     };
     // Otherwise a forgotten --wal-dir would look like a lost log, and its writes would be given up.
@@ -172,8 +193,15 @@ pub(crate) fn salvage(
     // Look again under the lock. The checks above precede it, because locking creates the directories.
     let contents = directory.contents()?;
     let damage = contents.fault().iter().map(ToString::to_string).collect();
-    Salvage { directory, contents, copies: Vec::new(), damage, damaged: Vec::new(), announced: BTreeSet::new() }
-        .run(config, is_forced, accepted)
+    Salvage {
+        directory,
+        contents,
+        copies: Vec::new(),
+        damage,
+        damaged: Vec::new(),
+        announced: BTreeSet::new(),
+    }
+    .run(config, is_forced, accepted)
 }
 
 impl Salvage<'_> {
@@ -218,7 +246,11 @@ impl Salvage<'_> {
             for original in std::mem::take(&mut self.damaged) {
                 // If the revisions are equal, this prefers the candidate that was not mended, since it has lost
                 // nothing.
-                best = self.mend(original, config)?.into_iter().chain(best).max_by_key(|it| it.store.view().revision());
+                best = self
+                    .mend(original, config)?
+                    .into_iter()
+                    .chain(best)
+                    .max_by_key(|it| it.store.view().revision());
             }
         }
         // This follows the replay, since the log may add or remove voters.
@@ -226,14 +258,23 @@ impl Salvage<'_> {
         if !others.is_empty() && !is_forced {
             return Err(SalvageError::HasOthers(others));
         }
-        let Some(best) = best else { return Err(SalvageError::NothingLeft(std::mem::take(&mut self.damage))) };
+        let Some(best) = best else {
+            return Err(SalvageError::NothingLeft(std::mem::take(&mut self.damage)));
+        };
         let view = best.store.view();
         let mut losses = best.losses.clone().unwrap_or_default();
         for keys in [&mut losses.stale, &mut losses.doubtful] {
             let last_change = |key: &[u8]| view.index().change_at(key, view.revision());
-            keys.retain(|key| last_change(key).is_none_or(|change| change.id.revision <= best.replayed_after));
+            keys.retain(|key| {
+                last_change(key).is_none_or(|change| change.id.revision <= best.replayed_after)
+            });
         }
-        let roles = |name: &str| view.auth().user(name).map(|user| user.roles().to_vec()).unwrap_or_default();
+        let roles = |name: &str| {
+            view.auth()
+                .user(name)
+                .map(|user| user.roles().to_vec())
+                .unwrap_or_default()
+        };
         let salvaged = Salvaged {
             damage: std::mem::take(&mut self.damage),
             revision: view.revision().get(),
@@ -242,37 +283,67 @@ impl Salvage<'_> {
             skipped_entries: best.log_end.saturating_sub(view.applied().index),
             losses,
             replayed_after: best.replayed_after.get(),
-            auth: if view.auth().is_enabled() { AuthState::On } else { AuthState::Off },
-            users: view.auth().user_names().iter().map(|name| (name.clone(), roles(name))).collect(),
+            auth: if view.auth().is_enabled() {
+                AuthState::On
+            } else {
+                AuthState::Off
+            },
+            users: view
+                .auth()
+                .user_names()
+                .iter()
+                .map(|name| (name.clone(), roles(name)))
+                .collect(),
             aside: None,
         };
         drop(view);
         if salvaged.may_change_access() && accepted != Some(salvaged.auth) {
             return Err(SalvageError::NotAccepted(Box::new(salvaged)));
         }
-        Ok(Some(Salvaged { aside: self.adopt(best)?, ..salvaged }))
+        Ok(Some(Salvaged {
+            aside: self.adopt(best)?,
+            ..salvaged
+        }))
     }
 
     /// Builds a store from what is readable in a damaged one, and applies the log. Returns `None` if that gives no
     /// data.
-    fn mend(&mut self, original: PathBuf, config: &Config) -> Result<Option<Candidate>, SalvageError> {
+    fn mend(
+        &mut self,
+        original: PathBuf,
+        config: &Config,
+    ) -> Result<Option<Candidate>, SalvageError> {
         let path = self.new_copy()?;
-        let engine = RocksDbEngine::open(&path, &Options::replayed()).map_err(DataDirError::from)?;
+        let engine =
+            RocksDbEngine::open(&path, &Options::replayed()).map_err(DataDirError::from)?;
         let disk = &self.directory.log;
         let named_log = self.named_log();
-        let can_replay = |after| SalvagedLog::find(disk, named_log, after).is_ok_and(|remains| remains.last() > after);
-        let losses = stentor_mvcc::internal::salvage::<Tables>(&original, &self.new_copy()?, &engine, &can_replay);
-        let mut candidate = match losses.and_then(|losses| Ok((losses, Store::open(engine, store_options())?))) {
-            Ok((losses, store)) => Candidate { losses: Some(losses), ..Candidate::new(Some(original), path, store)? },
-            Err(error) if error.is_damage() => {
-                self.damage.push(error.to_string());
-                return Ok(None);
-            }
-            Err(error) => return Err(error.into()),
+        let can_replay = |after| {
+            SalvagedLog::find(disk, named_log, after).is_ok_and(|remains| remains.last() > after)
         };
+        let losses = stentor_mvcc::internal::salvage::<Tables>(
+            &original,
+            &self.new_copy()?,
+            &engine,
+            &can_replay,
+        );
+        let mut candidate =
+            match losses.and_then(|losses| Ok((losses, Store::open(engine, store_options())?))) {
+                Ok((losses, store)) => Candidate {
+                    losses: Some(losses),
+                    ..Candidate::new(Some(original), path, store)?
+                },
+                Err(error) if error.is_damage() => {
+                    self.damage.push(error.to_string());
+                    return Ok(None);
+                }
+                Err(error) => return Err(error.into()),
+            };
         let has_position = candidate.store.view().applied() != LogPosition::default();
         self.complete(&mut candidate, config)?;
-        let Some((candidate, remains)) = self.best(vec![candidate])? else { return Ok(None) };
+        let Some((candidate, remains)) = self.best(vec![candidate])? else {
+            return Ok(None);
+        };
         let candidate = self.replay((candidate, remains.filter(|_| has_position)))?;
         Ok(candidate.filter(|candidate| candidate.store.view().keys() > 0))
     }
@@ -285,7 +356,12 @@ impl Salvage<'_> {
         let work = path.join(WORK);
         // Until an interrupted attempt has begun to move the old files, its stores may be unfinished.
         if originals.is_empty() || path.join(aside::MOVING).exists() {
-            originals.extend(files::names(&work).map_err(failed)?.iter().map(|name| work.join(name)));
+            originals.extend(
+                files::names(&work)
+                    .map_err(failed)?
+                    .iter()
+                    .map(|name| work.join(name)),
+            );
         }
         let mut candidates = Vec::new();
         for original in originals {
@@ -295,7 +371,11 @@ impl Salvage<'_> {
                 // An earlier attempt was interrupted while it made this copy.
                 Err(error) if error.is_damage() && original.starts_with(&work) => {}
                 Err(error) if error.is_damage() => {
-                    self.damage.push(error.to_string().replace(&*copy.to_string_lossy(), &original.to_string_lossy()));
+                    self.damage.push(
+                        error
+                            .to_string()
+                            .replace(&*copy.to_string_lossy(), &original.to_string_lossy()),
+                    );
                     self.damaged.push(original);
                 }
                 Err(error) => return Err(error.into()),
@@ -309,42 +389,63 @@ impl Salvage<'_> {
         let work = self.directory.path.join(WORK);
         let names = files::create_private(&work).and_then(|()| files::names(&work));
         let names = names.map_err(|cause| self.directory.failed(cause))?;
-        let last = names.iter().filter_map(|name| name.parse::<u64>().ok()).max();
+        let last = names
+            .iter()
+            .filter_map(|name| name.parse::<u64>().ok())
+            .max();
         let copy = work.join(last.map_or(0, |last| last.saturating_add(1)).to_string());
         self.copies.push(copy.clone());
         Ok(copy)
     }
 
     /// Returns why a member can't start with these stores and this log, although they are readable.
-    fn mismatch(&self, candidates: &[Candidate], log: Option<&Log>, config: &Config) -> Option<String> {
+    fn mismatch(
+        &self,
+        candidates: &[Candidate],
+        log: Option<&Log>,
+        config: &Config,
+    ) -> Option<String> {
         let present = match stores::present(&self.directory.path) {
             Ok(present) => present,
             Err(error) => return Some(error.to_string()),
         };
-        let Some(present) = candidates.iter().find(|candidate| candidate.original.as_ref() == Some(&present)) else {
+        let Some(present) = candidates
+            .iter()
+            .find(|candidate| candidate.original.as_ref() == Some(&present))
+        else {
             return Some("the store is missing".to_owned());
         };
         let identity = present.identity.unwrap_or_default();
-        if let Some(Err(fault)) = self.contents.ownership().map(|named| compare(named, &identity)) {
+        if let Some(Err(fault)) = self
+            .contents
+            .ownership()
+            .map(|named| compare(named, &identity))
+        {
             return Some(fault.to_string());
         }
         // The log may have been reset to a received store that is not the current one yet.
         let is_next = |received: &&Candidate| {
-            let is_received = received.original.as_ref().and_then(|path| path.parent()) == Some(&self.directory.path);
+            let is_received = received.original.as_ref().and_then(|path| path.parent())
+                == Some(&self.directory.path);
             is_received
                 && log.is_some_and(|log| {
-                    (received.log_id(), received.store.view().applied()) == (Some(log.id()), log.start())
+                    (received.log_id(), received.store.view().applied())
+                        == (Some(log.id()), log.start())
                 })
         };
         let store = &candidates.iter().find(is_next).unwrap_or(present).store;
         if let Err(error) = stentor_node::diagnose(store, log, &config.node) {
             return Some(error.to_string());
         }
-        log.filter(|log| log.hard_state().commit > log.last().index).map(|_| "the log contradicts itself".to_owned())
+        log.filter(|log| log.hard_state().commit > log.last().index)
+            .map(|_| "the log contradicts itself".to_owned())
     }
 
     /// Returns the store of this member from which the log can be replayed furthest.
-    fn best(&self, candidates: Vec<Candidate>) -> Result<Option<(Candidate, Option<SalvagedLog>)>, SalvageError> {
+    fn best(
+        &self,
+        candidates: Vec<Candidate>,
+    ) -> Result<Option<(Candidate, Option<SalvagedLog>)>, SalvageError> {
         let disk = &self.directory.log;
         // A store belongs to another member if the file `identity` and the log match each other, but not the store.
         let named = self.named_log();
@@ -358,11 +459,20 @@ impl Salvage<'_> {
             let id = candidate.log_id();
             let holds_data = candidate.identity.is_some() && applied != LogPosition::default();
             if holds_data && agreed.is_none_or(|agreed| id == Some(agreed)) {
-                let remains = id.map(|id| SalvagedLog::find(disk, Some(id), applied)).transpose()?;
-                usable.push((remains.as_ref().map_or(applied, SalvagedLog::last).index, candidate, remains));
+                let remains = id
+                    .map(|id| SalvagedLog::find(disk, Some(id), applied))
+                    .transpose()?;
+                usable.push((
+                    remains.as_ref().map_or(applied, SalvagedLog::last).index,
+                    candidate,
+                    remains,
+                ));
             }
         }
-        Ok(usable.into_iter().max_by_key(|(last, ..)| *last).map(|(_, candidate, remains)| (candidate, remains)))
+        Ok(usable
+            .into_iter()
+            .max_by_key(|(last, ..)| *last)
+            .map(|(_, candidate, remains)| (candidate, remains)))
     }
 
     fn named_log(&self) -> Option<u64> {
@@ -370,32 +480,72 @@ impl Salvage<'_> {
     }
 
     /// Creates the store with which a new cluster begins, and finds the entries that follow.
-    fn empty_store(&mut self, config: &Config) -> Result<(Candidate, Option<SalvagedLog>), SalvageError> {
+    fn empty_store(
+        &mut self,
+        config: &Config,
+    ) -> Result<(Candidate, Option<SalvagedLog>), SalvageError> {
         let path = self.new_copy()?;
-        let engine = RocksDbEngine::open(&path, &Options::replayed()).map_err(DataDirError::from)?;
+        let engine =
+            RocksDbEngine::open(&path, &Options::replayed()).map_err(DataDirError::from)?;
         let mut candidate = Candidate::new(None, path, Store::open(engine, store_options())?)?;
         self.complete(&mut candidate, config)?;
-        Ok((candidate, Some(SalvagedLog::find(&self.directory.log, self.named_log(), BEFORE_FIRST)?)))
+        Ok((
+            candidate,
+            Some(SalvagedLog::find(
+                &self.directory.log,
+                self.named_log(),
+                BEFORE_FIRST,
+            )?),
+        ))
     }
 
     /// Gives a store an identity, a position and a member, as far as it lacks them.
-    fn complete(&self, candidate: &mut Candidate, config: &Config) -> Result<(), stentor_mvcc::Error> {
+    fn complete(
+        &self,
+        candidate: &mut Candidate,
+        config: &Config,
+    ) -> Result<(), stentor_mvcc::Error> {
         let (cluster_id, id, name, peer_urls) = match self.contents.ownership().cloned() {
-            Some(Ownership { cluster_id, id, name, peer_urls, .. }) => (cluster_id.0, id.0, name, peer_urls),
+            Some(Ownership {
+                cluster_id,
+                id,
+                name,
+                peer_urls,
+                ..
+            }) => (cluster_id.0, id.0, name, peer_urls),
             None => {
                 let some_id = || (Environment::system().random)().max(1);
-                let urls = config.node.initial_advertise_peer_urls.iter().map(ToString::to_string);
-                (some_id(), some_id(), config.node.name.clone(), urls.collect())
+                let urls = config
+                    .node
+                    .initial_advertise_peer_urls
+                    .iter()
+                    .map(ToString::to_string);
+                (
+                    some_id(),
+                    some_id(),
+                    config.node.name.clone(),
+                    urls.collect(),
+                )
             }
         };
-        let identity = Identity { cluster_id, member_id: id, log_id: self.named_log(), ..Identity::default() };
+        let identity = Identity {
+            cluster_id,
+            member_id: id,
+            log_id: self.named_log(),
+            ..Identity::default()
+        };
         let id = candidate.identity.get_or_insert(identity).member_id;
         let store = &candidate.store;
         if store.view().applied() == LogPosition::default() {
             store.apply(&[], BEFORE_FIRST)?;
         }
         if store.view().members().is_empty() {
-            store.set_members(&[MemberRecord { id, name, peer_urls, ..MemberRecord::default() }])?;
+            store.set_members(&[MemberRecord {
+                id,
+                name,
+                peer_urls,
+                ..MemberRecord::default()
+            }])?;
         }
         Ok(())
     }
@@ -408,7 +558,9 @@ impl Salvage<'_> {
         let store = &candidate.store;
         let was_empty = candidate.original.is_none();
         let is_unwritten = || store.view().revision().get() <= 1;
-        let Some(remains) = remains else { return Ok(Some(candidate)) };
+        let Some(remains) = remains else {
+            return Ok(Some(candidate));
+        };
         'replay: while store.view().applied().index < remains.last().index {
             for entry in remains.entries(store.view().applied().index + 1)? {
                 let position = entry.position;
@@ -419,26 +571,37 @@ impl Salvage<'_> {
                     }
                     Err(_) => {
                         // Later entries are not applied either, since their effect may depend on this one.
-                        self.damage.push(format!("entry {} of the log is unreadable", position.index));
+                        self.damage
+                            .push(format!("entry {} of the log is unreadable", position.index));
                         break 'replay;
                     }
                 };
                 match entry.as_ref().and_then(|entry| entry.op.as_ref()) {
                     // This comes before the first write if the store is from a backup, whose data is not in the log.
                     Some(Op::BeginLineage(_)) if was_empty && is_unwritten() => break 'replay,
-                    Some(Op::Member(MemberChange { change: Some(Change::Publish(member)), .. })) => {
+                    Some(Op::Member(MemberChange {
+                        change: Some(Change::Publish(member)),
+                        ..
+                    })) => {
                         self.announced.insert(member.name.clone());
                     }
                     _ => {}
                 }
-                store.apply_and_respond(entry.map(Replayed), position, |outcomes| outcomes.map(drop))?;
+                store.apply_and_respond(entry.map(Replayed), position, |outcomes| {
+                    outcomes.map(drop)
+                })?;
             }
         }
         if was_empty && is_unwritten() {
-            self.damage.push("the log no longer has the first writes, so it can't replace the store".to_owned());
+            self.damage.push(
+                "the log no longer has the first writes, so it can't replace the store".to_owned(),
+            );
             return Ok(None);
         }
-        Ok(Some(Candidate { log_end: remains.end(), ..candidate }))
+        Ok(Some(Candidate {
+            log_end: remains.end(),
+            ..candidate
+        }))
     }
 
     /// Returns the peer URLs or the names of the other voters, as far as they are still known.
@@ -448,16 +611,26 @@ impl Salvage<'_> {
         if let Some((_, identity)) = &stored {
             named = named.filter(|named| named.cluster_id.0 == identity.cluster_id);
         }
-        let mut others: BTreeSet<String> = named.iter().flat_map(|named| named.others.clone()).collect();
+        let mut others: BTreeSet<String> = named
+            .iter()
+            .flat_map(|named| named.others.clone())
+            .collect();
         if let Some((view, identity)) = &stored {
-            for member in view.members().iter().filter(|member| member.id != identity.member_id) {
+            for member in view
+                .members()
+                .iter()
+                .filter(|member| member.id != identity.member_id)
+            {
                 match member.is_learner {
                     true => others.retain(|url| !member.peer_urls.contains(url)),
                     false => others.extend(member.peer_urls.clone()),
                 }
             }
         }
-        if named.is_none() && best.is_none_or(|best| best.original.is_none()) && self.announced.len() > 1 {
+        if named.is_none()
+            && best.is_none_or(|best| best.original.is_none())
+            && self.announced.len() > 1
+        {
             others.extend(self.announced.clone());
         }
         others.into_iter().collect()
@@ -465,13 +638,26 @@ impl Salvage<'_> {
 
     /// Moves the old files aside, and makes the candidate the store. Returns the folder with the old files.
     fn adopt(&mut self, best: Candidate) -> Result<Option<PathBuf>, SalvageError> {
-        let Candidate { path: result, store, identity, .. } = best;
-        let Identity { cluster_id, member_id, .. } = identity.unwrap_or_default();
+        let Candidate {
+            path: result,
+            store,
+            identity,
+            ..
+        } = best;
+        let Identity {
+            cluster_id,
+            member_id,
+            ..
+        } = identity.unwrap_or_default();
         // Clients may have seen revisions that are lost. The mark is in the store before that is in place, so no crash
         // lets the member use these revisions again.
         store.require_new_lineage()?;
         // Without the id of a log, the next start creates one.
-        store.set_identity(&Identity { cluster_id, member_id, ..Identity::default() })?;
+        store.set_identity(&Identity {
+            cluster_id,
+            member_id,
+            ..Identity::default()
+        })?;
         store.flush()?;
         drop(store);
         // This disk has damaged data before, so read the result back while the old files are still in place.
@@ -486,11 +672,17 @@ impl Salvage<'_> {
             // and the only one, before that.
             sync_store(&result)?;
             durable::sync(&work)?;
-            for other in files::names(&work)?.iter().map(|name| work.join(name)).filter(|other| *other != result) {
+            for other in files::names(&work)?
+                .iter()
+                .map(|name| work.join(name))
+                .filter(|other| *other != result)
+            {
                 fs::remove_dir_all(other)?;
             }
-            let interrupted =
-                MemberFile { damage: Some("a salvage was interrupted".to_owned()), ..MemberFile::default() };
+            let interrupted = MemberFile {
+                damage: Some("a salvage was interrupted".to_owned()),
+                ..MemberFile::default()
+            };
             let aside = aside::set_aside(path, log_path, &interrupted)?;
             durable::rename(&result, &path.join(STORE))?;
             // The note of damage goes last. Without it and without a store, the member would start as a new one.
@@ -516,7 +708,8 @@ impl stentor_state::Input for Replayed {
 /// Returns what a member would apply for an entry of the log. The error is `None` if Raft's part is invalid.
 fn decode(entry: log::Entry) -> Result<Option<LogEntry>, Option<LogEntryError>> {
     let term = entry.position.term;
-    let (Payload::Entry(data) | Payload::Change(_, data)) = Payload::of(entry).map_err(|_| None)? else {
+    let (Payload::Entry(data) | Payload::Change(_, data)) = Payload::of(entry).map_err(|_| None)?
+    else {
         return Ok(None);
     };
     let mut entry = log_entry::decode(log_entry::split(data)?.1)?;
@@ -528,7 +721,10 @@ fn decode(entry: log::Entry) -> Result<Option<LogEntry>, Option<LogEntryError>> 
 
 /// Returns options with which the store is flushed once at the end, and not after each entry.
 fn store_options() -> StoreOptions {
-    StoreOptions { durability: Durability::Buffered, ..StoreOptions::default() }
+    StoreOptions {
+        durability: Durability::Buffered,
+        ..StoreOptions::default()
+    }
 }
 
 /// Opens a store, after reading all of it.
@@ -544,7 +740,10 @@ fn copy_store(from: &Path, to: &Path) -> Result<(), stentor_mvcc::Error> {
         true => EngineError::Corrupt(format!("{} is unreadable: {error}", path.display())),
         false => EngineError::from_io(&format!("copy {}", path.display()), &error),
     };
-    for name in files::create_private(to).and_then(|()| files::names(from)).map_err(|error| failed(from, error))? {
+    for name in files::create_private(to)
+        .and_then(|()| files::names(from))
+        .map_err(|error| failed(from, error))?
+    {
         let from = from.join(&name);
         let to = to.join(&name);
         if from.is_dir() {
@@ -559,7 +758,9 @@ fn copy_store(from: &Path, to: &Path) -> Result<(), stentor_mvcc::Error> {
 /// Makes a copy durable.
 fn sync_store(path: &Path) -> io::Result<()> {
     if path.is_dir() {
-        files::names(path)?.iter().try_for_each(|name| sync_store(&path.join(name)))?;
+        files::names(path)?
+            .iter()
+            .try_for_each(|name| sync_store(&path.join(name)))?;
     }
     durable::sync(path)
 }

@@ -43,12 +43,17 @@ fn is_store(name: &str) -> bool {
 
 /// Returns the paths of all stores.
 fn all(path: &Path) -> io::Result<impl Iterator<Item = PathBuf>> {
-    Ok(files::names(path)?.into_iter().filter(|name| is_store(name)).map(|name| path.join(name)))
+    Ok(files::names(path)?
+        .into_iter()
+        .filter(|name| is_store(name))
+        .map(|name| path.join(name)))
 }
 
 /// Returns the paths of all stores, except for those that were not received completely.
 pub(super) fn complete(path: &Path) -> io::Result<Vec<PathBuf>> {
-    Ok(all(path)?.filter(|store| !store.join(UNFINISHED).exists()).collect())
+    Ok(all(path)?
+        .filter(|store| !store.join(UNFINISHED).exists())
+        .collect())
 }
 
 /// Returns the name of the current store according to [`PRESENT`], which may be damaged.
@@ -57,12 +62,16 @@ fn recorded(path: &Path) -> io::Result<String> {
         Err(_) if stays_unreadable(&path.join(PRESENT)) => Some(Vec::new()),
         content => content?,
     };
-    Ok(content.map_or_else(|| STORE.to_owned(), |name| String::from_utf8_lossy(&name).into_owned()))
+    Ok(content.map_or_else(
+        || STORE.to_owned(),
+        |name| String::from_utf8_lossy(&name).into_owned(),
+    ))
 }
 
 /// Returns the path of the current store. It is missing only if there has never been one.
 pub(super) fn present(path: &Path) -> Result<PathBuf, EngineError> {
-    let failed = |error| EngineError::from_io(&format!("find the store in {}", path.display()), &error);
+    let failed =
+        |error| EngineError::from_io(&format!("find the store in {}", path.display()), &error);
     let recorded = recorded(path).map_err(failed)?;
     let mut stores = files::names(path).map_err(failed)?;
     stores.retain(|name| is_store(name));
@@ -71,7 +80,15 @@ pub(super) fn present(path: &Path) -> Result<PathBuf, EngineError> {
     }
     match &stores[..] {
         // Guessing is safe: a wrong store doesn't match the log, and is refused later.
-        [only] if !path.join(only).join(UNFINISHED).try_exists().map_err(failed)? => Ok(path.join(only)),
+        [only]
+            if !path
+                .join(only)
+                .join(UNFINISHED)
+                .try_exists()
+                .map_err(failed)? =>
+        {
+            Ok(path.join(only))
+        }
         _ => Err(EngineError::Corrupt(format!(
             "the current store in {} is missing, or the file {PRESENT} that names it is missing or damaged",
             path.display()
@@ -92,8 +109,15 @@ pub(super) fn open(
     options: Options,
 ) -> Result<(Arc<dyn Engine>, Stores), EngineError> {
     let present = present(path)?;
-    let used = Used { present: present.clone(), ..Used::default() };
-    let stores = Stores { path: path.to_path_buf(), options, used: Mutex::new(used) };
+    let used = Used {
+        present: present.clone(),
+        ..Used::default()
+    };
+    let stores = Stores {
+        path: path.to_path_buf(),
+        options,
+        used: Mutex::new(used),
+    };
     // Incomplete stores are removed first, since opening the engine needs free space.
     if let Err(error) = stores.remove_unfinished() {
         warn!(%error, "can't remove an incomplete store");
@@ -145,8 +169,15 @@ struct Used {
 impl Stores {
     /// Returns the storage for a store that replaces all present ones.
     pub(super) fn replacing(path: &Path, options: Options) -> io::Result<Stores> {
-        let used = Used { damaged: complete(path)?, ..Used::default() };
-        Ok(Stores { path: path.to_path_buf(), options, used: Mutex::new(used) })
+        let used = Used {
+            damaged: complete(path)?,
+            ..Used::default()
+        };
+        Ok(Stores {
+            path: path.to_path_buf(),
+            options,
+            used: Mutex::new(used),
+        })
     }
 
     fn track_engine(&self, directory: PathBuf, engine: &Arc<dyn Engine>) {
@@ -167,7 +198,10 @@ impl Stores {
 
     /// Finishes the interrupted deletion of stores.
     fn remove_leftovers(&self) -> io::Result<()> {
-        for name in files::names(&self.path)?.iter().filter(|name| name.starts_with(REMOVED)) {
+        for name in files::names(&self.path)?
+            .iter()
+            .filter(|name| name.starts_with(REMOVED))
+        {
             fs::remove_dir_all(self.path.join(name))?;
         }
         Ok(())
@@ -218,8 +252,12 @@ impl Received for Stores {
     }
 
     fn complete(&self) -> Result<(), EngineError> {
-        let Some(candidate) = self.used.lock().candidate.clone() else { return Ok(()) };
-        fs::remove_file(candidate.join(UNFINISHED)).and_then(|()| durable::sync(&candidate)).map_err(failed)
+        let Some(candidate) = self.used.lock().candidate.clone() else {
+            return Ok(());
+        };
+        fs::remove_file(candidate.join(UNFINISHED))
+            .and_then(|()| durable::sync(&candidate))
+            .map_err(failed)
     }
 
     fn find(&self) -> Result<Option<Arc<dyn Engine>>, EngineError> {
@@ -227,12 +265,17 @@ impl Received for Stores {
         // The initial store was not received. Numbers are reused, so they don't show which received store is the
         // newest.
         found.retain(|path| number(path).is_some() && !self.used.lock().rejected.contains(path));
-        found.pop().map(|directory| self.begin_at(directory)).transpose()
+        found
+            .pop()
+            .map(|directory| self.begin_at(directory))
+            .transpose()
     }
 
     fn adopt(&self) -> Result<(), EngineError> {
         // The store remains the candidate until the change is on disk, since the log already depends on it.
-        let Some(candidate) = self.used.lock().candidate.clone() else { return Ok(()) };
+        let Some(candidate) = self.used.lock().candidate.clone() else {
+            return Ok(());
+        };
         // Move the damaged stores first: after a crash, a start would delete any store beside the current one.
         aside::set_stores_aside(&self.path, &self.used.lock().damaged).map_err(failed)?;
         aside::mark_unfinished(&self.path, None).map_err(failed)?;
@@ -265,7 +308,10 @@ impl Received for Stores {
         let Ok(others) = self.others() else { return };
         for directory in others {
             let used = self.used.lock();
-            let is_open = used.engines.iter().any(|(path, engine)| *path == directory && engine.strong_count() > 0);
+            let is_open = used
+                .engines
+                .iter()
+                .any(|(path, engine)| *path == directory && engine.strong_count() > 0);
             if is_open || used.candidate.as_ref() == Some(&directory) {
                 continue;
             }
@@ -277,7 +323,12 @@ impl Received for Stores {
 }
 
 fn number(store: &Path) -> Option<u64> {
-    store.file_name()?.to_str()?.strip_prefix(RECEIVED)?.parse().ok()
+    store
+        .file_name()?
+        .to_str()?
+        .strip_prefix(RECEIVED)?
+        .parse()
+        .ok()
 }
 
 fn failed(error: io::Error) -> EngineError {
@@ -313,7 +364,11 @@ mod tests {
     use super::*;
 
     fn open(path: &Path) -> Result<(Arc<dyn Engine>, Stores), EngineError> {
-        super::open(path, IfMissing::Create, options(Memory::of(0), DescriptorShare::All))
+        super::open(
+            path,
+            IfMissing::Create,
+            options(Memory::of(0), DescriptorShare::All),
+        )
     }
 
     fn fill(engine: &Arc<dyn Engine>, index: u64) {
@@ -323,7 +378,9 @@ mod tests {
     }
 
     fn index(engine: &Arc<dyn Engine>) -> u64 {
-        applied_position(&**engine).unwrap().map_or(0, |applied| applied.index)
+        applied_position(&**engine)
+            .unwrap()
+            .map_or(0, |applied| applied.index)
     }
 
     #[test]
@@ -359,7 +416,11 @@ mod tests {
         assert_eq!((index(&first), index(&second)), (0, 0));
         drop((first, second));
         stores.tidy();
-        assert_eq!(stores.others().unwrap().len(), 1, "the last received store must remain");
+        assert_eq!(
+            stores.others().unwrap().len(),
+            1,
+            "the last received store must remain"
+        );
     }
 
     #[test]
@@ -369,11 +430,20 @@ mod tests {
         let (engine, stores) = open(path).unwrap();
         fill(&engine, 1);
         for number in [9, 10] {
-            fill(&stores.begin_at(path.join(format!("{RECEIVED}{number}"))).unwrap(), number);
+            fill(
+                &stores
+                    .begin_at(path.join(format!("{RECEIVED}{number}")))
+                    .unwrap(),
+                number,
+            );
         }
         drop((engine, stores));
         // Simulates an end of the process during the removal.
-        fs::rename(path.join("store.received.10"), path.join("store.removed.store.received.10")).unwrap();
+        fs::rename(
+            path.join("store.received.10"),
+            path.join("store.removed.store.received.10"),
+        )
+        .unwrap();
         fs::remove_file(path.join("store.removed.store.received.10/CURRENT")).unwrap();
         let (_engine, stores) = open(path).unwrap();
         assert!(!path.join("store.removed.store.received.10").exists());
@@ -382,7 +452,10 @@ mod tests {
         stores.reject();
         stores.tidy();
         assert!(stores.others().unwrap().is_empty() && stores.find().unwrap().is_none());
-        let names: Vec<_> = fs::read_dir(path).unwrap().map(|entry| entry.unwrap().file_name()).collect();
+        let names: Vec<_> = fs::read_dir(path)
+            .unwrap()
+            .map(|entry| entry.unwrap().file_name())
+            .collect();
         assert_eq!(names, [STORE]);
     }
 
@@ -410,7 +483,10 @@ mod tests {
             stores.complete().unwrap();
             drop(engine);
             lose();
-            assert!(matches!(open(path), Err(EngineError::Corrupt(_))), "{content:?}");
+            assert!(
+                matches!(open(path), Err(EngineError::Corrupt(_))),
+                "{content:?}"
+            );
             assert!(stores.others().unwrap().len() == 1 && !path.join(STORE).exists());
         }
     }
@@ -422,12 +498,20 @@ mod tests {
         let path = folder.path();
         let (engine, stores) = open(path).unwrap();
         for (number, index) in [(1, 7), (2, 3), (3, 2)] {
-            fill(&stores.begin_at(path.join(format!("{RECEIVED}{number}"))).unwrap(), index);
+            fill(
+                &stores
+                    .begin_at(path.join(format!("{RECEIVED}{number}")))
+                    .unwrap(),
+                index,
+            );
         }
         drop((engine, stores));
         let (_engine, stores) = open(path).unwrap();
         for expected in [2, 3] {
-            assert_eq!(stores.find().unwrap().map(|engine| index(&engine)), Some(expected));
+            assert_eq!(
+                stores.find().unwrap().map(|engine| index(&engine)),
+                Some(expected)
+            );
             stores.reject();
         }
         assert_eq!(stores.find().unwrap().map(|engine| index(&engine)), Some(7));
@@ -446,7 +530,10 @@ mod tests {
         let (engine, stores) = open(path).unwrap();
         let received = stores.begin().unwrap();
         let unfinished = path.join("store.received.1");
-        assert!(open(path).is_err() && unfinished.exists(), "a second process must not remove it");
+        assert!(
+            open(path).is_err() && unfinished.exists(),
+            "a second process must not remove it"
+        );
         drop((engine, received, stores));
         let format = path.join(STORE).join(FORMAT);
         let content = fs::read(&format).unwrap();
@@ -458,6 +545,9 @@ mod tests {
         drop(stores.begin().unwrap());
         stores.reject();
         stores.tidy();
-        assert!(!unfinished.exists(), "a rejected store is removed immediately");
+        assert!(
+            !unfinished.exists(),
+            "a rejected store is removed immediately"
+        );
     }
 }

@@ -114,8 +114,13 @@ impl ServerBuilder {
     /// # Ok(())
     /// # }
     /// ```
-    pub fn initial_cluster(self, members: impl IntoIterator<Item = (impl AsRef<str>, impl AsRef<str>)>) -> Self {
-        let members = members.into_iter().map(|(name, address)| format!("{}={}", name.as_ref(), url(address.as_ref())));
+    pub fn initial_cluster(
+        self,
+        members: impl IntoIterator<Item = (impl AsRef<str>, impl AsRef<str>)>,
+    ) -> Self {
+        let members = members
+            .into_iter()
+            .map(|(name, address)| format!("{}={}", name.as_ref(), url(address.as_ref())));
         self.flag("initial-cluster", &members.collect::<Vec<_>>().join(","))
     }
 
@@ -145,7 +150,10 @@ impl ServerBuilder {
     /// By default, a read asks the source whether the copy is up to date. So while the source is down, reads time out
     /// like writes, unless they are [`serializable`](stentor_client::request::Get::serializable).
     pub fn relay(self, source: impl IntoIterator<Item = impl AsRef<str>>) -> Self {
-        let endpoints: Vec<_> = source.into_iter().map(|endpoint| endpoint.as_ref().to_owned()).collect();
+        let endpoints: Vec<_> = source
+            .into_iter()
+            .map(|endpoint| endpoint.as_ref().to_owned())
+            .collect();
         self.flag("source", &endpoints.join(","))
     }
 
@@ -182,7 +190,12 @@ impl ServerBuilder {
     ///
     /// A flag that only adjusts a feature doesn't enable it: `--tls-min-version` is accepted without TLS, for example.
     pub fn flags(mut self, flags: impl IntoIterator<Item = impl AsRef<str>>) -> Self {
-        self.embedding.flags.push(flags.into_iter().map(|flag| flag.as_ref().to_owned()).collect());
+        self.embedding.flags.push(
+            flags
+                .into_iter()
+                .map(|flag| flag.as_ref().to_owned())
+                .collect(),
+        );
         self
     }
 
@@ -244,7 +257,11 @@ impl ServerBuilder {
     /// The cluster may have been created or not. It is safe to call this again.
     pub async fn create_journal(self) -> Result<bool, Error> {
         let (config, _) = self.finish()?;
-        let missing = || Failure::Config(ConfigError::Usage("there is no database: call `journal`".to_owned()));
+        let missing = || {
+            Failure::Config(ConfigError::Usage(
+                "there is no database: call `journal`".to_owned(),
+            ))
+        };
         let database = config.journal.ok_or_else(missing)?.database();
         let created = stentor_node::journal::create(&*database, &Environment::system()).await;
         Ok(created.map_err(Failure::Journal)?)
@@ -264,25 +281,48 @@ impl ServerBuilder {
 
     /// Starts the server as a task of the current runtime, on disks and a port that outlive it. For the testkit.
     #[doc(hidden)]
-    pub fn spawn_task(self, disks: Disks, port: MemoryPort, environment: Environment) -> Result<Server, Error> {
+    pub fn spawn_task(
+        self,
+        disks: Disks,
+        port: MemoryPort,
+        environment: Environment,
+    ) -> Result<Server, Error> {
         let (config, host) = self.in_memory().finish()?;
-        Ok(Server::spawn_task(config, Host { port, ..host }, disks, environment))
+        Ok(Server::spawn_task(
+            config,
+            Host { port, ..host },
+            disks,
+            environment,
+        ))
     }
 
     fn finish(self) -> Result<(Config, Host), Failure> {
         self.invalid.map_or(Ok(()), Err)?;
-        let peer_address = self.peer_listener.as_ref().map(TcpListener::local_addr).transpose()?;
+        let peer_address = self
+            .peer_listener
+            .as_ref()
+            .map(TcpListener::local_addr)
+            .transpose()?;
         #[cfg(feature = "rocksdb")]
         let knows_members = crate::data_dir::knows_members;
         #[cfg(not(feature = "rocksdb"))]
         let knows_members = |_: &Path, _: &Path| false;
         let (config, warnings) = self.embedding.load(peer_address, knows_members)?;
         if !(warnings.is_empty() || self.allows_warnings) {
-            let why = format!("{}. Change these settings, or call `allow_warnings`", warnings.join(". "));
+            let why = format!(
+                "{}. Change these settings, or call `allow_warnings`",
+                warnings.join(". ")
+            );
             return Err(ConfigError::Refused(why).into());
         }
         warnings.iter().for_each(|warning| warn!("{warning}"));
-        Ok((config, Host { peer_listener: Mutex::new(self.peer_listener), ..Host::default() }))
+        Ok((
+            config,
+            Host {
+                peer_listener: Mutex::new(self.peer_listener),
+                ..Host::default()
+            },
+        ))
     }
 
     fn flag(self, name: &str, value: &str) -> Self {
@@ -307,5 +347,9 @@ impl ServerBuilder {
 }
 
 fn url(address: &str) -> String {
-    if address.contains("://") { address.to_owned() } else { format!("http://{address}") }
+    if address.contains("://") {
+        address.to_owned()
+    } else {
+        format!("http://{address}")
+    }
 }

@@ -17,7 +17,12 @@ pub(super) trait Data: Send + Sync {
     fn is_new(&self, config: &Config) -> Result<bool, Failure>;
 
     /// Opens the data. `is_joining` is true if a cluster has admitted this member without data.
-    async fn open(&mut self, config: &Config, dialer: &Dialer, is_joining: bool) -> Result<Opened, Failure>;
+    async fn open(
+        &mut self,
+        config: &Config,
+        dialer: &Dialer,
+        is_joining: bool,
+    ) -> Result<Opened, Failure>;
 
     /// Opens the data with `engine` in place of the damaged store, which is kept until a received one is adopted.
     fn open_log(&mut self, config: &Config, engine: Arc<dyn Engine>) -> Result<Storage, Failure>;
@@ -60,7 +65,10 @@ pub(super) struct Opened {
 /// Returns the data for a run. `disks` are used if it is in memory.
 pub(super) fn of(config: &Config, disks: &Disks) -> Result<Box<dyn Data>, Failure> {
     match config.node.is_in_memory {
-        true => Ok(Box::new(Memory::new(disks.clone(), &std::convert::identity))),
+        true => Ok(Box::new(Memory::new(
+            disks.clone(),
+            &std::convert::identity,
+        ))),
         #[cfg(feature = "rocksdb")]
         false => Ok(Box::<super::directory::Directory>::default()),
         #[cfg(not(feature = "rocksdb"))]
@@ -84,7 +92,12 @@ pub(super) struct Memory<'a> {
 
 impl<'a> Memory<'a> {
     pub(super) fn new(disks: Disks, adapt: &'a (dyn Fn(Storage) -> Storage + Sync)) -> Memory<'a> {
-        Memory { remembered: disks.remembered(), must_verify_store: false, disks, adapt }
+        Memory {
+            remembered: disks.remembered(),
+            must_verify_store: false,
+            disks,
+            adapt,
+        }
     }
 }
 
@@ -93,7 +106,10 @@ impl Data for Memory<'_> {
     fn is_new(&self, _: &Config) -> Result<bool, Failure> {
         // A restored store has data, even if it belongs to no member yet.
         Ok(self.remembered.is_none()
-            && matches!(stentor_mvcc::applied_position(&*self.disks.storage()?.engine), Ok(None)))
+            && matches!(
+                stentor_mvcc::applied_position(&*self.disks.storage()?.engine),
+                Ok(None)
+            ))
     }
 
     async fn open(&mut self, config: &Config, _: &Dialer, _: bool) -> Result<Opened, Failure> {
@@ -102,11 +118,18 @@ impl Data for Memory<'_> {
         if self.must_verify_store {
             stentor_mvcc::verify(&*storage.engine).map_err(StartError::from)?;
         }
-        Ok(Opened { storage, is_unclaimed, awaits_repair: false })
+        Ok(Opened {
+            storage,
+            is_unclaimed,
+            awaits_repair: false,
+        })
     }
 
     fn open_log(&mut self, _: &Config, engine: Arc<dyn Engine>) -> Result<Storage, Failure> {
-        Ok((self.adapt)(Storage { engine, ..self.disks.storage()? }))
+        Ok((self.adapt)(Storage {
+            engine,
+            ..self.disks.storage()?
+        }))
     }
 
     async fn open_cache(&mut self, _: &Config, is_damaged: bool) -> Result<Storage, Failure> {
@@ -128,13 +151,25 @@ impl Data for Memory<'_> {
             );
         }
         // The store may be the part that belongs to another cluster.
-        let is_foreign = matches!(damage, Failure::Member(StartError::Damaged(Damage::ForeignLog)));
-        let mut remembered = self.remembered.clone().filter(|_| !is_foreign).unwrap_or_default();
+        let is_foreign = matches!(
+            damage,
+            Failure::Member(StartError::Damaged(Damage::ForeignLog))
+        );
+        let mut remembered = self
+            .remembered
+            .clone()
+            .filter(|_| !is_foreign)
+            .unwrap_or_default();
         remembered.log = remembered.log.filter(|_| damage.leaves_log_intact());
         let is_empty = self.is_new(config)? && self.disks.storage()?.log.list()?.is_empty();
         let joined = wait.until_admitted(&remembered, &|| is_empty).await?;
-        let joined = joined.map_err(|cause| damage.unrepaired(format!("this member can't be repaired: {cause}")))?;
-        if joined.as_ref().is_some_and(|joined| joined.kept_log.is_none()) {
+        let joined = joined.map_err(|cause| {
+            damage.unrepaired(format!("this member can't be repaired: {cause}"))
+        })?;
+        if joined
+            .as_ref()
+            .is_some_and(|joined| joined.kept_log.is_none())
+        {
             self.disks.clear();
         }
         Ok(joined)

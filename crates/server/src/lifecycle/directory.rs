@@ -32,8 +32,15 @@ impl Data for Directory {
         Ok(Contents::of(&config.data_dir, &config.wal_dir)?.is_new())
     }
 
-    async fn open(&mut self, config: &Config, dialer: &Dialer, is_joining: bool) -> Result<Opened, Failure> {
-        let directory = self.of_raft.insert(DataDir::lock(&config.data_dir, &config.wal_dir)?);
+    async fn open(
+        &mut self,
+        config: &Config,
+        dialer: &Dialer,
+        is_joining: bool,
+    ) -> Result<Opened, Failure> {
+        let directory = self
+            .of_raft
+            .insert(DataDir::lock(&config.data_dir, &config.wal_dir)?);
         let storage = directory.open(is_joining, config.node.memory, config.descriptors)?;
         if let Some(member) = Ownership::stored(&*storage.engine).map_err(DataDirError::from)? {
             repair::ensure_same_cluster(config, dialer, &member).await?;
@@ -41,7 +48,13 @@ impl Data for Directory {
         if config.node.force_new_cluster
             && let Some(member) = directory.contents()?.ownership()
         {
-            stentor_node::ensure_no_majority(&config.node, &member.others, dialer, member.cluster_id.0).await?;
+            stentor_node::ensure_no_majority(
+                &config.node,
+                &member.others,
+                dialer,
+                member.cluster_id.0,
+            )
+            .await?;
         }
         Ok(Opened {
             is_unclaimed: data_dir::is_unclaimed(&storage)?,
@@ -51,7 +64,9 @@ impl Data for Directory {
     }
 
     fn open_log(&mut self, config: &Config, engine: Arc<dyn Engine>) -> Result<Storage, Failure> {
-        let directory = self.of_raft.insert(DataDir::lock(&config.data_dir, &config.wal_dir)?);
+        let directory = self
+            .of_raft
+            .insert(DataDir::lock(&config.data_dir, &config.wal_dir)?);
         Ok(directory.open_log(engine, config.node.memory, config.descriptors)?)
     }
 
@@ -68,7 +83,10 @@ impl Data for Directory {
         let deadline = Instant::now() + repair::CLOSE_TIME;
         while cache.is_open()? {
             if Instant::now() >= deadline {
-                return Err(DataDirError::InUse { path: config.data_dir.clone() }.into());
+                return Err(DataDirError::InUse {
+                    path: config.data_dir.clone(),
+                }
+                .into());
             }
             sleep(repair::CLOSE_PAUSE).await;
         }
@@ -79,14 +97,25 @@ impl Data for Directory {
     }
 
     fn claim(&self, node: &Node) -> Result<(), Failure> {
-        Ok(self.of_raft.iter().try_for_each(|directory| directory.claim(node))?)
+        Ok(self
+            .of_raft
+            .iter()
+            .try_for_each(|directory| directory.claim(node))?)
     }
 
     fn record(&self, node: &Node) -> bool {
         // Recording would erase the note of a damaged store, and copy the members from it.
-        let Some(directory) = self.of_raft.as_ref().filter(|_| node.integrity.damage().is_none()) else { return true };
+        let Some(directory) = self
+            .of_raft
+            .as_ref()
+            .filter(|_| node.integrity.damage().is_none())
+        else {
+            return true;
+        };
         let recorded = directory.record(Ownership::of(node));
-        recorded.inspect_err(|error| warn!(%error, "can't update the file `identity`")).is_ok()
+        recorded
+            .inspect_err(|error| warn!(%error, "can't update the file `identity`"))
+            .is_ok()
     }
 
     async fn keep_recording(&self, config: &Config, node: &Node) -> Infallible {
@@ -104,7 +133,9 @@ impl Data for Directory {
     }
 
     fn note_damage(&self, node: &Node) {
-        let Some(damage) = node.integrity.damage() else { return };
+        let Some(damage) = node.integrity.damage() else {
+            return;
+        };
         if let Some(directory) = &self.of_raft
             && let Err(error) = directory.note_finding(&damage)
         {
@@ -121,8 +152,17 @@ impl Data for Directory {
 /// Reports the folders with writes that the cluster has lost. Returns false if there are certainly none.
 async fn report_lost_writes(config: &Config, node: &Node) -> bool {
     let path = config.data_dir.clone();
-    let Ok(Ok(folders)) = tokio::task::spawn_blocking(move || data_dir::lost_writes(&path)).await else { return true };
-    let was_reported = node.local.metrics.corruption.lost_writes.set(folders.len() as i64) > 0;
+    let Ok(Ok(folders)) = tokio::task::spawn_blocking(move || data_dir::lost_writes(&path)).await
+    else {
+        return true;
+    };
+    let was_reported = node
+        .local
+        .metrics
+        .corruption
+        .lost_writes
+        .set(folders.len() as i64)
+        > 0;
     for folder in folders.iter().filter(|_| !was_reported) {
         error!(
             folder = %folder.display(),

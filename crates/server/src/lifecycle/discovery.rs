@@ -62,7 +62,9 @@ async fn wait_for_others(
     let may_create = has_no_snapshots(config).await;
     let refusal = match may_create {
         true => stentor_node::without_data(&config.node),
-        false => Status::unavailable("this member has no data, but may have scheduled snapshots: see its log"),
+        false => Status::unavailable(
+            "this member has no data, but may have scheduled snapshots: see its log",
+        ),
     };
     let standby = Standby::for_members(config, host, metrics, refusal, peers)?;
     let joined = tokio::select! {
@@ -83,11 +85,25 @@ pub(super) async fn report_waiting(config: &Config, host: &Host) -> Infallible {
 
 /// Returns false if scheduled snapshots show that this member has had data, or might show that.
 async fn has_no_snapshots(config: &Config) -> bool {
-    let Some(directory) = config.snapshots.as_ref().map(|snapshots| &snapshots.directory) else { return true };
+    let Some(directory) = config
+        .snapshots
+        .as_ref()
+        .map(|snapshots| &snapshots.directory)
+    else {
+        return true;
+    };
     let path = directory.clone();
     let name = config.node.name.clone();
-    let listed = timeout(LIST_TIME, spawn_blocking(move || backups::exist(&path, &name))).await;
-    match listed.ok().and_then(Result::ok).unwrap_or_else(|| Err(std::io::ErrorKind::TimedOut.into())) {
+    let listed = timeout(
+        LIST_TIME,
+        spawn_blocking(move || backups::exist(&path, &name)),
+    )
+    .await;
+    match listed
+        .ok()
+        .and_then(Result::ok)
+        .unwrap_or_else(|| Err(std::io::ErrorKind::TimedOut.into()))
+    {
         Ok(false) => return true,
         Ok(true) => warn!(
             directory = %directory.display(),

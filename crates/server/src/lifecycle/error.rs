@@ -45,8 +45,12 @@ impl Error {
     pub fn kind(&self) -> ErrorKind {
         match &*self.0 {
             failure if failure.is_damage() || failure.is_loss() => ErrorKind::Damaged,
-            Failure::Unrepaired { .. } | Failure::Check(InitialCheckError::Differs { .. }) => ErrorKind::Damaged,
-            Failure::Config(_) | Failure::Tls(_) | Failure::Source(_) | Failure::IsCopy => ErrorKind::Settings,
+            Failure::Unrepaired { .. } | Failure::Check(InitialCheckError::Differs { .. }) => {
+                ErrorKind::Damaged
+            }
+            Failure::Config(_) | Failure::Tls(_) | Failure::Source(_) | Failure::IsCopy => {
+                ErrorKind::Settings
+            }
             Failure::Io(error) if error.kind() == io::ErrorKind::AddrInUse => ErrorKind::InUse,
             #[cfg(feature = "rocksdb")]
             Failure::DataDir(DataDirError::InUse { .. }) => ErrorKind::InUse,
@@ -59,7 +63,9 @@ impl Error {
                 | DataDirError::OfRelay { .. }
                 | DataDirError::RestoreIntoJournal { .. },
             ) => ErrorKind::Settings,
-            failure if matches!(failure.of_journal(), Some(JournalError::Database(_))) => ErrorKind::Settings,
+            failure if matches!(failure.of_journal(), Some(JournalError::Database(_))) => {
+                ErrorKind::Settings
+            }
             Failure::Join(_) => ErrorKind::Join,
             Failure::Removed => ErrorKind::Removed,
             _ => ErrorKind::Other,
@@ -109,7 +115,9 @@ pub(crate) enum Failure {
     #[error(transparent)]
     Copy(#[from] CopyError),
     /// The store is the copy of another cluster.
-    #[error("the data directory contains a copy of another cluster, which only `stentor relay` can use")]
+    #[error(
+        "the data directory contains a copy of another cluster, which only `stentor relay` can use"
+    )]
     IsCopy,
     #[error("writes have failed permanently, so the server must be restarted: {0}")]
     Failed(Halt),
@@ -122,7 +130,9 @@ pub(crate) enum Failure {
     /// The data is damaged, and the operator must decide how to go on.
     #[error("{damage}; {help}")]
     Unrepaired { damage: String, help: String },
-    #[error("this member was removed from its cluster: add it as a new member, with an empty data directory")]
+    #[error(
+        "this member was removed from its cluster: add it as a new member, with an empty data directory"
+    )]
     Removed,
     /// The binary never gets this far, since its panic hook ends the process.
     #[error("a task of the server has panicked: please report it, and start the server again")]
@@ -164,7 +174,9 @@ impl Failure {
     /// Returns true if the store or the log needs a newer release.
     pub(super) fn is_too_new(&self) -> bool {
         match self {
-            Failure::Member(StartError::Store(error)) => matches!(error, stentor_mvcc::Error::TooNew { .. }),
+            Failure::Member(StartError::Store(error)) => {
+                matches!(error, stentor_mvcc::Error::TooNew { .. })
+            }
             Failure::Member(StartError::Halted(halt)) => halt.is_too_new(),
             _ => false,
         }
@@ -173,9 +185,8 @@ impl Failure {
     /// Returns the damage that the member has found, unless it is in the layout of the directory.
     pub(super) fn finding(&self) -> Option<Damage> {
         match self {
-            Failure::Member(StartError::Damaged(damage)) | Failure::Join(JoinError::Damaged(damage)) => {
-                Some(damage.clone())
-            }
+            Failure::Member(StartError::Damaged(damage))
+            | Failure::Join(JoinError::Damaged(damage)) => Some(damage.clone()),
             Failure::Damaged(halt) => halt.damage(),
             _ => None,
         }
@@ -184,7 +195,10 @@ impl Failure {
     /// Returns true if this damage was read from the disk, which may have failed only for a moment. Damage that a
     /// comparison with other members has shown is permanent, and a start without them would overlook it.
     pub(super) fn may_be_transient(&self) -> bool {
-        !matches!(self.finding(), Some(Damage::Empty | Damage::Diverged { .. } | Damage::Conflict { .. }))
+        !matches!(
+            self.finding(),
+            Some(Damage::Empty | Damage::Diverged { .. } | Damage::Conflict { .. })
+        )
     }
 
     /// Returns true if this damage gives no reason to distrust the log.
@@ -204,6 +218,9 @@ impl Failure {
 
     /// Returns the error for this damage if it can't be repaired.
     pub(crate) fn unrepaired(&self, help: impl fmt::Display) -> Failure {
-        Failure::Unrepaired { damage: self.to_string(), help: help.to_string() }
+        Failure::Unrepaired {
+            damage: self.to_string(),
+            help: help.to_string(),
+        }
     }
 }

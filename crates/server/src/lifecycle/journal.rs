@@ -43,7 +43,10 @@ pub(super) async fn open(
         attached = attaching => attached?,
         never = report_waiting(config, host) => match never {},
     };
-    Ok(Origin::Journal { attached: Box::new(attached), received })
+    Ok(Origin::Journal {
+        attached: Box::new(attached),
+        received,
+    })
 }
 
 impl Failure {
@@ -59,7 +62,10 @@ impl Failure {
     /// Returns true if the cache may have acknowledged writes that the database lacks.
     pub(super) fn is_loss(&self) -> bool {
         use JournalError::{Foreign, Lost, Unreadable};
-        matches!(self.of_journal(), Some(Lost(_) | Foreign { .. } | Unreadable(_)))
+        matches!(
+            self.of_journal(),
+            Some(Lost(_) | Foreign { .. } | Unreadable(_))
+        )
     }
 
     /// Adds the place of the cache to the report of a loss. Returns other failures as they are.

@@ -140,21 +140,37 @@ impl Server {
     pub(crate) fn spawn(config: Config, host: Host, threads: Threads) -> Result<Server, Error> {
         let host = Arc::new(host);
         let shared = host.clone();
-        let thread = thread::Builder::new().name("stentor".to_owned()).stack_size(STACK_BYTES).spawn(move || {
-            let ended = catch_unwind(AssertUnwindSafe(|| supervise(config, &shared, threads)));
-            shared.end(ended.unwrap_or(Err(Failure::Panicked)));
-        });
-        Ok(Server { host, thread: Some(thread.map_err(Failure::Io)?) })
+        let thread = thread::Builder::new()
+            .name("stentor".to_owned())
+            .stack_size(STACK_BYTES)
+            .spawn(move || {
+                let ended = catch_unwind(AssertUnwindSafe(|| supervise(config, &shared, threads)));
+                shared.end(ended.unwrap_or(Err(Failure::Panicked)));
+            });
+        Ok(Server {
+            host,
+            thread: Some(thread.map_err(Failure::Io)?),
+        })
     }
 
     /// Starts a single run as a task of the current runtime.
-    pub(crate) fn spawn_task(mut config: Config, host: Host, disks: Disks, environment: Environment) -> Server {
+    pub(crate) fn spawn_task(
+        mut config: Config,
+        host: Host,
+        disks: Disks,
+        environment: Environment,
+    ) -> Server {
         let host = Arc::new(host);
         let shared = host.clone();
         tokio::spawn(async move {
             let mut data = Memory::new(disks, &std::convert::identity);
             let running = run::run(&mut config, &mut data, &environment, &shared, None);
-            shared.end(AssertUnwindSafe(running).catch_unwind().await.unwrap_or(Err(Failure::Panicked)));
+            shared.end(
+                AssertUnwindSafe(running)
+                    .catch_unwind()
+                    .await
+                    .unwrap_or(Err(Failure::Panicked)),
+            );
         });
         Server { host, thread: None }
     }
@@ -171,7 +187,10 @@ impl Server {
     /// # Cancel safety
     /// Dropping the future has no effect on the server.
     pub async fn ready(&self) -> Result<(), Error> {
-        match self.wait_for(|state| matches!(state, Lifecycle::Serving | Lifecycle::Ended(_))).await {
+        match self
+            .wait_for(|state| matches!(state, Lifecycle::Serving | Lifecycle::Ended(_)))
+            .await
+        {
             Lifecycle::Ended(ended) => ended.and(Err(Failure::Removed.into())),
             _ => Ok(()),
         }
@@ -197,7 +216,10 @@ impl Server {
     /// # Cancel safety
     /// Dropping the future has no effect on the server.
     pub async fn stopped(&self) -> Result<(), Error> {
-        match self.wait_for(|state| matches!(state, Lifecycle::Ended(_))).await {
+        match self
+            .wait_for(|state| matches!(state, Lifecycle::Ended(_)))
+            .await
+        {
             Lifecycle::Ended(ended) => ended,
             _ => Ok(()),
         }
@@ -205,7 +227,11 @@ impl Server {
 
     async fn wait_for(&self, is_reached: fn(&Lifecycle) -> bool) -> Lifecycle {
         // This can't fail, since `self` keeps the sender.
-        self.states().wait_for(is_reached).await.map(|state| state.clone()).unwrap_or_default()
+        self.states()
+            .wait_for(is_reached)
+            .await
+            .map(|state| state.clone())
+            .unwrap_or_default()
     }
 
     pub(crate) fn states(&self) -> watch::Receiver<Lifecycle> {
@@ -239,7 +265,9 @@ impl Server {
     /// used.
     pub fn client(&self) -> Client {
         // The endpoint and the default settings are valid.
-        self.client_builder().build().unwrap_or_else(|error| unreachable!("a client in this process: {error:#}"))
+        self.client_builder()
+            .build()
+            .unwrap_or_else(|error| unreachable!("a client in this process: {error:#}"))
     }
 
     /// Like [`client`](Self::client), with further settings. Don't set TLS or a connector.
@@ -263,7 +291,11 @@ impl Server {
 
     /// Opens the file of `--audit-log` again, after another program has moved it. The binary does this on SIGHUP.
     pub fn reopen_audit_log(&self) {
-        self.host.reopen_audit_log.lock().iter().for_each(|reopen| reopen());
+        self.host
+            .reopen_audit_log
+            .lock()
+            .iter()
+            .for_each(|reopen| reopen());
     }
 
     /// Returns the node of the running member, for the testkit.
@@ -288,14 +320,18 @@ impl Drop for Server {
 impl fmt::Debug for Server {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let state = self.host.state.borrow().clone();
-        f.debug_struct("Server").field("state", &state).field("client_urls", &self.client_urls()).finish()
+        f.debug_struct("Server")
+            .field("state", &state)
+            .field("client_urls", &self.client_urls())
+            .finish()
     }
 }
 
 impl Host {
     fn end(&self, result: Result<(), Failure>) {
         *self.peer_listener.lock() = None;
-        self.state.send_replace(Lifecycle::Ended(result.map_err(Error::from)));
+        self.state
+            .send_replace(Lifecycle::Ended(result.map_err(Error::from)));
     }
 }
 
@@ -310,11 +346,20 @@ fn keep_running(mut config: Config, host: &Host, threads: Threads) -> Result<(),
     let mut disks = Disks::new();
     let mut damage = None;
     let environment = Environment::system();
-    let mut copy = config.relay.as_ref().map(relay::CopyLocation::lock).transpose()?;
+    let mut copy = config
+        .relay
+        .as_ref()
+        .map(relay::CopyLocation::lock)
+        .transpose()?;
     loop {
         let mut data = data::of(&config, &disks)?;
-        let Err(failure) = threads.block_on(run::run(&mut config, &mut *data, &environment, host, damage.take()))
-        else {
+        let Err(failure) = threads.block_on(run::run(
+            &mut config,
+            &mut *data,
+            &environment,
+            host,
+            damage.take(),
+        )) else {
             return Ok(());
         };
         match &mut copy {
@@ -337,7 +382,9 @@ fn keep_running(mut config: Config, host: &Host, threads: Threads) -> Result<(),
 impl Threads {
     /// Runs a future in a new runtime, so that none of its tasks outlives it.
     fn block_on(self, work: BoxFuture<'_, Result<(), Failure>>) -> Result<(), Failure> {
-        let workers = self.workers.unwrap_or_else(|| thread::available_parallelism().map_or(1, usize::from));
+        let workers = self
+            .workers
+            .unwrap_or_else(|| thread::available_parallelism().map_or(1, usize::from));
         let runtime = tokio::runtime::Builder::new_multi_thread()
             // Tasks may block on the disk, so there is one more thread. If both the log and the store hang, a third one
             // must be left to tell the clients.

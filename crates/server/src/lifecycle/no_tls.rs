@@ -31,7 +31,11 @@ pub(super) fn dialer(config: &Config) -> Result<Option<Dialer>, TlsError> {
 }
 
 fn refuse<T>(tls: Option<&TlsConfig>) -> Result<Option<T>, TlsError> {
-    if tls.is_some() { Err(TlsError) } else { Ok(None) }
+    if tls.is_some() {
+        Err(TlsError)
+    } else {
+        Ok(None)
+    }
 }
 
 pub(super) fn serve(

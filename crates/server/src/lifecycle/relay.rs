@@ -30,7 +30,11 @@ impl CopyLocation {
     pub(crate) fn lock(relay: &RelayConfig) -> Result<CopyLocation, Failure> {
         Ok(CopyLocation {
             #[cfg(feature = "rocksdb")]
-            directory: relay.directory.as_ref().map(|path| CopyDir::lock(path, &relay.prefix)).transpose()?,
+            directory: relay
+                .directory
+                .as_ref()
+                .map(|path| CopyDir::lock(path, &relay.prefix))
+                .transpose()?,
             was_damaged: false,
         })
     }
@@ -45,9 +49,9 @@ impl CopyLocation {
         self.directory.iter().try_for_each(CopyDir::remove)?;
         // Otherwise a failing disk would make the source list all of its keys again and again.
         if failure.is_damage() && std::mem::replace(&mut self.was_damaged, true) {
-            return Err(
-                failure.unrepaired("this is the second damaged copy: check the disk and the memory of this machine")
-            );
+            return Err(failure.unrepaired(
+                "this is the second damaged copy: check the disk and the memory of this machine",
+            ));
         }
         warn!(error = %failure, "starting again with an empty store");
         Ok(())
@@ -62,7 +66,9 @@ pub(crate) fn attach(member: Member, source: Source) -> Member {
 
 /// Copies the changes of the source, and returns when that can't continue. Never returns if the member is no relay.
 pub(crate) async fn copy(member: &Member) -> Failure {
-    let Some(requests) = &member.requests else { return std::future::pending().await };
+    let Some(requests) = &member.requests else {
+        return std::future::pending().await;
+    };
     let copying = AbortOnDropHandle::new(tokio::spawn(requests.relay().clone().run()));
     copying.await.map_or(Failure::Panicked, Failure::from)
 }
@@ -80,10 +86,16 @@ pub(crate) async fn ready(member: &Member) -> Result<(), Failure> {
 /// Creates the client for the source. It connects when it is used.
 pub(crate) fn source(relay: &RelayConfig) -> Result<Source, stentor_client::Error> {
     // A relay copies whichever cluster replaces its source. It then has that id, so its clients decide for themselves.
-    let mut builder = Client::builder(&relay.source).name("stentor-relay").accept_replaced_cluster();
+    let mut builder = Client::builder(&relay.source)
+        .name("stentor-relay")
+        .accept_replaced_cluster();
     // Without the feature, the configuration refuses these endpoints.
     #[cfg(feature = "tls")]
-    if relay.source.iter().any(|endpoint| endpoint.starts_with("https://")) {
+    if relay
+        .source
+        .iter()
+        .any(|endpoint| endpoint.starts_with("https://"))
+    {
         let mut tls = match &relay.trusted_ca_file {
             Some(file) => stentor_client::Tls::new().ca_file(file),
             None => stentor_client::Tls::new().native_roots(),
@@ -99,12 +111,18 @@ pub(crate) fn source(relay: &RelayConfig) -> Result<Source, stentor_client::Erro
             let user = user.clone();
             let file = file.clone();
             async move {
-                let password = tokio::task::spawn_blocking(|| std::fs::read_to_string(file)).await??;
-                Ok(Secret::password(user, password.trim_end_matches(['\r', '\n'])))
+                let password =
+                    tokio::task::spawn_blocking(|| std::fs::read_to_string(file)).await??;
+                Ok(Secret::password(
+                    user,
+                    password.trim_end_matches(['\r', '\n']),
+                ))
             }
         });
     }
-    Ok(Source::new(builder.build()?).with_directory(relay.directory.clone()).with_prefix(relay.prefix.clone()))
+    Ok(Source::new(builder.build()?)
+        .with_directory(relay.directory.clone())
+        .with_prefix(relay.prefix.clone()))
 }
 
 /// Returns the id of the source. Waits until it responds.

@@ -79,7 +79,12 @@ enum Unrepaired {
 /// # Errors
 /// Returns [`Failure::Unrepaired`] if the operator must decide.
 pub(super) async fn rejoin(wait: Wait<'_>) -> Result<Option<Joined>, Failure> {
-    let Wait { config, dialer, damage, .. } = wait;
+    let Wait {
+        config,
+        dialer,
+        damage,
+        ..
+    } = wait;
     let directory = lock_when_closed(config).await?;
     // No member could replace the store. The storage of all of them may have failed for a moment, so read it again.
     if matches!(damage.finding(), Some(Damage::StoreNotReplaced)) {
@@ -94,7 +99,9 @@ pub(super) async fn rejoin(wait: Wait<'_>) -> Result<Option<Joined>, Failure> {
     if let Some(blocker) = blocker(config, member.as_ref(), directory.earlier_repairs()?) {
         return Err(damage.unrepaired(blocker));
     }
-    let remembered = member.map(|member| remembered(member, damage)).unwrap_or_default();
+    let remembered = member
+        .map(|member| remembered(member, damage))
+        .unwrap_or_default();
     error!(error = %damage, keeps_log = remembered.log.is_some(), "repairing this member: asking the others for their data");
     if config.initial_cluster_state == InitialClusterState::New && directory.contents()?.is_new() {
         // Otherwise a start at which no other member responds would take this member for a new one.
@@ -104,9 +111,15 @@ pub(super) async fn rejoin(wait: Wait<'_>) -> Result<Option<Joined>, Failure> {
     // Ask before moving any file. If no majority is intact, this damaged copy may be the best one that is left. The log
     // also holds this member's votes and acknowledgements, which Raft needs on stable storage (figure 2 of its paper).
     // They may be forgotten only once the others have committed a floor without this member.
-    let is_empty = || directory.contents().is_ok_and(|contents| contents.is_empty());
+    let is_empty = || {
+        directory
+            .contents()
+            .is_ok_and(|contents| contents.is_empty())
+    };
     let joined = wait.until_admitted(&remembered, &is_empty).await?;
-    let Some(joined) = joined.map_err(|cause| damage.unrepaired(refusal(config, cause)))? else { return Ok(None) };
+    let Some(joined) = joined.map_err(|cause| damage.unrepaired(refusal(config, cause)))? else {
+        return Ok(None);
+    };
     // A member that keeps its log also keeps its damaged store, until it has a new one or needs the room.
     if let Some(KeptLog { floor, .. }) = joined.kept_log {
         directory.note_floor((floor.term, floor.index))?;
@@ -126,19 +139,29 @@ async fn lock_when_closed(config: &Config) -> Result<DataDir, DataDirError> {
     let deadline = Instant::now() + CLOSE_TIME;
     loop {
         let locked =
-            DataDir::lock(&config.data_dir, &config.wal_dir).and_then(|directory| match directory.is_open()? {
-                true => Err(DataDirError::InUse { path: config.data_dir.clone() }),
+            DataDir::lock(&config.data_dir, &config.wal_dir).and_then(|directory| match directory
+                .is_open()?
+            {
+                true => Err(DataDirError::InUse {
+                    path: config.data_dir.clone(),
+                }),
                 false => Ok(directory),
             });
         match locked {
-            Err(DataDirError::InUse { .. }) if Instant::now() < deadline => sleep(CLOSE_PAUSE).await,
+            Err(DataDirError::InUse { .. }) if Instant::now() < deadline => {
+                sleep(CLOSE_PAUSE).await
+            }
             locked => return locked,
         }
     }
 }
 
 /// Refuses to start if the data and the flags describe different clusters. Only the operator knows which is wanted.
-pub(super) async fn ensure_same_cluster(config: &Config, dialer: &Dialer, member: &Ownership) -> Result<(), JoinError> {
+pub(super) async fn ensure_same_cluster(
+    config: &Config,
+    dialer: &Dialer,
+    member: &Ownership,
+) -> Result<(), JoinError> {
     let mut advertised = config.node.initial_advertise_peer_urls.iter();
     let has_same_url = advertised.any(|url| member.peer_urls.iter().any(|own| own == url.as_str()));
     let is_unexpectedly_alone = member.others.is_empty() && config.node.initial_cluster.len() > 1;
@@ -150,24 +173,43 @@ pub(super) async fn ensure_same_cluster(config: &Config, dialer: &Dialer, member
 }
 
 /// Returns the reason not to ask the other members, if there is one.
-fn blocker(config: &Config, member: Option<&Ownership>, earlier: Vec<PathBuf>) -> Option<Unrepaired> {
+fn blocker(
+    config: &Config,
+    member: Option<&Ownership>,
+    earlier: Vec<PathBuf>,
+) -> Option<Unrepaired> {
     // The flags may still name the members that a node has left behind.
-    let is_alone = member.map_or(config.node.initial_cluster.len() == 1, |member| member.others.is_empty());
+    let is_alone = member.map_or(config.node.initial_cluster.len() == 1, |member| {
+        member.others.is_empty()
+    });
     if is_alone {
-        Some(Unrepaired::Alone { salvage: salvage(config) })
+        Some(Unrepaired::Alone {
+            salvage: salvage(config),
+        })
     } else if config.node.force_new_cluster {
-        Some(Unrepaired::Forced { salvage: salvage(config) })
+        Some(Unrepaired::Forced {
+            salvage: salvage(config),
+        })
     } else if !config.auto_repair {
         Some(Unrepaired::TurnedOff)
     } else {
-        earlier.into_iter().rev().nth(MAX_REPAIRS - 1).map(|oldest| Unrepaired::TooOften { oldest })
+        earlier
+            .into_iter()
+            .rev()
+            .nth(MAX_REPAIRS - 1)
+            .map(|oldest| Unrepaired::TooOften { oldest })
     }
 }
 
 fn refusal(config: &Config, cause: RejoinError) -> Unrepaired {
     match cause {
-        RejoinError::Alone => Unrepaired::Alone { salvage: salvage(config) },
-        RejoinError::TooFewVoters { .. } => Unrepaired::NoMajority { cause, salvage: salvage(config) },
+        RejoinError::Alone => Unrepaired::Alone {
+            salvage: salvage(config),
+        },
+        RejoinError::TooFewVoters { .. } => Unrepaired::NoMajority {
+            cause,
+            salvage: salvage(config),
+        },
         RejoinError::NotAMember => Unrepaired::NotAMember(cause),
         _ => Unrepaired::Foreign(cause),
     }
@@ -175,9 +217,16 @@ fn refusal(config: &Config, cause: RejoinError) -> Unrepaired {
 
 fn remembered(member: Ownership, damage: &Failure) -> Remembered {
     let (term, index) = member.floor.unwrap_or_default();
-    let kept = |id| KeptLog { id, lineage_id: member.lineage.map_or(0, |id| id.0), floor: LogPosition { term, index } };
+    let kept = |id| KeptLog {
+        id,
+        lineage_id: member.lineage.map_or(0, |id| id.0),
+        floor: LogPosition { term, index },
+    };
     Remembered {
-        log: member.log_id.filter(|_| damage.leaves_log_intact()).map(|id| kept(id.0)),
+        log: member
+            .log_id
+            .filter(|_| damage.leaves_log_intact())
+            .map(|id| kept(id.0)),
         cluster_id: Some(member.cluster_id.0),
         lineage_id: member.lineage.map(|id| id.0),
         member_id: Some(member.id.0),

@@ -26,7 +26,10 @@ pub(super) fn run<'a>(
     damage: Option<Failure>,
 ) -> BoxFuture<'a, Result<(), Failure>> {
     Box::pin(async move {
-        let environment = Environment { stop_opening: host.stop.clone(), ..environment.clone() };
+        let environment = Environment {
+            stop_opening: host.stop.clone(),
+            ..environment.clone()
+        };
         let started = tokio::select! {
             // If the member can't be repaired, that is reported even during a shutdown.
             biased;
@@ -40,8 +43,21 @@ pub(super) fn run<'a>(
     })
 }
 
-async fn serve(config: &Config, data: &dyn Data, host: &Host, started: Started) -> Result<(), Failure> {
-    let Started { member, connections, clients, metrics_only, peers, client_tls, peer_tls } = started;
+async fn serve(
+    config: &Config,
+    data: &dyn Data,
+    host: &Host,
+    started: Started,
+) -> Result<(), Failure> {
+    let Started {
+        member,
+        connections,
+        clients,
+        metrics_only,
+        peers,
+        client_tls,
+        peer_tls,
+    } = started;
     let node = member.node.clone();
     let metrics = &member.metrics.transport;
     *host.node.lock() = Arc::downgrade(&node);
@@ -52,13 +68,25 @@ async fn serve(config: &Config, data: &dyn Data, host: &Host, started: Started) 
     let mut has_served = false;
     let serving = async {
         // Probes and metrics come first, since the steps below wait for other members without a time limit.
-        attach(&member.clients, metrics_only, &for_metrics, &member.metrics_app(), client_tls.as_ref())?;
+        attach(
+            &member.clients,
+            metrics_only,
+            &for_metrics,
+            &member.metrics_app(),
+            client_tls.as_ref(),
+        )?;
         // Claim before listening to members. Until the file `identity` has the ids, lost files may be taken for an
         // interrupted first start, and created again without the votes and entries that they held.
         data.claim(&node)?;
         node.check_against_others().await?;
         // The leader sends its entries to these sockets, so catching up needs them.
-        attach(&member.peers, peers, &for_members, &member.peer_app, peer_tls.as_ref())?;
+        attach(
+            &member.peers,
+            peers,
+            &for_members,
+            &member.peer_app,
+            peer_tls.as_ref(),
+        )?;
         let mut caught_up = pin!(node.leadership.caught_up());
         match timeout(config.wait_cluster_ready_timeout, &mut caught_up).await {
             Ok(caught_up) => caught_up?,
@@ -78,13 +106,33 @@ async fn serve(config: &Config, data: &dyn Data, host: &Host, started: Started) 
                 ClientSockets::bind(config).await?
             }
         };
-        let client_app = if clients.http.is_empty() { member.app() } else { member.grpc_app() };
-        attach(&member.clients, clients.grpc, &for_clients, &client_app, client_tls.as_ref())?;
-        attach(&member.clients, clients.http, &for_clients, &member.app().with_local_grpc_only(), client_tls.as_ref())?;
+        let client_app = if clients.http.is_empty() {
+            member.app()
+        } else {
+            member.grpc_app()
+        };
+        attach(
+            &member.clients,
+            clients.grpc,
+            &for_clients,
+            &client_app,
+            client_tls.as_ref(),
+        )?;
+        attach(
+            &member.clients,
+            clients.http,
+            &for_clients,
+            &member.app().with_local_grpc_only(),
+            client_tls.as_ref(),
+        )?;
         member.clients.serve(host.port.listen(), client_app);
         member.set_serving().await;
         has_served = true;
-        let urls: Vec<_> = config.listen_client_urls.iter().map(ToString::to_string).collect();
+        let urls: Vec<_> = config
+            .listen_client_urls
+            .iter()
+            .map(ToString::to_string)
+            .collect();
         info!(
             revision = node.view().revision().get(),
             cluster_id = format!("{:x}", node.identity().cluster_id),
@@ -112,7 +160,9 @@ async fn serve(config: &Config, data: &dyn Data, host: &Host, started: Started) 
         // Both need the other members, so they precede the stop. Only the leader knows how much time leases have left,
         // so it records that before it hands over.
         node.leases.checkpoint(config.node.hand_over_time()).await;
-        node.leadership.hand_over(config.node.hand_over_time()).await;
+        node.leadership
+            .hand_over(config.node.hand_over_time())
+            .await;
         member.set_stopping().await;
         data.record(&node);
     }

@@ -6,7 +6,9 @@ use std::net::TcpListener;
 use std::time::Duration;
 
 use futures::future::join_all;
-use stentor_transport::{App, ConnectionLimit, Limited, Listener as _, Server, SocketAcceptor, TcpAcceptor, Url};
+use stentor_transport::{
+    App, ConnectionLimit, Limited, Listener as _, Server, SocketAcceptor, TcpAcceptor, Url,
+};
 use tokio::time::{Instant, sleep};
 use tracing::info;
 
@@ -32,19 +34,30 @@ pub(super) struct ClientSockets {
 impl ClientSockets {
     pub(super) async fn bind(config: &Config) -> io::Result<ClientSockets> {
         let grpc = bind(&config.listen_client_urls).await?;
-        Ok(ClientSockets { grpc, http: bind(&config.listen_client_http_urls).await? })
+        Ok(ClientSockets {
+            grpc,
+            http: bind(&config.listen_client_http_urls).await?,
+        })
     }
 
     /// Replaces port 0 in the client URLs by the port that the system has chosen, which later runs then bind again.
     pub(super) fn record_ports(&self, config: &mut Config) {
-        for (urls, sockets) in
-            [(&mut config.listen_client_urls, &self.grpc), (&mut config.listen_client_http_urls, &self.http)]
-        {
-            sockets.iter().for_each(|bound| urls[bound.index].choose_port(bound.socket.local_addr().port()));
+        for (urls, sockets) in [
+            (&mut config.listen_client_urls, &self.grpc),
+            (&mut config.listen_client_http_urls, &self.http),
+        ] {
+            sockets
+                .iter()
+                .for_each(|bound| urls[bound.index].choose_port(bound.socket.local_addr().port()));
         }
         let listening = &config.listen_client_urls;
         for (number, url) in config.node.advertise_client_urls.iter_mut().enumerate() {
-            url.choose_port(listening.get(number).or(listening.first()).map_or(0, Url::port));
+            url.choose_port(
+                listening
+                    .get(number)
+                    .or(listening.first())
+                    .map_or(0, Url::port),
+            );
         }
     }
 }
@@ -54,7 +67,11 @@ pub(super) async fn bind_peers(config: &Config) -> io::Result<Vec<Bound>> {
     let is_optional = !config.listens_for_peers && config.node.initial_cluster.len() == 1;
     // The client ports were free, and the kernel releases all ports of a killed process together, so there is no need
     // to wait.
-    let retry_time = if is_optional { Duration::ZERO } else { BIND_TIME };
+    let retry_time = if is_optional {
+        Duration::ZERO
+    } else {
+        BIND_TIME
+    };
     match bind_within(&config.listen_peer_urls, retry_time).await {
         Err(error) if is_optional => {
             info!(%error, "not listening for other members: set --listen-peer-urls before you add one");
@@ -89,7 +106,10 @@ async fn bind_within(urls: &[Url], retry_time: Duration) -> io::Result<Vec<Bound
     let mut bound = Vec::new();
     let mut has_logged = false;
     for (index, url) in urls.iter().enumerate() {
-        if urls[..index].iter().any(|earlier| earlier.is_same_socket(url)) {
+        if urls[..index]
+            .iter()
+            .any(|earlier| earlier.is_same_socket(url))
+        {
             continue;
         }
         let socket = loop {
@@ -106,9 +126,21 @@ async fn bind_within(urls: &[Url], retry_time: Duration) -> io::Result<Vec<Bound
         if let Some(path) = url.socket() {
             permissions::share_socket(path)?;
         }
-        let sharing = || urls.iter().filter(|other| other.is_same_socket(url)).chain([url]).map(Url::is_secure);
-        let allows = Allows { tls: sharing().any(|tls| tls), plain: sharing().any(|tls| !tls) };
-        bound.push(Bound { socket, index, allows });
+        let sharing = || {
+            urls.iter()
+                .filter(|other| other.is_same_socket(url))
+                .chain([url])
+                .map(Url::is_secure)
+        };
+        let allows = Allows {
+            tls: sharing().any(|tls| tls),
+            plain: sharing().any(|tls| !tls),
+        };
+        bound.push(Bound {
+            socket,
+            index,
+            allows,
+        });
     }
     Ok(bound)
 }
@@ -131,13 +163,23 @@ pub(super) fn attach(
 pub(super) fn adopt_peer_listener(config: &Config, listener: TcpListener) -> io::Result<Bound> {
     let socket = TcpAcceptor::from_std(listener)?;
     let tls = config.listen_peer_urls.iter().any(Url::is_secure);
-    Ok(Bound { socket: SocketAcceptor::Tcp(socket), index: 0, allows: Allows { tls, plain: !tls } })
+    Ok(Bound {
+        socket: SocketAcceptor::Tcp(socket),
+        index: 0,
+        allows: Allows { tls, plain: !tls },
+    })
 }
 
 /// Closes all connections that arrive. Never returns.
 pub(super) async fn reject_connections(sockets: &mut [Bound]) -> Infallible {
     // After an error, connections wait until the socket is served.
-    join_all(sockets.iter_mut().map(|bound| accept_and_close(&mut bound.socket)).collect::<Vec<_>>()).await;
+    join_all(
+        sockets
+            .iter_mut()
+            .map(|bound| accept_and_close(&mut bound.socket))
+            .collect::<Vec<_>>(),
+    )
+    .await;
     std::future::pending().await
 }
 
@@ -147,6 +189,14 @@ async fn accept_and_close(socket: &mut SocketAcceptor) {
 
 /// Returns the limits for connections. A server without sockets needs no file descriptors for them.
 pub(super) fn connections(config: &Config) -> Result<Connections, TooFew> {
-    let has_sockets = config.client_listeners().chain(&config.listen_peer_urls).next().is_some();
-    if has_sockets { fd_limit::connections(config.descriptors.count()) } else { Ok(Connections::default()) }
+    let has_sockets = config
+        .client_listeners()
+        .chain(&config.listen_peer_urls)
+        .next()
+        .is_some();
+    if has_sockets {
+        fd_limit::connections(config.descriptors.count())
+    } else {
+        Ok(Connections::default())
+    }
 }

@@ -46,20 +46,35 @@ impl Standby {
     ) -> Result<Standby, Failure> {
         let probe = Arc::new(NotReady(format!("{state}: {detail}")));
         let grpc = refuse_all(Status::unavailable(state));
-        let gateway = Router::new().route("/v3/{*method}", any(::http::StatusCode::SERVICE_UNAVAILABLE));
+        let gateway = Router::new().route(
+            "/v3/{*method}",
+            any(::http::StatusCode::SERVICE_UNAVAILABLE),
+        );
         let app = App::new(grpc, http::router(probe.clone(), metrics.clone(), gateway))
             .with_browser_rules(config.browser_rules.clone());
         let metrics_app = App::http_only(http::router(probe, metrics.clone(), Router::new()))
             .with_browser_rules(config.metrics_browser_rules());
 
-        let server = Server::new(config.client_transport(), metrics.transport.clone(), CancellationToken::new());
+        let server = Server::new(
+            config.client_transport(),
+            metrics.transport.clone(),
+            CancellationToken::new(),
+        );
         let tls = tls::for_clients(config)?;
         let connections = sockets::connections(config)?;
-        let for_clients = ConnectionLimit::new(Port::Clients, connections.clients, &metrics.transport);
-        let for_metrics = ConnectionLimit::new(Port::Metrics, connections.metrics, &metrics.transport);
+        let for_clients =
+            ConnectionLimit::new(Port::Clients, connections.clients, &metrics.transport);
+        let for_metrics =
+            ConnectionLimit::new(Port::Metrics, connections.metrics, &metrics.transport);
         attach(&server, clients.grpc, &for_clients, &app, tls.as_ref())?;
         attach(&server, clients.http, &for_clients, &app, tls.as_ref())?;
-        attach(&server, metrics_only, &for_metrics, &metrics_app, tls.as_ref())?;
+        attach(
+            &server,
+            metrics_only,
+            &for_metrics,
+            &metrics_app,
+            tls.as_ref(),
+        )?;
         Ok(Standby(server))
     }
 
@@ -72,10 +87,26 @@ impl Standby {
         peers: Vec<Bound>,
     ) -> Result<Standby, Failure> {
         let app = App::new(refuse_all(status), Router::new());
-        let server = Server::new(config.peer_transport(), metrics.transport.clone(), CancellationToken::new());
-        let limit = ConnectionLimit::new(Port::Members, sockets::connections(config)?.members, &metrics.transport);
-        attach(&server, peers, &limit, &app, tls::for_peers(config, host)?.as_ref())?;
-        host.serve_peers.iter().for_each(|serve| serve(&server, &app));
+        let server = Server::new(
+            config.peer_transport(),
+            metrics.transport.clone(),
+            CancellationToken::new(),
+        );
+        let limit = ConnectionLimit::new(
+            Port::Members,
+            sockets::connections(config)?.members,
+            &metrics.transport,
+        );
+        attach(
+            &server,
+            peers,
+            &limit,
+            &app,
+            tls::for_peers(config, host)?.as_ref(),
+        )?;
+        host.serve_peers
+            .iter()
+            .for_each(|serve| serve(&server, &app));
         Ok(Standby(server))
     }
 

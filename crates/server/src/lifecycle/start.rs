@@ -68,10 +68,15 @@ impl Member {
         Box::pin(async move {
             let mut config = config.clone();
             let mut data = Memory::new(disks.clone(), adapt);
-            let host = Host { serve_peers, ..Host::default() };
+            let host = Host {
+                serve_peers,
+                ..Host::default()
+            };
             config.clear_listen_urls();
             let damage = damage.map(|damage| StartError::Damaged(damage).into());
-            Ok(start(&mut config, &mut data, environment, &host, damage).await?.member)
+            Ok(start(&mut config, &mut data, environment, &host, damage)
+                .await?
+                .member)
         })
     }
 }
@@ -87,7 +92,9 @@ pub(super) async fn start(
 ) -> Result<Started, Failure> {
     if let Some(journal) = config.journal.clone() {
         loop {
-            match attempt_on_journal(config, &journal, data, &environment, host, damage.as_ref()).await {
+            match attempt_on_journal(config, &journal, data, &environment, host, damage.as_ref())
+                .await
+            {
                 Err(failure) if failure.is_damage() => damage = Some(failure),
                 started => return started,
             }
@@ -126,13 +133,20 @@ async fn repair(
 ) -> Result<Started, Failure> {
     let mut recheck_after = config.node.repair_timeout();
     loop {
-        let joined =
-            match data.rejoin(Wait { config, dialer: &environment.dialer, host, damage: &damage, recheck_after }).await
-            {
-                // Another repair would fail in the same way.
-                Err(failure) if failure.is_damage() => return Err(damage.unrepaired(failure)),
-                joined => joined?,
-            };
+        let joined = match data
+            .rejoin(Wait {
+                config,
+                dialer: &environment.dialer,
+                host,
+                damage: &damage,
+                recheck_after,
+            })
+            .await
+        {
+            // Another repair would fail in the same way.
+            Err(failure) if failure.is_damage() => return Err(damage.unrepaired(failure)),
+            joined => joined?,
+        };
         // Without a repair, the data is only checked again. Damage right after a repair ends this run, unless it calls
         // for a larger repair.
         let is_check = joined.is_none();
@@ -140,12 +154,19 @@ async fn repair(
         match attempt(config, data, environment, host, joined).await {
             Err(failure) if failure.is_damage() && is_check => damage = failure,
             // The log that was to be kept is damaged too.
-            Err(failure) if failure.is_damage() && damage.leaves_log_intact() && !failure.leaves_log_intact() => {
+            Err(failure)
+                if failure.is_damage()
+                    && damage.leaves_log_intact()
+                    && !failure.leaves_log_intact() =>
+            {
                 damage = failure
             }
             started => return started,
         }
-        recheck_after = config.node.repair_timeout().max(begun.elapsed() * WAIT_PER_CHECK);
+        recheck_after = config
+            .node
+            .repair_timeout()
+            .max(begun.elapsed() * WAIT_PER_CHECK);
     }
 }
 
@@ -178,8 +199,14 @@ async fn attempt(
     // The other members are asked first, so that a refused start leaves no files behind. Only they can tell a new
     // member from one that has lost its disk, and that could vote twice in a term if it started as new.
     if is_new && config.initial_cluster_state == InitialClusterState::Auto {
-        let standby =
-            Standby::start(config, &metrics, NO_DATA, "waiting for the other members", clients, metrics_only)?;
+        let standby = Standby::start(
+            config,
+            &metrics,
+            NO_DATA,
+            "waiting for the other members",
+            clients,
+            metrics_only,
+        )?;
         joined = discover(config, dialer, host, &metrics, &mut peers).await?;
         standby.stop().await;
         clients = ClientSockets::bind(config).await?;
@@ -191,17 +218,32 @@ async fn attempt(
         joined = discover(config, dialer, host, &metrics, &mut peers).await?;
     }
     let has_rejoined = joined.as_ref().is_some_and(|joined| joined.floor.index > 0);
-    let Opened { storage, is_unclaimed, awaits_repair } = match joined.as_ref().and_then(|joined| joined.kept_log) {
+    let Opened {
+        storage,
+        is_unclaimed,
+        awaits_repair,
+    } = match joined.as_ref().and_then(|joined| joined.kept_log) {
         Some(_) => {
             // The intact log has all votes and acknowledgements of this member, so it may vote without a store.
             let storage = data.open_log(config, Arc::new(MemoryEngine::open(&Disk::new())?))?;
-            Opened { storage, is_unclaimed: false, awaits_repair: true }
+            Opened {
+                storage,
+                is_unclaimed: false,
+                awaits_repair: true,
+            }
         }
         None => data.open(config, dialer, joined.is_some()).await?,
     };
     // Receiving the store takes a while, and a supervisor would end that if its probes got no response.
     let clients = match has_rejoined || awaits_repair {
-        true => Either::Right(Standby::start(config, &metrics, REPAIRING, "receiving the data", clients, Vec::new())?),
+        true => Either::Right(Standby::start(
+            config,
+            &metrics,
+            REPAIRING,
+            "receiving the data",
+            clients,
+            Vec::new(),
+        )?),
         false => Either::Left(clients),
     };
     let source = config.relay.as_ref().map(relay::source).transpose()?;
@@ -219,7 +261,10 @@ async fn attempt(
     }
 
     // Nothing is awaited from here on, so a cancelled start leaves no member behind.
-    let origin = Origin::Raft { storage, joined: joined.as_ref() };
+    let origin = Origin::Raft {
+        storage,
+        joined: joined.as_ref(),
+    };
     let mut member = Member::open(origin, &config, environment.clone(), metrics)?;
     if let Some(source) = source {
         member = relay::attach(member, source);
@@ -228,7 +273,15 @@ async fn attempt(
     if let Some(log) = audit_log {
         member = member.with_audit_log(log);
     }
-    Ok(Started { member, connections, clients, metrics_only, peers, client_tls, peer_tls })
+    Ok(Started {
+        member,
+        connections,
+        clients,
+        metrics_only,
+        peers,
+        client_tls,
+        peer_tls,
+    })
 }
 
 /// Starts a member on a journal. Its cache is emptied first if there is `damage`.
@@ -250,10 +303,23 @@ async fn attempt_on_journal(
 
     // The database may be down, and reading the store from it takes a while. Probes must get a response meanwhile.
     let standby = |clients, metrics_only| {
-        Standby::start(config, &metrics, NO_JOURNAL, "its log says why if this takes long", clients, metrics_only)
+        Standby::start(
+            config,
+            &metrics,
+            NO_JOURNAL,
+            "its log says why if this takes long",
+            clients,
+            metrics_only,
+        )
     };
     let for_clients = standby(clients, Vec::new())?;
-    let for_metrics = standby(ClientSockets { grpc: Vec::new(), http: Vec::new() }, metrics_only)?;
+    let for_metrics = standby(
+        ClientSockets {
+            grpc: Vec::new(),
+            http: Vec::new(),
+        },
+        metrics_only,
+    )?;
     let origin = journal::open(config, journal, data, environment, host, damage).await?;
     // Later runs must not accept another loss.
     config.node.force_new_cluster = false;
@@ -267,11 +333,27 @@ async fn attempt_on_journal(
     }
     let clients = Either::Right(for_clients);
     let peers = Vec::new();
-    Ok(Started { member, connections, clients, metrics_only, peers, client_tls, peer_tls: None })
+    Ok(Started {
+        member,
+        connections,
+        clients,
+        metrics_only,
+        peers,
+        client_tls,
+        peer_tls: None,
+    })
 }
 
-fn open_audit_log(config: &Config, host: &Host, metrics: &Metrics) -> Result<Option<AuditLog>, Failure> {
-    let audit_log = config.audit.as_ref().map(|settings| AuditLog::open(settings, &metrics.audit)).transpose()?;
+fn open_audit_log(
+    config: &Config,
+    host: &Host,
+    metrics: &Metrics,
+) -> Result<Option<AuditLog>, Failure> {
+    let audit_log = config
+        .audit
+        .as_ref()
+        .map(|settings| AuditLog::open(settings, &metrics.audit))
+        .transpose()?;
     *host.reopen_audit_log.lock() = audit_log.as_ref().map(|log| Box::new(log.reopener()) as _);
     Ok(audit_log)
 }

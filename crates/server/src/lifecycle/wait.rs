@@ -33,13 +33,26 @@ impl Wait<'_> {
         remembered: &Remembered,
         is_empty: &(dyn Fn() -> bool + Sync),
     ) -> Result<Result<Option<Joined>, RejoinError>, Failure> {
-        let Wait { config, dialer, host, damage, recheck_after } = self;
+        let Wait {
+            config,
+            dialer,
+            host,
+            damage,
+            recheck_after,
+        } = self;
         // The wait may take any time, and a supervisor would end it if its probes got no response.
         let metrics = Metrics::new(config.metrics);
         metrics.node.corruption.damaged.set(1);
         let clients = ClientSockets::bind(config).await?;
         let metrics_only = bind(&config.listen_metrics_urls).await?;
-        let standby = Standby::start(config, &metrics, REPAIRING, &damage.to_string(), clients, metrics_only)?;
+        let standby = Standby::start(
+            config,
+            &metrics,
+            REPAIRING,
+            &damage.to_string(),
+            clients,
+            metrics_only,
+        )?;
 
         // An empty directory may get its volume late.
         let may_be_transient = damage.may_be_transient() || is_empty();
@@ -57,8 +70,15 @@ impl Wait<'_> {
                 if may_be_transient && Instant::now() >= check_at {
                     break Ok(None);
                 }
-            } else if let Some(status) = rejoin.status_if_empty().filter(|_| for_members.is_none()) {
-                for_members = Some(Standby::for_members(config, host, &metrics, status, bind_peers(config).await?)?);
+            } else if let Some(status) = rejoin.status_if_empty().filter(|_| for_members.is_none())
+            {
+                for_members = Some(Standby::for_members(
+                    config,
+                    host,
+                    &metrics,
+                    status,
+                    bind_peers(config).await?,
+                )?);
             }
         };
         // The next attempt binds the same addresses.

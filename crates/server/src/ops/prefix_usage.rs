@@ -59,7 +59,14 @@ pub(crate) fn measure(
 ) -> Result<Measurement, Error> {
     let begun = Instant::now();
     let view = local.view();
-    let breakdown = usage(&view, prefix, precision, (local.environment.wall_unix_ms)(), view.clock_jumps(), watched)?;
+    let breakdown = usage(
+        &view,
+        prefix,
+        precision,
+        (local.environment.wall_unix_ms)(),
+        view.clock_jumps(),
+        watched,
+    )?;
     // Finding the watchers was part of the work.
     let watchers = u32::try_from(breakdown.total.watchers.value).unwrap_or(u32::MAX);
     Ok(Measurement {
@@ -72,11 +79,20 @@ pub(crate) fn measure(
 }
 
 /// Updates the metrics of the largest prefixes below `prefix`. Never returns. Blocks its thread while it measures.
-pub(crate) async fn export(local: Arc<LocalState>, hub: Arc<Hub>, prefix: String, metrics: Metrics) {
+pub(crate) async fn export(
+    local: Arc<LocalState>,
+    hub: Arc<Hub>,
+    prefix: String,
+    metrics: Metrics,
+) {
     loop {
         let watched = [watched(&local, &hub, prefix.as_bytes())];
         let pause = match measure(&local, prefix.as_bytes(), Precision::Sampled, &watched) {
-            Ok(Measurement { breakdown: Breakdown { mut rows, .. }, pause, .. }) => {
+            Ok(Measurement {
+                breakdown: Breakdown { mut rows, .. },
+                pause,
+                ..
+            }) => {
                 // Single keys come and go, and each one would be a new time series.
                 rows.retain(|row| row.is_prefix);
                 rows.sort_by_cached_key(|row| Reverse(row.stored_bytes.value));

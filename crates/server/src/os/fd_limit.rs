@@ -98,13 +98,21 @@ pub(crate) fn open_tables(limit: u64) -> u16 {
 /// # Errors
 /// [`TooFew`] if clients would get fewer than [`MIN_CLIENT_CONNECTIONS`].
 pub(crate) fn connections(limit: u64) -> Result<Connections, TooFew> {
-    let kept = RESERVE + STORES * u64::from(open_tables(limit)) + MEMBER_CONNECTIONS + METRICS_CONNECTIONS;
+    let kept =
+        RESERVE + STORES * u64::from(open_tables(limit)) + MEMBER_CONNECTIONS + METRICS_CONNECTIONS;
     let clients = limit.saturating_sub(kept);
     if clients < MIN_CLIENT_CONNECTIONS {
-        return Err(TooFew { limit, needed: needed() });
+        return Err(TooFew {
+            limit,
+            needed: needed(),
+        });
     }
     let count = |number| usize::try_from(number).unwrap_or(usize::MAX);
-    Ok(Connections { clients: count(clients), members: count(MEMBER_CONNECTIONS), metrics: count(METRICS_CONNECTIONS) })
+    Ok(Connections {
+        clients: count(clients),
+        members: count(MEMBER_CONNECTIONS),
+        metrics: count(METRICS_CONNECTIONS),
+    })
 }
 
 /// Returns the lowest limit that leaves enough for clients.
@@ -120,25 +128,40 @@ mod tests {
     #[test]
     fn descriptors_stay_below_the_limit() {
         for limit in [needed(), 1024, 4096, 65_536, 1 << 20] {
-            let Connections { clients, members, metrics } = connections(limit).unwrap();
-            let all = RESERVE + STORES * u64::from(open_tables(limit)) + (clients + members + metrics) as u64;
+            let Connections {
+                clients,
+                members,
+                metrics,
+            } = connections(limit).unwrap();
+            let all = RESERVE
+                + STORES * u64::from(open_tables(limit))
+                + (clients + members + metrics) as u64;
             assert_eq!(all, limit);
         }
         assert_eq!(connections(1024).unwrap().clients, 538);
-        assert_eq!([8192, 65_536, u64::MAX].map(open_tables), [512, 2048, 16_384]);
+        assert_eq!(
+            [8192, 65_536, u64::MAX].map(open_tables),
+            [512, 2048, 16_384]
+        );
         assert!(connections(u64::MAX).is_ok());
     }
 
     #[test]
     fn a_share_has_enough_to_serve_and_stays_within_the_limit() {
         assert_eq!(DescriptorShare::default().of(1024), 1024);
-        assert_eq!([0, 500, 5000].map(|count| DescriptorShare::AtMost(count).of(1024)), [328, 500, 1024]);
+        assert_eq!(
+            [0, 500, 5000].map(|count| DescriptorShare::AtMost(count).of(1024)),
+            [328, 500, 1024]
+        );
     }
 
     #[test]
     fn a_descriptor_limit_without_room_for_clients_is_refused() {
         let refused = connections(256).unwrap_err().to_string();
-        assert!(refused.contains("limit is 256") && refused.contains(&needed().to_string()), "{refused}");
+        assert!(
+            refused.contains("limit is 256") && refused.contains(&needed().to_string()),
+            "{refused}"
+        );
         assert!(connections(needed() - 8).is_err());
     }
 }

@@ -18,7 +18,10 @@ pub(crate) fn unless_missing<T>(result: io::Result<T>) -> io::Result<Option<T>> 
 /// Returns the names in a directory, in order. A missing directory has none.
 pub(crate) fn names(directory: &Path) -> io::Result<Vec<String>> {
     let mut names = Vec::new();
-    for entry in unless_missing(fs::read_dir(directory))?.into_iter().flatten() {
+    for entry in unless_missing(fs::read_dir(directory))?
+        .into_iter()
+        .flatten()
+    {
         // All of our names are valid UTF-8.
         names.extend(entry?.file_name().into_string().ok());
     }

@@ -25,8 +25,13 @@ pub(crate) fn set_umask() {
 
 /// Gives a unix socket the permissions that the operator's umask asks for, since they decide who may connect.
 pub(crate) fn share_socket(path: &Path) -> io::Result<()> {
-    let Some(inherited) = INHERITED.get() else { return Ok(()) };
-    Ok(rustix::fs::chmod(path, (Mode::RWXU | Mode::RWXG | Mode::RWXO).difference(*inherited))?)
+    let Some(inherited) = INHERITED.get() else {
+        return Ok(());
+    };
+    Ok(rustix::fs::chmod(
+        path,
+        (Mode::RWXU | Mode::RWXG | Mode::RWXO).difference(*inherited),
+    )?)
 }
 
 /// Makes the entries of a directory private that `is_ours` selects by name, and warns if the directory itself isn't.
@@ -34,12 +39,15 @@ pub(crate) fn share_socket(path: &Path) -> io::Result<()> {
 pub(crate) fn protect(directory: &Path, is_ours: impl Fn(&str) -> bool) {
     // An unreadable directory is reported when the data is opened.
     for entry in fs::read_dir(directory).into_iter().flatten().flatten() {
-        let Ok(found) = entry.metadata() else { continue };
+        let Ok(found) = entry.metadata() else {
+            continue;
+        };
         let mode = found.permissions().mode();
         if mode & SHARED != 0
             && !found.is_symlink()
             && entry.file_name().to_str().is_some_and(&is_ours)
-            && let Err(error) = fs::set_permissions(entry.path(), Permissions::from_mode(mode & !SHARED))
+            && let Err(error) =
+                fs::set_permissions(entry.path(), Permissions::from_mode(mode & !SHARED))
         {
             warn!(path = %entry.path().display(), %error, "can't make data private: other users may be able to read it");
         }

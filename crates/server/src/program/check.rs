@@ -29,20 +29,34 @@ pub(super) fn run(config: &Config, mut warnings: Vec<String>) -> ExitCode {
         directories(config, &mut warnings),
         log_files(config, &mut warnings),
         source(config),
-        config.journal.iter().try_for_each(JournalConfig::check_files).map_err(Into::into),
+        config
+            .journal
+            .iter()
+            .try_for_each(JournalConfig::check_files)
+            .map_err(Into::into),
     ];
-    let mut problems: Vec<_> = results.into_iter().filter_map(Result::err).map(|error| error.to_string()).collect();
+    let mut problems: Vec<_> = results
+        .into_iter()
+        .filter_map(Result::err)
+        .map(|error| error.to_string())
+        .collect();
     // Clients and members often share their files.
     problems.dedup();
     warnings.sort();
     warnings.dedup();
     print(&summary(config));
-    warnings.iter().for_each(|warning| complain(format!("warning: {warning}")));
+    warnings
+        .iter()
+        .for_each(|warning| complain(format!("warning: {warning}")));
     problems.iter().for_each(complain);
     if !problems.is_empty() {
         return ExitCode::FAILURE;
     }
-    let remark = if warnings.is_empty() { "" } else { ", apart from the warnings" };
+    let remark = if warnings.is_empty() {
+        ""
+    } else {
+        ", apart from the warnings"
+    };
     print(&format!("The configuration is valid{remark}.\n"));
     ExitCode::SUCCESS
 }
@@ -51,7 +65,12 @@ pub(super) fn run(config: &Config, mut warnings: Vec<String>) -> ExitCode {
 fn summary(config: &Config) -> String {
     let mut text = format!("name: {}\n", config.node.name);
     if let Some(journal) = &config.journal {
-        let _ = writeln!(text, "journal: {}\njournal-cluster: {}", journal.address(), journal.cluster);
+        let _ = writeln!(
+            text,
+            "journal: {}\njournal-cluster: {}",
+            journal.address(),
+            journal.cluster
+        );
     }
     if !config.node.is_in_memory {
         let _ = writeln!(text, "data-dir: {}", config.data_dir.display());
@@ -60,12 +79,19 @@ fn summary(config: &Config) -> String {
         ("listen-client-urls", &config.listen_client_urls),
         ("advertise-client-urls", &config.node.advertise_client_urls),
         ("listen-peer-urls", &config.listen_peer_urls),
-        ("initial-advertise-peer-urls", &config.node.initial_advertise_peer_urls),
+        (
+            "initial-advertise-peer-urls",
+            &config.node.initial_advertise_peer_urls,
+        ),
     ] {
         if config.journal.is_some() && urls.is_empty() {
             continue;
         }
-        let _ = writeln!(text, "{flag}: {}", urls.iter().map(Url::as_str).collect::<Vec<_>>().join(","));
+        let _ = writeln!(
+            text,
+            "{flag}: {}",
+            urls.iter().map(Url::as_str).collect::<Vec<_>>().join(",")
+        );
     }
     text
 }
@@ -77,14 +103,31 @@ fn addresses(config: &Config) -> Checked {
     let mut earlier: Vec<(&str, &Url)> = Vec::new();
     for (flag, urls) in [
         ("listen-client-urls", &config.listen_client_urls[..]),
-        ("listen-client-http-urls", &config.listen_client_http_urls[..]),
+        (
+            "listen-client-http-urls",
+            &config.listen_client_http_urls[..],
+        ),
         ("listen-metrics-urls", &config.listen_metrics_urls[..]),
-        ("listen-peer-urls", if needs_peers { &config.listen_peer_urls[..] } else { &[] }),
+        (
+            "listen-peer-urls",
+            if needs_peers {
+                &config.listen_peer_urls[..]
+            } else {
+                &[]
+            },
+        ),
     ] {
         for url in urls {
-            let is_shared = |other_flag: &str, other: &Url| other_flag == flag && url.is_same_socket(other);
-            if let Some((of, other)) = earlier.iter().find(|(of, other)| url.overlaps(other) && !is_shared(of, other)) {
-                return Err(format!("{other} of --{of} and {url} of --{flag} can't use the same address").into());
+            let is_shared =
+                |other_flag: &str, other: &Url| other_flag == flag && url.is_same_socket(other);
+            if let Some((of, other)) = earlier
+                .iter()
+                .find(|(of, other)| url.overlaps(other) && !is_shared(of, other))
+            {
+                return Err(format!(
+                    "{other} of --{of} and {url} of --{flag} can't use the same address"
+                )
+                .into());
             }
             earlier.push((flag, url));
         }
@@ -93,21 +136,35 @@ fn addresses(config: &Config) -> Checked {
 }
 
 fn client_tls(config: &Config, warnings: &mut Vec<String>) -> Checked {
-    let Some(settings) = &config.client_tls else { return Ok(()) };
+    let Some(settings) = &config.client_tls else {
+        return Ok(());
+    };
     certificates(settings, &config.node.advertise_client_urls, warnings)
 }
 
 fn peer_tls(config: &Config, warnings: &mut Vec<String>) -> Checked {
-    let Some(settings) = &config.peer_tls else { return Ok(()) };
+    let Some(settings) = &config.peer_tls else {
+        return Ok(());
+    };
     certificates(settings, &config.node.initial_advertise_peer_urls, warnings)?;
-    let connects =
-        config.node.initial_cluster.len() > 1 && config.node.initial_cluster.values().flatten().any(Url::is_secure);
-    if connects && settings.trusted_ca.is_none() && matches!(settings.certificate, OwnCertificate::Files(_)) {
+    let connects = config.node.initial_cluster.len() > 1
+        && config
+            .node
+            .initial_cluster
+            .values()
+            .flatten()
+            .any(Url::is_secure);
+    if connects
+        && settings.trusted_ca.is_none()
+        && matches!(settings.certificate, OwnCertificate::Files(_))
+    {
         return Err(TlsError::NoAuthority.into());
     }
     match tls::check_as_member(settings) {
         // With --cert-dir, all members have the same CA and rules. Otherwise theirs may differ.
-        Err(error) if settings.allowed == Allowed::CommonNames(vec![MEMBER_NAME.into()]) => return Err(error.into()),
+        Err(error) if settings.allowed == Allowed::CommonNames(vec![MEMBER_NAME.into()]) => {
+            return Err(error.into());
+        }
         Err(error) => warnings.push(error.to_string()),
         Ok(()) => {}
     }
@@ -116,12 +173,20 @@ fn peer_tls(config: &Config, warnings: &mut Vec<String>) -> Checked {
 
 fn certificates(settings: &TlsConfig, advertised: &[Url], warnings: &mut Vec<String>) -> Checked {
     tls::check_files(settings, warnings)?;
-    let OwnCertificate::Files(files) = &settings.certificate else { return Ok(()) };
+    let OwnCertificate::Files(files) = &settings.certificate else {
+        return Ok(());
+    };
     let hosts = tls::certified_hosts(&files.certificate)?;
-    for url in advertised.iter().filter(|url| url.is_secure() && url.socket().is_none()) {
+    for url in advertised
+        .iter()
+        .filter(|url| url.is_secure() && url.socket().is_none())
+    {
         // This is only a warning, since a proxy may serve that URL.
         if !is_certified(&hosts, url.host()) {
-            warnings.push(format!("{} is not valid for the advertised URL {url}", files.certificate.display()));
+            warnings.push(format!(
+                "{} is not valid for the advertised URL {url}",
+                files.certificate.display()
+            ));
         }
     }
     Ok(())
@@ -132,11 +197,20 @@ fn data(config: &Config, warnings: &mut Vec<String>) -> Checked {
     if config.node.is_in_memory {
         return Ok(());
     }
-    if std::fs::read_dir(&config.data_dir).is_err_and(|error| error.kind() == ErrorKind::PermissionDenied) {
-        warnings.push(format!("{} was not checked, because this user can't read it", config.data_dir.display()));
+    if std::fs::read_dir(&config.data_dir)
+        .is_err_and(|error| error.kind() == ErrorKind::PermissionDenied)
+    {
+        warnings.push(format!(
+            "{} was not checked, because this user can't read it",
+            config.data_dir.display()
+        ));
         return Ok(());
     }
-    match config.relay.as_ref().and_then(|relay| relay.directory.as_ref()) {
+    match config
+        .relay
+        .as_ref()
+        .and_then(|relay| relay.directory.as_ref())
+    {
         Some(directory) => CopyDir::check(directory)?,
         None if config.journal.is_some() => Cache::check(&config.data_dir)?,
         None => drop(Contents::of(&config.data_dir, &config.wal_dir)?),
@@ -146,11 +220,26 @@ fn data(config: &Config, warnings: &mut Vec<String>) -> Checked {
 
 /// Checks that the directories exist or can be created.
 fn directories(config: &Config, warnings: &mut Vec<String>) -> Checked {
-    let data = [&config.data_dir, &config.wal_dir].into_iter().filter(|_| !config.node.is_in_memory);
-    for directory in data.chain(config.snapshots.as_ref().map(|snapshots| &snapshots.directory)) {
-        let existing = directory.ancestors().find(|path| path.exists()).unwrap_or(Path::new("."));
+    let data = [&config.data_dir, &config.wal_dir]
+        .into_iter()
+        .filter(|_| !config.node.is_in_memory);
+    for directory in data.chain(
+        config
+            .snapshots
+            .as_ref()
+            .map(|snapshots| &snapshots.directory),
+    ) {
+        let existing = directory
+            .ancestors()
+            .find(|path| path.exists())
+            .unwrap_or(Path::new("."));
         if !existing.is_dir() {
-            return Err(format!("can't use {}: {} is not a directory", directory.display(), existing.display()).into());
+            return Err(format!(
+                "can't use {}: {} is not a directory",
+                directory.display(),
+                existing.display()
+            )
+            .into());
         }
         warn_unless_writable(existing, warnings);
     }
@@ -160,7 +249,10 @@ fn directories(config: &Config, warnings: &mut Vec<String>) -> Checked {
 /// This is only a warning, since the server may run as another user, or systemd may create its directories.
 fn warn_unless_writable(path: &Path, warnings: &mut Vec<String>) {
     if let Err(error) = access(path, Access::WRITE_OK) {
-        warnings.push(format!("this user can't write to {}: {error}", path.display()));
+        warnings.push(format!(
+            "this user can't write to {}: {error}",
+            path.display()
+        ));
     }
 }
 
@@ -172,7 +264,11 @@ fn log_files(config: &Config, warnings: &mut Vec<String>) -> Checked {
     for file in outputs.chain(config.audit.as_ref().map(|audit| &audit.path)) {
         let directory = stentor_proto::durable::parent(file);
         if file.is_dir() || !directory.is_dir() {
-            return Err(format!("can't write to {}: it must be a file in an existing directory", file.display()).into());
+            return Err(format!(
+                "can't write to {}: it must be a file in an existing directory",
+                file.display()
+            )
+            .into());
         }
         warn_unless_writable(if file.exists() { file } else { directory }, warnings);
     }
@@ -181,12 +277,16 @@ fn log_files(config: &Config, warnings: &mut Vec<String>) -> Checked {
 
 /// Checks the endpoints and the files with which a relay connects to its source.
 fn source(config: &Config) -> Checked {
-    let Some(settings) = &config.relay else { return Ok(()) };
+    let Some(settings) = &config.relay else {
+        return Ok(());
+    };
     if let Some((_, file)) = &settings.user {
         std::fs::read(file).map_err(|error| format!("can't read {}: {error}", file.display()))?;
     }
     // The runtime never runs, so the client doesn't connect.
-    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
+    let runtime = tokio::runtime::Builder::new_current_thread()
+        .enable_all()
+        .build()?;
     let _entered = runtime.enter();
     relay::source(settings)?;
     Ok(())

@@ -26,28 +26,46 @@ const CHECK_INTERVAL: Duration = Duration::from_millis(500);
 pub(super) fn run(command: &JournalCommand, journal: &JournalConfig) -> Outcome {
     permissions::set_umask();
     fd_limit::raise_limit();
-    tokio::runtime::Builder::new_multi_thread().worker_threads(1).enable_all().build()?.block_on(async {
-        match command {
-            JournalCommand::Create => create(journal).await,
-            JournalCommand::List => list(journal).await,
-            JournalCommand::Restore { from } => restore(journal, from).await,
-            JournalCommand::Delete { is_forced } => delete(journal, *is_forced).await,
-        }
-    })
+    tokio::runtime::Builder::new_multi_thread()
+        .worker_threads(1)
+        .enable_all()
+        .build()?
+        .block_on(async {
+            match command {
+                JournalCommand::Create => create(journal).await,
+                JournalCommand::List => list(journal).await,
+                JournalCommand::Restore { from } => restore(journal, from).await,
+                JournalCommand::Delete { is_forced } => delete(journal, *is_forced).await,
+            }
+        })
 }
 
-async fn clusters(journal: &JournalConfig) -> Result<Vec<stentor_journal::postgres::ClusterInfo>, Box<dyn Error>> {
+async fn clusters(
+    journal: &JournalConfig,
+) -> Result<Vec<stentor_journal::postgres::ClusterInfo>, Box<dyn Error>> {
     let database = journal.postgres().ok_or("this command needs PostgreSQL")?;
     let listed = timeout(LIST_TIME, database.clusters()).await;
-    Ok(listed.map_err(|_| format!("{} has not responded within {LIST_TIME:?}", journal.address()))??)
+    Ok(listed.map_err(|_| {
+        format!(
+            "{} has not responded within {LIST_TIME:?}",
+            journal.address()
+        )
+    })??)
 }
 
 async fn list(journal: &JournalConfig) -> Outcome {
     let clusters = clusters(journal).await?;
-    let Some(width) = clusters.iter().map(|cluster| cluster.name.len().max("CLUSTER".len())).max() else {
+    let Some(width) = clusters
+        .iter()
+        .map(|cluster| cluster.name.len().max("CLUSTER".len()))
+        .max()
+    else {
         return Ok(format!("There are no clusters in {}.\n", journal.address()));
     };
-    let mut text = format!("{:width$}  {:>10}  {:>14}  STATE\n", "CLUSTER", "ROWS", "BYTES");
+    let mut text = format!(
+        "{:width$}  {:>10}  {:>14}  STATE\n",
+        "CLUSTER", "ROWS", "BYTES"
+    );
     for cluster in clusters {
         let state = if cluster.is_lost { "lost" } else { "ok" };
         let _ = writeln!(
@@ -64,15 +82,23 @@ async fn list(journal: &JournalConfig) -> Outcome {
 async fn create(journal: &JournalConfig) -> Outcome {
     let name = &journal.cluster;
     let address = journal.address();
-    Ok(match journal::create(&*journal.database(), &Environment::system()).await? {
-        true => format!("Created the empty cluster {name} in {address}.\n"),
-        false => format!("The cluster {name} already exists in {address}. Nothing was changed.\n"),
-    })
+    Ok(
+        match journal::create(&*journal.database(), &Environment::system()).await? {
+            true => format!("Created the empty cluster {name} in {address}.\n"),
+            false => {
+                format!("The cluster {name} already exists in {address}. Nothing was changed.\n")
+            }
+        },
+    )
 }
 
 async fn restore(journal: &JournalConfig, from: &Path) -> Outcome {
     // Reading a snapshot takes long, so a wrong password or name is reported first. An interrupted restore has no rows.
-    if clusters(journal).await?.iter().any(|cluster| cluster.name == journal.cluster && cluster.rows > 0) {
+    if clusters(journal)
+        .await?
+        .iter()
+        .any(|cluster| cluster.name == journal.cluster && cluster.rows > 0)
+    {
         return Err(JournalError::Exists.into());
     }
     let source = Restorable::open(from)?;
@@ -90,7 +116,11 @@ async fn restore(journal: &JournalConfig, from: &Path) -> Outcome {
 
 async fn delete(journal: &JournalConfig, is_forced: bool) -> Outcome {
     let name = &journal.cluster;
-    let Some(cluster) = clusters(journal).await?.into_iter().find(|cluster| cluster.name == *name) else {
+    let Some(cluster) = clusters(journal)
+        .await?
+        .into_iter()
+        .find(|cluster| cluster.name == *name)
+    else {
         return Err(format!("there is no cluster {name} in {}", journal.address()).into());
     };
     if !is_forced {
@@ -103,7 +133,10 @@ async fn delete(journal: &JournalConfig, is_forced: bool) -> Outcome {
     }
     let database = journal.database();
     if has_running_member(&*database).await? {
-        return Err(format!("members of the cluster {name} are running, and nothing was deleted: stop them").into());
+        return Err(format!(
+            "members of the cluster {name} are running, and nothing was deleted: stop them"
+        )
+        .into());
     }
     database.delete().await?;
     Ok(format!("Deleted the cluster {name}.\n"))
@@ -113,7 +146,13 @@ async fn delete(journal: &JournalConfig, is_forced: bool) -> Outcome {
 async fn has_running_member(database: &dyn Database) -> Result<bool, DatabaseError> {
     let member = rand::random();
     let others = async |sequence| {
-        let exchange = Exchange { member, sequence, max_bytes: 1, lists_members: true, ..Exchange::default() };
+        let exchange = Exchange {
+            member,
+            sequence,
+            max_bytes: 1,
+            lists_members: true,
+            ..Exchange::default()
+        };
         let mut heartbeats = match database.exchange(exchange).await {
             // No member can use what is left.
             Err(error) if error.kind == ErrorKind::Missing => Vec::new(),
@@ -129,7 +168,10 @@ async fn has_running_member(database: &dyn Database) -> Result<bool, DatabaseErr
             break;
         }
         sleep(CHECK_INTERVAL).await;
-        has_changed = others(sequence).await?.iter().any(|heartbeat| !before.contains(heartbeat));
+        has_changed = others(sequence)
+            .await?
+            .iter()
+            .any(|heartbeat| !before.contains(heartbeat));
     }
     database.forget(member).await?;
     Ok(has_changed)

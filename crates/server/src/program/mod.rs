@@ -42,7 +42,11 @@ pub fn main() -> ExitCode {
         Command::Run { config, warnings } => return run(&config, &warnings),
         Command::Check { config, warnings } => return check::run(&config, warnings),
         Command::Print(text) => Ok(text),
-        Command::Salvage { config, is_forced, accepted } => salvage::run(&config, is_forced, accepted),
+        Command::Salvage {
+            config,
+            is_forced,
+            accepted,
+        } => salvage::run(&config, is_forced, accepted),
         Command::Demo { listen } => match demo::run(listen) {
             Ok(()) => return ExitCode::SUCCESS,
             Err(error) => Err(format!("the demo has failed: {error}").into()),
@@ -69,7 +73,11 @@ pub fn main() -> ExitCode {
 /// # Errors
 /// Returns a [`ConfigError`] with a message of one line and the exit status.
 pub fn read_command() -> Result<Command, ConfigError> {
-    config::load_with(env::args_os().skip(1), env::vars_os(), data_dir::knows_members)
+    config::load_with(
+        env::args_os().skip(1),
+        env::vars_os(),
+        data_dir::knows_members,
+    )
 }
 
 /// Runs the server until SIGTERM or SIGINT. Returns status 0 after an orderly stop, and 1 if the server could not start
@@ -102,8 +110,14 @@ fn run_with_log(config: &Config, warnings: &[String], log: &Logger) -> ExitCode 
         "starting"
     );
     fd_limit::raise_limit();
-    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().map_err(Failure::Io);
-    let Err(error) = runtime.map_err(Error::from).and_then(|runtime| runtime.block_on(serve(config, log))) else {
+    let runtime = tokio::runtime::Builder::new_current_thread()
+        .enable_all()
+        .build()
+        .map_err(Failure::Io);
+    let Err(error) = runtime
+        .map_err(Error::from)
+        .and_then(|runtime| runtime.block_on(serve(config, log)))
+    else {
         info!("stopped");
         return ExitCode::SUCCESS;
     };

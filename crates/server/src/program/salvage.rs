@@ -35,8 +35,19 @@ pub(super) fn run(config: &Config, is_forced: bool, accepted: Option<AuthState>)
 }
 
 fn report(salvaged: &Salvaged, verb: &str) -> String {
-    let Salvaged { damage, revision, keys, is_complete, losses, aside, .. } = salvaged;
-    let mut lines: Vec<_> = damage.iter().map(|damage| format!("Found: {damage}")).collect();
+    let Salvaged {
+        damage,
+        revision,
+        keys,
+        is_complete,
+        losses,
+        aside,
+        ..
+    } = salvaged;
+    let mut lines: Vec<_> = damage
+        .iter()
+        .map(|damage| format!("Found: {damage}"))
+        .collect();
     lines.extend(list_losses(salvaged));
     if salvaged.skipped_entries > 0 {
         lines.push(format!(
@@ -48,28 +59,76 @@ fn report(salvaged: &Salvaged, verb: &str) -> String {
         true => ("everything", "No write was lost."),
         false => ("everything else", "There were no later writes."),
     };
-    let loss = if *is_complete { loss } else { "Any later writes are lost, even acknowledged ones." };
-    lines.push(format!("{verb} {saved} up to revision {revision}, with {keys} keys. {loss}"));
-    lines.extend(aside.iter().map(|aside| format!("The old files are in {}.", aside.display())));
+    let loss = if *is_complete {
+        loss
+    } else {
+        "Any later writes are lost, even acknowledged ones."
+    };
+    lines.push(format!(
+        "{verb} {saved} up to revision {revision}, with {keys} keys. {loss}"
+    ));
+    lines.extend(
+        aside
+            .iter()
+            .map(|aside| format!("The old files are in {}.", aside.display())),
+    );
     if salvaged.may_change_access() {
-        let describe = |(name, roles): &(String, Vec<String>)| format!("User {name:?} has the roles {roles:?}.");
+        let describe = |(name, roles): &(String, Vec<String>)| {
+            format!("User {name:?} has the roles {roles:?}.")
+        };
         lines.extend(salvaged.users.iter().map(describe));
         let state = match salvaged.auth {
-            AuthState::On => "on, but deleted users, old passwords and revoked permissions may work again",
+            AuthState::On => {
+                "on, but deleted users, old passwords and revoked permissions may work again"
+            }
             AuthState::Off => "OFF, so every client can read and change all keys",
         };
-        lines.push(format!("Authentication will be {state}. Keep clients out until you have checked that."));
+        lines.push(format!(
+            "Authentication will be {state}. Keep clients out until you have checked that."
+        ));
     }
     lines.join("\n")
 }
 
 /// Describes what a damaged store has lost. The keys come first, since there may be millions.
-fn list_losses(Salvaged { losses, revision, replayed_after, .. }: &Salvaged) -> Vec<String> {
-    let Losses { revisions, changes, stale, unknown_until, doubtful, has_lost_records } = losses;
-    let mut lines = Vec::from_iter(doubtful.iter().map(|key| format!("May be stale: {}", key.escape_ascii())));
-    lines.extend(changes.iter().map(|(id, key)| format!("Lost: revision {} of {}", id.revision, key.escape_ascii())));
-    lines.extend(stale.iter().map(|key| format!("Stale or missing: {}", key.escape_ascii())));
-    lines.extend(revisions.iter().map(|lost| format!("Lost: changes in revisions {} to {}", lost.start(), lost.end())));
+fn list_losses(
+    Salvaged {
+        losses,
+        revision,
+        replayed_after,
+        ..
+    }: &Salvaged,
+) -> Vec<String> {
+    let Losses {
+        revisions,
+        changes,
+        stale,
+        unknown_until,
+        doubtful,
+        has_lost_records,
+    } = losses;
+    let mut lines = Vec::from_iter(
+        doubtful
+            .iter()
+            .map(|key| format!("May be stale: {}", key.escape_ascii())),
+    );
+    lines.extend(
+        changes
+            .iter()
+            .map(|(id, key)| format!("Lost: revision {} of {}", id.revision, key.escape_ascii())),
+    );
+    lines.extend(
+        stale
+            .iter()
+            .map(|key| format!("Stale or missing: {}", key.escape_ascii())),
+    );
+    lines.extend(revisions.iter().map(|lost| {
+        format!(
+            "Lost: changes in revisions {} to {}",
+            lost.start(),
+            lost.end()
+        )
+    }));
     match unknown_until {
         Some(until) => lines.push(format!(
             "Not all keys of these changes are known. The {} keys that were last written by revision {until} may be \

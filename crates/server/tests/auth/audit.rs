@@ -19,9 +19,9 @@ use stentor_proto::etcdserverpb::lease_client::LeaseClient;
 use stentor_proto::etcdserverpb::maintenance_client::MaintenanceClient;
 use stentor_proto::etcdserverpb::request_op::Request as Op;
 use stentor_proto::etcdserverpb::{
-    AuthUserListRequest, AuthenticateRequest, CompactionRequest, DeleteRangeRequest, LeaseGrantRequest,
-    LeaseKeepAliveRequest, LeaseRevokeRequest, MemberListRequest, PutRequest, RangeRequest, RequestOp, SnapshotRequest,
-    StatusRequest, TxnRequest,
+    AuthUserListRequest, AuthenticateRequest, CompactionRequest, DeleteRangeRequest,
+    LeaseGrantRequest, LeaseKeepAliveRequest, LeaseRevokeRequest, MemberListRequest, PutRequest,
+    RangeRequest, RequestOp, SnapshotRequest, StatusRequest, TxnRequest,
 };
 use stentor_proto::grpc::framing;
 use stentor_proto::v3lockpb::LockRequest;
@@ -52,15 +52,28 @@ impl Log {
 
     /// Makes the log a pipe, and returns its other end. Writing blocks when the pipe is full.
     fn stall(&self) -> File {
-        assert!(Command::new("mkfifo").arg(self.path()).status().unwrap().success());
-        OpenOptions::new().read(true).write(true).open(self.path()).unwrap()
+        assert!(
+            Command::new("mkfifo")
+                .arg(self.path())
+                .status()
+                .unwrap()
+                .success()
+        );
+        OpenOptions::new()
+            .read(true)
+            .write(true)
+            .open(self.path())
+            .unwrap()
     }
 
     /// Stops the member, and returns the records of calls with the fields that are the same in each run.
     async fn records(&self, server: TestMember) -> Vec<Value> {
         server.stop().await;
         let text = fs::read_to_string(self.path()).unwrap();
-        let mut records: Vec<_> = text.lines().map(|line| stable(serde_json::from_str(line).unwrap())).collect();
+        let mut records: Vec<_> = text
+            .lines()
+            .map(|line| stable(serde_json::from_str(line).unwrap()))
+            .collect();
         assert_eq!(records.remove(0), json!({"event": "opened"}));
         assert_eq!(records.pop().unwrap(), json!({"event": "closed"}));
         records
@@ -69,21 +82,43 @@ impl Log {
 
 fn stable(mut record: Value) -> Value {
     let fields = record.as_object_mut().unwrap();
-    assert!(fields.remove("ts").unwrap().as_str().unwrap().ends_with('Z'));
+    assert!(
+        fields
+            .remove("ts")
+            .unwrap()
+            .as_str()
+            .unwrap()
+            .ends_with('Z')
+    );
     if let Some(remote) = fields.remove("remote") {
-        assert_eq!(remote, if fields.contains_key("event") { "127.0.0.1" } else { "127.0.0.1:1" });
+        assert_eq!(
+            remote,
+            if fields.contains_key("event") {
+                "127.0.0.1"
+            } else {
+                "127.0.0.1:1"
+            }
+        );
     }
     record
 }
 
 /// Returns the records of the calls after authentication was enabled.
 fn after_set_up(records: Vec<Value>) -> Vec<Value> {
-    let enabled = records.iter().position(|record| record["method"] == "/etcdserverpb.Auth/AuthEnable").unwrap();
+    let enabled = records
+        .iter()
+        .position(|record| record["method"] == "/etcdserverpb.Auth/AuthEnable")
+        .unwrap();
     records.into_iter().skip(enabled + 1).collect()
 }
 
 fn ops(requests: Vec<Op>) -> Vec<RequestOp> {
-    requests.into_iter().map(|request| RequestOp { request: Some(request) }).collect()
+    requests
+        .into_iter()
+        .map(|request| RequestOp {
+            request: Some(request),
+        })
+        .collect()
 }
 
 #[tokio::test(start_paused = true)]
@@ -93,7 +128,11 @@ async fn writes_and_logins_are_recorded_with_their_user() {
     let alice = log_in(server.channel(), "alice").await;
     kv(&server, &alice).put(put("a/1", "1")).await.unwrap();
     kv(&server, &alice).range(get("a/1")).await.unwrap();
-    let delete = DeleteRangeRequest { key: "a/".into(), range_end: "a0".into(), prev_kv: false };
+    let delete = DeleteRangeRequest {
+        key: "a/".into(),
+        range_end: "a0".into(),
+        prev_kv: false,
+    };
     kv(&server, &alice).delete_range(delete).await.unwrap();
     let records = after_set_up(log.records(server).await);
     let want = [
@@ -104,41 +143,98 @@ async fn writes_and_logins_are_recorded_with_their_user() {
                "delete": [{"prefix": "a/"}], "deleted": 1}),
     ];
     assert_eq!(records, want);
-    assert_eq!(fs::metadata(log.path()).unwrap().permissions().mode() & 0o777, 0o600);
+    assert_eq!(
+        fs::metadata(log.path()).unwrap().permissions().mode() & 0o777,
+        0o600
+    );
 }
 
 #[tokio::test(start_paused = true)]
 async fn refused_calls_are_recorded_even_if_they_only_read() {
     let log = Log::new();
     let server = start_member(&[&log.flag()]).await;
-    let (root, alice) = (log_in(server.channel(), "root").await, log_in(server.channel(), "alice").await);
+    let (root, alice) = (
+        log_in(server.channel(), "root").await,
+        log_in(server.channel(), "alice").await,
+    );
     let mut lease = LeaseClient::with_interceptor(server.channel(), root.clone());
     for id in [1, 2] {
-        lease.lease_grant(LeaseGrantRequest { id, ttl: 60 }).await.unwrap();
+        lease
+            .lease_grant(LeaseGrantRequest { id, ttl: 60 })
+            .await
+            .unwrap();
     }
-    kv(&server, &root).put(PutRequest { lease: 2, ..put("x", "1") }).await.unwrap();
+    kv(&server, &root)
+        .put(PutRequest {
+            lease: 2,
+            ..put("x", "1")
+        })
+        .await
+        .unwrap();
     let begun = server.revision();
 
-    let login = AuthenticateRequest { name: "alice".to_owned(), password: "wrong".to_owned() };
-    refused(AuthClient::new(server.channel()).authenticate(login).await, EtcdError::AuthFailed);
-    refused(kv(&server, &alice).range(prefixed("x")).await, EtcdError::PermissionDenied);
-    refused(kv(&server, &alice).put(put("x", "2")).await, EtcdError::PermissionDenied);
+    let login = AuthenticateRequest {
+        name: "alice".to_owned(),
+        password: "wrong".to_owned(),
+    };
+    refused(
+        AuthClient::new(server.channel()).authenticate(login).await,
+        EtcdError::AuthFailed,
+    );
+    refused(
+        kv(&server, &alice).range(prefixed("x")).await,
+        EtcdError::PermissionDenied,
+    );
+    refused(
+        kv(&server, &alice).put(put("x", "2")).await,
+        EtcdError::PermissionDenied,
+    );
     // These are refused before the service is called.
-    refused(kv(&server, &alice).compact(CompactionRequest::default()).await, EtcdError::PermissionDenied);
-    refused(kv(&server, &Token(String::new())).range(get("a")).await, EtcdError::UserEmpty);
-    refused(kv(&server, &Token("abcdefghijklmnop.1".to_owned())).put(put("a", "")).await, EtcdError::InvalidAuthToken);
+    refused(
+        kv(&server, &alice)
+            .compact(CompactionRequest::default())
+            .await,
+        EtcdError::PermissionDenied,
+    );
+    refused(
+        kv(&server, &Token(String::new())).range(get("a")).await,
+        EtcdError::UserEmpty,
+    );
+    refused(
+        kv(&server, &Token("abcdefghijklmnop.1".to_owned()))
+            .put(put("a", ""))
+            .await,
+        EtcdError::InvalidAuthToken,
+    );
     // A refusal ends only this watcher.
-    assert!(next(&mut watch(&server, &alice, vec![("x", "")]).await).await.unwrap().canceled);
+    assert!(
+        next(&mut watch(&server, &alice, vec![("x", "")]).await)
+            .await
+            .unwrap()
+            .canceled
+    );
     // The first renewal succeeds.
     let (renew, renewals) = futures::channel::mpsc::unbounded();
-    renew.unbounded_send(LeaseKeepAliveRequest { id: 1 }).unwrap();
+    renew
+        .unbounded_send(LeaseKeepAliveRequest { id: 1 })
+        .unwrap();
     let mut lease = LeaseClient::with_interceptor(server.channel(), alice.clone());
     let mut renewed = lease.lease_keep_alive(renewals).await.unwrap().into_inner();
     renewed.message().await.unwrap().unwrap();
-    renew.unbounded_send(LeaseKeepAliveRequest { id: 2 }).unwrap();
+    renew
+        .unbounded_send(LeaseKeepAliveRequest { id: 2 })
+        .unwrap();
     renewed.message().await.unwrap_err();
     // A failure that is no refusal.
-    refused(kv(&server, &alice).range(RangeRequest { revision: 99, ..get("a") }).await, EtcdError::FutureRev);
+    refused(
+        kv(&server, &alice)
+            .range(RangeRequest {
+                revision: 99,
+                ..get("a")
+            })
+            .await,
+        EtcdError::FutureRev,
+    );
     assert_eq!(server.revision(), begun);
 
     let mut records = after_set_up(log.records(server).await);
@@ -146,7 +242,8 @@ async fn refused_calls_are_recorded_even_if_they_only_read() {
     let record = |method: &str, user: &str, error: EtcdError, details: Value| {
         let result = format!("{:?}", error.code());
         let error = error.text();
-        let mut record = json!({"method": format!("/etcdserverpb.{method}"), "result": result, "error": error});
+        let mut record =
+            json!({"method": format!("/etcdserverpb.{method}"), "result": result, "error": error});
         let fields = record.as_object_mut().unwrap();
         if !user.is_empty() {
             fields.insert("user".to_owned(), user.into());
@@ -156,14 +253,44 @@ async fn refused_calls_are_recorded_even_if_they_only_read() {
     };
     let denied = EtcdError::PermissionDenied;
     let want = [
-        record("Auth/Authenticate", "", EtcdError::AuthFailed, json!({"account": "alice"})),
-        record("KV/Range", "alice", denied, json!({"read": [{"prefix": "x"}]})),
+        record(
+            "Auth/Authenticate",
+            "",
+            EtcdError::AuthFailed,
+            json!({"account": "alice"}),
+        ),
+        record(
+            "KV/Range",
+            "alice",
+            denied,
+            json!({"read": [{"prefix": "x"}]}),
+        ),
         record("KV/Put", "alice", denied, json!({"put": [{"key": "x"}]})),
         record("KV/Compact", "alice", denied, json!({})),
-        record("KV/Range", "", EtcdError::UserEmpty, json!({"read": [{"key": "a"}]})),
-        record("KV/Put", "", EtcdError::InvalidAuthToken, json!({"put": [{"key": "a"}]})),
-        record("Watch/Watch", "alice", denied, json!({"watch": [{"key": "x"}]})),
-        record("Lease/LeaseKeepAlive", "alice", denied, json!({"lease": "2"})),
+        record(
+            "KV/Range",
+            "",
+            EtcdError::UserEmpty,
+            json!({"read": [{"key": "a"}]}),
+        ),
+        record(
+            "KV/Put",
+            "",
+            EtcdError::InvalidAuthToken,
+            json!({"put": [{"key": "a"}]}),
+        ),
+        record(
+            "Watch/Watch",
+            "alice",
+            denied,
+            json!({"watch": [{"key": "x"}]}),
+        ),
+        record(
+            "Lease/LeaseKeepAlive",
+            "alice",
+            denied,
+            json!({"lease": "2"}),
+        ),
     ];
     assert_eq!(records, want);
 }
@@ -173,21 +300,49 @@ async fn reads_are_recorded_if_requested() {
     let log = Log::new();
     let server = start_member(&[&log.flag(), "--audit-log-reads"]).await;
     let root = log_in(server.channel(), "root").await;
-    kv(&server, &root).range(RangeRequest { revision: 1, ..prefixed("a") }).await.unwrap();
-    kv(&server, &root).range_stream(get("a")).await.unwrap().into_inner().message().await.unwrap();
+    kv(&server, &root)
+        .range(RangeRequest {
+            revision: 1,
+            ..prefixed("a")
+        })
+        .await
+        .unwrap();
+    kv(&server, &root)
+        .range_stream(get("a"))
+        .await
+        .unwrap()
+        .into_inner()
+        .message()
+        .await
+        .unwrap();
     let mut watching = watch(&server, &root, vec![("a", ""), ("b", "\0")]).await;
-    assert!(next(&mut watching).await.unwrap().created && next(&mut watching).await.unwrap().created);
+    assert!(
+        next(&mut watching).await.unwrap().created && next(&mut watching).await.unwrap().created
+    );
     drop(watching);
-    auth(&server, &root).user_list(AuthUserListRequest {}).await.unwrap();
+    auth(&server, &root)
+        .user_list(AuthUserListRequest {})
+        .await
+        .unwrap();
     let records = after_set_up(log.records(server).await).split_off(1);
     let record = |method: &str, details: Value| {
-        let mut record = json!({"method": format!("/etcdserverpb.{method}"), "user": "root", "result": "OK"});
-        record.as_object_mut().unwrap().extend(details.as_object().unwrap().clone());
+        let mut record =
+            json!({"method": format!("/etcdserverpb.{method}"), "user": "root", "result": "OK"});
+        record
+            .as_object_mut()
+            .unwrap()
+            .extend(details.as_object().unwrap().clone());
         record
     };
     let want = [
-        record("KV/Range", json!({"revision": 1, "read": [{"prefix": "a"}], "requested_revision": 1})),
-        record("KV/RangeStream", json!({"revision": 1, "read": [{"key": "a"}]})),
+        record(
+            "KV/Range",
+            json!({"revision": 1, "read": [{"prefix": "a"}], "requested_revision": 1}),
+        ),
+        record(
+            "KV/RangeStream",
+            json!({"revision": 1, "read": [{"key": "a"}]}),
+        ),
         record("Watch/Watch", json!({"watch": [{"key": "a"}]})),
         record("Watch/Watch", json!({"watch": [{"from": "b"}]})),
         record("Auth/UserList", json!({"revision": 1})),
@@ -199,16 +354,27 @@ async fn reads_are_recorded_if_requested() {
 async fn watchers_that_lose_their_permission_are_recorded() {
     let log = Log::new();
     let server = start_member(&[&log.flag()]).await;
-    let (root, alice) = (log_in(server.channel(), "root").await, log_in(server.channel(), "alice").await);
+    let (root, alice) = (
+        log_in(server.channel(), "root").await,
+        log_in(server.channel(), "alice").await,
+    );
     let mut watching = watch(&server, &alice, vec![("a", "")]).await;
     assert!(next(&mut watching).await.unwrap().created);
     revoke(&server, &root).await;
     assert!(next(&mut watching).await.unwrap().canceled);
     let records = log.records(server).await;
-    let [revoked, ended] = &records[records.len() - 2..] else { panic!("{records:?}") };
+    let [revoked, ended] = &records[records.len() - 2..] else {
+        panic!("{records:?}")
+    };
     assert_eq!(revoked["method"], "/etcdserverpb.Auth/RoleRevokePermission");
-    assert_eq!((&revoked["role"], &revoked["keys"]), (&json!("app"), &json!([{"from": "a", "to": "c"}])));
-    assert_eq!((&ended["user"], &ended["watch"]), (&json!("alice"), &json!([{"key": "a"}])));
+    assert_eq!(
+        (&revoked["role"], &revoked["keys"]),
+        (&json!("app"), &json!([{"from": "a", "to": "c"}]))
+    );
+    assert_eq!(
+        (&ended["user"], &ended["watch"]),
+        (&json!("alice"), &json!([{"key": "a"}]))
+    );
     assert_eq!(ended["result"], "PermissionDenied");
 }
 
@@ -220,22 +386,38 @@ async fn only_operations_on_selected_prefixes_are_recorded() {
         server.put(key, "1").await;
     }
     let put_op = |key| Op::RequestPut(put(key, "1"));
-    let both = TxnRequest { success: ops(vec![put_op("c/2"), put_op("a/2"), put_op("b,/2")]), ..Default::default() };
-    let other = TxnRequest { success: ops(vec![put_op("c/3")]), ..Default::default() };
-    let read = TxnRequest { success: ops(vec![Op::RequestRange(get("a/1"))]), ..Default::default() };
+    let both = TxnRequest {
+        success: ops(vec![put_op("c/2"), put_op("a/2"), put_op("b,/2")]),
+        ..Default::default()
+    };
+    let other = TxnRequest {
+        success: ops(vec![put_op("c/3")]),
+        ..Default::default()
+    };
+    let read = TxnRequest {
+        success: ops(vec![Op::RequestRange(get("a/1"))]),
+        ..Default::default()
+    };
     for txn in [both, other, read] {
         server.kv().txn(txn).await.unwrap();
     }
     // This range has keys with and without the prefix.
     server
         .kv()
-        .delete_range(DeleteRangeRequest { key: "a".into(), range_end: "z".into(), prev_kv: false })
+        .delete_range(DeleteRangeRequest {
+            key: "a".into(),
+            range_end: "z".into(),
+            prev_kv: false,
+        })
         .await
         .unwrap();
     // Calls that access no keys are always recorded.
     let id = server.grant(0, 60).await;
     let records = log.records(server).await;
-    let keys: Vec<_> = records.iter().map(|record| (&record["put"], &record["delete"], &record["lease"])).collect();
+    let keys: Vec<_> = records
+        .iter()
+        .map(|record| (&record["put"], &record["delete"], &record["lease"]))
+        .collect();
     let none = Value::Null;
     let want = [
         (&json!([{"key": "a/1"}]), &none, &none),
@@ -252,23 +434,65 @@ async fn snapshots_and_maintenance_are_recorded() {
     let log = Log::new();
     let server = TestMember::start(&[&log.flag()]).await;
     let revision = server.put("a", "1").await;
-    let mut snapshot = server.maintenance().snapshot(SnapshotRequest {}).await.unwrap().into_inner();
+    let mut snapshot = server
+        .maintenance()
+        .snapshot(SnapshotRequest {})
+        .await
+        .unwrap()
+        .into_inner();
     while snapshot.message().await.unwrap().is_some() {}
-    server.kv().compact(CompactionRequest { revision, physical: false }).await.unwrap();
-    server.lease().lease_revoke(LeaseRevokeRequest { id: 0x1f }).await.unwrap_err();
+    server
+        .kv()
+        .compact(CompactionRequest {
+            revision,
+            physical: false,
+        })
+        .await
+        .unwrap();
+    server
+        .lease()
+        .lease_revoke(LeaseRevokeRequest { id: 0x1f })
+        .await
+        .unwrap_err();
     // This stream is open until the server stops.
-    let renewals = futures::stream::iter([LeaseKeepAliveRequest { id: 1 }]).chain(futures::stream::pending());
-    let mut renewed = server.lease().lease_keep_alive(renewals).await.unwrap().into_inner();
+    let renewals =
+        futures::stream::iter([LeaseKeepAliveRequest { id: 1 }]).chain(futures::stream::pending());
+    let mut renewed = server
+        .lease()
+        .lease_keep_alive(renewals)
+        .await
+        .unwrap()
+        .into_inner();
     renewed.message().await.unwrap().unwrap();
     // These only read.
-    MaintenanceClient::new(server.channel()).status(StatusRequest {}).await.unwrap();
-    ClusterClient::new(server.channel()).member_list(MemberListRequest::default()).await.unwrap();
+    MaintenanceClient::new(server.channel())
+        .status(StatusRequest {})
+        .await
+        .unwrap();
+    ClusterClient::new(server.channel())
+        .member_list(MemberListRequest::default())
+        .await
+        .unwrap();
     let records = log.records(server).await;
-    let methods: Vec<_> = records.iter().map(|record| record["method"].as_str().unwrap()).collect();
-    let want = ["KV/Put", "Maintenance/Snapshot", "KV/Compact", "Lease/LeaseRevoke"];
-    assert_eq!(methods, want.map(|method| format!("/etcdserverpb.{method}")));
+    let methods: Vec<_> = records
+        .iter()
+        .map(|record| record["method"].as_str().unwrap())
+        .collect();
+    let want = [
+        "KV/Put",
+        "Maintenance/Snapshot",
+        "KV/Compact",
+        "Lease/LeaseRevoke",
+    ];
+    assert_eq!(
+        methods,
+        want.map(|method| format!("/etcdserverpb.{method}"))
+    );
     assert_eq!(records[2]["requested_revision"], revision);
-    assert_eq!((&records[3]["result"], &records[3]["lease"]), (&json!("NotFound"), &json!("1f")));
+    assert_eq!(
+        (&records[3]["result"], &records[3]["lease"]),
+        (&json!("NotFound"), &json!("1f"))
+    );
 }
 
 #[tokio::test(start_paused = true)]
@@ -277,12 +501,27 @@ async fn the_log_has_no_values_passwords_or_tokens() {
     let server = start_member(&[&log.flag(), "--audit-log-reads"]).await;
     let alice = log_in(server.channel(), "alice").await;
     let value = "a-secret-value";
-    kv(&server, &alice).put(PutRequest { prev_kv: true, ..put("a", value) }).await.unwrap();
-    let txn = TxnRequest { success: ops(vec![Op::RequestPut(put("a", value))]), ..Default::default() };
+    kv(&server, &alice)
+        .put(PutRequest {
+            prev_kv: true,
+            ..put("a", value)
+        })
+        .await
+        .unwrap();
+    let txn = TxnRequest {
+        success: ops(vec![Op::RequestPut(put("a", value))]),
+        ..Default::default()
+    };
     kv(&server, &alice).txn(txn).await.unwrap();
     kv(&server, &alice).range(get("a")).await.unwrap();
-    let login = AuthenticateRequest { name: "alice".to_owned(), password: "a-wrong-password".to_owned() };
-    AuthClient::new(server.channel()).authenticate(login).await.unwrap_err();
+    let login = AuthenticateRequest {
+        name: "alice".to_owned(),
+        password: "a-wrong-password".to_owned(),
+    };
+    AuthClient::new(server.channel())
+        .authenticate(login)
+        .await
+        .unwrap_err();
     let calls = log.records(server).await.len();
     let text = fs::read_to_string(log.path()).unwrap();
     for secret in [value, "alice's", "root's", "a-wrong-password", &alice.0] {
@@ -294,8 +533,12 @@ async fn the_log_has_no_values_passwords_or_tokens() {
 /// Returns the value of a counter.
 async fn counter(server: &TestMember, name: &str) -> u64 {
     let metrics = server.http("/metrics").await;
-    let line = metrics.lines().find_map(|line| line.strip_prefix(name)?.strip_prefix(' '));
-    line.unwrap_or_else(|| panic!("no {name} in {metrics}")).parse().unwrap()
+    let line = metrics
+        .lines()
+        .find_map(|line| line.strip_prefix(name)?.strip_prefix(' '));
+    line.unwrap_or_else(|| panic!("no {name} in {metrics}"))
+        .parse()
+        .unwrap()
 }
 
 #[tokio::test(start_paused = true)]
@@ -309,7 +552,10 @@ async fn a_stalled_disk_does_not_delay_writes() {
         server.put(&key, "1").await;
     }
     assert!(counter(&server, "stentor_audit_records_total").await < PUTS as u64);
-    assert_eq!(counter(&server, "stentor_audit_dropped_records_total").await, 0);
+    assert_eq!(
+        counter(&server, "stentor_audit_dropped_records_total").await,
+        0
+    );
     // When the disk works again, nothing is missing.
     let reading = count_lines(pipe, key);
     server.stop().await;
@@ -318,7 +564,10 @@ async fn a_stalled_disk_does_not_delay_writes() {
 
 /// Reads a log until it is closed, and counts the lines with a text.
 fn count_lines(pipe: File, text: String) -> JoinHandle<usize> {
-    let lines = BufReader::new(pipe).lines().map(Result::unwrap).take_while(|line| !line.contains("closed"));
+    let lines = BufReader::new(pipe)
+        .lines()
+        .map(Result::unwrap)
+        .take_while(|line| !line.contains("closed"));
     std::thread::spawn(move || lines.filter(|line| line.contains(&text)).count())
 }
 
@@ -331,8 +580,17 @@ async fn a_client_that_outruns_the_log_waits_alone() {
     setup.config.audit.as_mut().unwrap().stuck_time = Duration::MAX;
     let server = setup.start().await;
     // This line is longer than the pipe.
-    let success = ops((0..100).map(|key| Op::RequestPut(put(&format!("{key:01000}"), ""))).collect());
-    server.kv().txn(TxnRequest { success, ..Default::default() }).await.unwrap();
+    let success = ops((0..100)
+        .map(|key| Op::RequestPut(put(&format!("{key:01000}"), "")))
+        .collect());
+    server
+        .kv()
+        .txn(TxnRequest {
+            success,
+            ..Default::default()
+        })
+        .await
+        .unwrap();
     // Once that line has begun to arrive, the thread takes no more entries.
     pipe.skip_until(b'\n').unwrap();
     pipe.fill_buf().unwrap();
@@ -340,7 +598,8 @@ async fn a_client_that_outruns_the_log_waits_alone() {
     let mut served = 0;
     let waiting = loop {
         let mut kv = kv.clone();
-        let mut putting = Box::pin(async move { kv.put(put("padded", vec![0; 1_400_000])).await.unwrap() });
+        let mut putting =
+            Box::pin(async move { kv.put(put("padded", vec![0; 1_400_000])).await.unwrap() });
         if timeout(Duration::from_secs(1), &mut putting).await.is_err() {
             break putting;
         }
@@ -350,7 +609,10 @@ async fn a_client_that_outruns_the_log_waits_alone() {
     server.put("other", vec![0; 100_000]).await;
     // Reading on this thread keeps the paused clock from running ahead of the log.
     let mut padded_before = |end: &str| {
-        let lines = (&mut pipe).lines().map(Result::unwrap).take_while(|line| !line.contains(end));
+        let lines = (&mut pipe)
+            .lines()
+            .map(Result::unwrap)
+            .take_while(|line| !line.contains(end));
         lines.filter(|line| line.contains("padded")).count()
     };
     assert_eq!(padded_before("other"), served);
@@ -363,33 +625,62 @@ async fn a_client_that_outruns_the_log_waits_alone() {
 async fn every_key_of_a_transaction_is_identified() {
     let log = Log::new();
     let server = TestMember::start(&[&log.flag()]).await;
-    let delete = |key: String| Op::RequestDeleteRange(DeleteRangeRequest { key: key.into(), ..Default::default() });
-    let txn = |requests| TxnRequest { success: ops(requests), ..Default::default() };
-    let dummies = |outer| Op::RequestTxn(txn((0..100).map(|inner| delete(format!("{outer}/{inner}"))).collect()));
+    let delete = |key: String| {
+        Op::RequestDeleteRange(DeleteRangeRequest {
+            key: key.into(),
+            ..Default::default()
+        })
+    };
+    let txn = |requests| TxnRequest {
+        success: ops(requests),
+        ..Default::default()
+    };
+    let dummies = |outer| {
+        Op::RequestTxn(txn((0..100)
+            .map(|inner| delete(format!("{outer}/{inner}")))
+            .collect()))
+    };
     let long = "k".repeat(2_000);
     let last = Op::RequestTxn(txn(vec![delete("victim".to_owned()), delete(long.clone())]));
-    server.kv().txn(txn(vec![dummies(0), dummies(1), last])).await.unwrap();
+    server
+        .kv()
+        .txn(txn(vec![dummies(0), dummies(1), last]))
+        .await
+        .unwrap();
     let records = log.records(server).await;
     let cut = format!("{}%sha256:{:x}", &long[..1024], Sha256::digest(&long));
     let deleted = records[0]["delete"].as_array().unwrap();
-    assert_eq!(deleted.get(200..), Some(&[json!({"key": "victim"}), json!({"key": cut})][..]));
+    assert_eq!(
+        deleted.get(200..),
+        Some(&[json!({"key": "victim"}), json!({"key": cut})][..])
+    );
 }
 
 #[tokio::test(start_paused = true)]
 async fn a_client_that_leaves_or_reads_no_response_is_recorded() {
     let log = Log::new();
     let server = TestMember::start(&[&log.flag()]).await;
-    let lock = |lease| LockRequest { name: "jobs".into(), lease };
+    let lock = |lease| LockRequest {
+        name: "jobs".into(),
+        lease,
+    };
     let (owner, waiter) = (server.grant(1, 600).await, server.grant(2, 600).await);
     let mut locks = LockClient::new(server.channel());
     locks.lock(lock(owner)).await.unwrap();
-    timeout(Duration::from_secs(1), locks.lock(lock(waiter))).await.unwrap_err();
+    timeout(Duration::from_secs(1), locks.lock(lock(waiter)))
+        .await
+        .unwrap_err();
 
-    let connecting = h2::client::Builder::new().initial_window_size(0).handshake::<_, bytes::Bytes>(server.pipe());
+    let connecting = h2::client::Builder::new()
+        .initial_window_size(0)
+        .handshake::<_, bytes::Bytes>(server.pipe());
     let (mut client, connection) = connecting.await.unwrap();
     let connection = tokio::spawn(connection);
-    let request = http::Request::post("http://x/etcdserverpb.KV/Put").header("content-type", "application/grpc");
-    let (response, mut body) = client.send_request(request.body(()).unwrap(), false).unwrap();
+    let request = http::Request::post("http://x/etcdserverpb.KV/Put")
+        .header("content-type", "application/grpc");
+    let (response, mut body) = client
+        .send_request(request.body(()).unwrap(), false)
+        .unwrap();
     let mut message = Vec::new();
     framing::append(&mut message, |to| put("unread", "1").encode(to)).unwrap();
     body.send_data(message.into(), true).unwrap();
@@ -397,7 +688,11 @@ async fn a_client_that_leaves_or_reads_no_response_is_recorded() {
     connection.abort();
 
     let records = log.records(server).await;
-    let has = |keys: Value, result| records.iter().any(|record| record["put"] == keys && record["result"] == result);
+    let has = |keys: Value, result| {
+        records
+            .iter()
+            .any(|record| record["put"] == keys && record["result"] == result)
+    };
     assert!(has(json!([{"prefix": "jobs/"}]), "Canceled"), "{records:?}");
     assert!(has(json!([{"key": "unread"}]), "OK"), "{records:?}");
 }
@@ -417,41 +712,88 @@ async fn a_flood_of_refusals_is_counted_and_hides_nobody_else() {
         anonymous.put(put("", "")).await.unwrap_err();
     }
     drop(watching);
-    refused(kv(&server, &alice).put(put("x", "")).await, EtcdError::PermissionDenied);
+    refused(
+        kv(&server, &alice).put(put("x", "")).await,
+        EtcdError::PermissionDenied,
+    );
     let records = after_set_up(log.records(server).await);
     assert!(fs::metadata(log.path()).unwrap().len() < 70 << 10);
     for method in ["/etcdserverpb.Watch/Watch", "/etcdserverpb.KV/Put"] {
-        let anonymous = records.iter().filter(|record| record["method"] == method && record["user"].is_null());
-        assert_eq!(anonymous.map(|record| record["count"].as_u64().unwrap_or(1)).sum::<u64>(), CALLS as u64);
+        let anonymous = records
+            .iter()
+            .filter(|record| record["method"] == method && record["user"].is_null());
+        assert_eq!(
+            anonymous
+                .map(|record| record["count"].as_u64().unwrap_or(1))
+                .sum::<u64>(),
+            CALLS as u64
+        );
     }
-    assert!(records.iter().any(|record| record["user"] == "alice" && record["put"] == json!([{"key": "x"}])));
+    assert!(
+        records
+            .iter()
+            .any(|record| record["user"] == "alice" && record["put"] == json!([{"key": "x"}]))
+    );
 }
 
 #[tokio::test(start_paused = true)]
 #[cfg_attr(not(target_os = "linux"), ignore = "needs /dev/full")]
 async fn a_required_log_refuses_writes_but_allows_repairs() {
     let server = TestMember::start(&["--audit-log=/dev/full", "--audit-log-required"]).await;
-    let txn = |request| TxnRequest { success: ops(vec![request]), ..Default::default() };
+    let txn = |request| TxnRequest {
+        success: ops(vec![request]),
+        ..Default::default()
+    };
     let refusals = [
         server.kv().put(put("a", "1")).await.unwrap_err(),
-        server.kv().txn(txn(Op::RequestPut(put("a", "1")))).await.unwrap_err(),
-        LockClient::new(server.channel()).lock(LockRequest { name: "a".into(), lease: 0 }).await.unwrap_err(),
+        server
+            .kv()
+            .txn(txn(Op::RequestPut(put("a", "1"))))
+            .await
+            .unwrap_err(),
+        LockClient::new(server.channel())
+            .lock(LockRequest {
+                name: "a".into(),
+                lease: 0,
+            })
+            .await
+            .unwrap_err(),
     ];
     for refusal in refusals {
-        assert!(refusal.code() == Code::Unavailable && refusal.message().contains("audit log"), "{refusal}");
+        assert!(
+            refusal.code() == Code::Unavailable && refusal.message().contains("audit log"),
+            "{refusal}"
+        );
     }
     assert_eq!(server.revision(), 1);
     server.kv().range(get("a")).await.unwrap();
-    server.kv().txn(txn(Op::RequestRange(get("a")))).await.unwrap();
-    server.kv().compact(CompactionRequest { revision: 1, physical: false }).await.unwrap();
+    server
+        .kv()
+        .txn(txn(Op::RequestRange(get("a"))))
+        .await
+        .unwrap();
+    server
+        .kv()
+        .compact(CompactionRequest {
+            revision: 1,
+            physical: false,
+        })
+        .await
+        .unwrap();
     server.stop().await;
 }
 
 #[tokio::test]
 async fn a_required_log_has_the_line_before_the_client_has_the_response() {
     let log = Log::new();
-    let server = TestMember::start(&[&log.flag(), "--audit-log-required", "--audit-log-reads"]).await;
-    let lines = || fs::read_to_string(log.path()).unwrap().matches("/etcdserverpb.KV/").count();
+    let server =
+        TestMember::start(&[&log.flag(), "--audit-log-required", "--audit-log-reads"]).await;
+    let lines = || {
+        fs::read_to_string(log.path())
+            .unwrap()
+            .matches("/etcdserverpb.KV/")
+            .count()
+    };
     for round in 0..10 {
         server.kv().put(put("a", "1")).await.unwrap();
         assert_eq!(lines(), 2 * round + 1);
@@ -468,7 +810,10 @@ async fn a_write_whose_required_line_fails_is_not_acknowledged() {
     let server = TestMember::start(&[&log.flag(), "--audit-log-required"]).await;
     drop(reader);
     let failure = server.kv().put(put("a", "1")).await.unwrap_err();
-    assert!(failure.code() == Code::Unavailable && failure.message().contains("was applied"), "{failure}");
+    assert!(
+        failure.code() == Code::Unavailable && failure.message().contains("was applied"),
+        "{failure}"
+    );
     let refusal = server.kv().put(put("a", "2")).await.unwrap_err();
     assert!(refusal.message().contains("was refused"), "{refusal}");
     assert_eq!(server.revision(), 2);
@@ -484,7 +829,10 @@ async fn a_full_disk_does_not_affect_writes_and_losses_are_counted() {
     }
     let metrics = server.metrics.clone();
     server.stop().await;
-    assert_eq!((metrics.audit.records.get(), metrics.audit.dropped.get()), (0, 3));
+    assert_eq!(
+        (metrics.audit.records.get(), metrics.audit.dropped.get()),
+        (0, 3)
+    );
 }
 
 #[test]
@@ -503,5 +851,8 @@ fn a_file_that_cannot_be_opened_is_named() {
         rotation: None,
     };
     let error = AuditLog::open(&config, &AuditMetrics::default()).unwrap_err();
-    assert!(error.to_string().contains("/no/such/folder/audit.log"), "{error}");
+    assert!(
+        error.to_string().contains("/no/such/folder/audit.log"),
+        "{error}"
+    );
 }

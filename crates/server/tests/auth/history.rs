@@ -21,18 +21,38 @@ fn history(server: &TestMember, token: &Token) -> HistoryClient<Calls> {
 }
 
 /// Calls each method that reads keys, for the prefix `key`, which ends at `end`.
-async fn read(mut history: HistoryClient<Calls>, key: &'static str, end: &'static str) -> [Result<(), Status>; 5] {
+async fn read(
+    mut history: HistoryClient<Calls>,
+    key: &'static str,
+    end: &'static str,
+) -> [Result<(), Status>; 5] {
     macro_rules! of_range {
         ($request:ident) => {
-            $request { key: key.into(), range_end: end.into(), ..Default::default() }
+            $request {
+                key: key.into(),
+                range_end: end.into(),
+                ..Default::default()
+            }
         };
     }
     [
-        history.versions(VersionsRequest { key: key.into(), ..Default::default() }).await.map(drop),
+        history
+            .versions(VersionsRequest {
+                key: key.into(),
+                ..Default::default()
+            })
+            .await
+            .map(drop),
         history.range_at(of_range!(RangeAtRequest)).await.map(drop),
         history.diff(of_range!(DiffRequest)).await.map(drop),
         history.changes(of_range!(ChangesRequest)).await.map(drop),
-        history.browse(BrowseRequest { prefix: key.into(), ..Default::default() }).await.map(drop),
+        history
+            .browse(BrowseRequest {
+                prefix: key.into(),
+                ..Default::default()
+            })
+            .await
+            .map(drop),
     ]
 }
 
@@ -41,11 +61,33 @@ async fn history_needs_permission_for_the_whole_range() {
     let server = start_member(&[]).await;
     let alice = log_in(server.channel(), "alice").await;
     let denied = Status::from(EtcdError::PermissionDenied);
-    let is_denied = |result: Result<(), Status>| result.is_err_and(|status| status.message() == denied.message());
-    assert!(read(history(&server, &alice), "b", "c").await.iter().all(Result::is_ok));
-    assert_eq!(read(history(&server, &alice), "c", "d").await.map(is_denied), [true; 5]);
-    assert_eq!(read(history(&server, &alice), "b", "d").await.map(is_denied), [false, true, true, true, false]);
-    assert!(read(history(&server, &Token(String::new())), "b", "c").await.iter().all(Result::is_err));
+    let is_denied = |result: Result<(), Status>| {
+        result.is_err_and(|status| status.message() == denied.message())
+    };
+    assert!(
+        read(history(&server, &alice), "b", "c")
+            .await
+            .iter()
+            .all(Result::is_ok)
+    );
+    assert_eq!(
+        read(history(&server, &alice), "c", "d")
+            .await
+            .map(is_denied),
+        [true; 5]
+    );
+    assert_eq!(
+        read(history(&server, &alice), "b", "d")
+            .await
+            .map(is_denied),
+        [false, true, true, true, false]
+    );
+    assert!(
+        read(history(&server, &Token(String::new())), "b", "c")
+            .await
+            .iter()
+            .all(Result::is_err)
+    );
     server.stop().await;
 }
 
@@ -54,46 +96,129 @@ async fn versions_name_their_users_only_with_an_audit_log() {
     let directory = tempfile::tempdir().unwrap();
     let path = directory.path().join("audit.log");
     let flag = format!("--audit-log={}", path.display());
-    for (flags, expected) in [(&[][..], ["", ""]), (&[&flag[..], "--audit-log-reads"][..], ["root", "alice"])] {
+    for (flags, expected) in [
+        (&[][..], ["", ""]),
+        (&[&flag[..], "--audit-log-reads"][..], ["root", "alice"]),
+    ] {
         let server = start_member(flags).await;
         for user in ["alice", "root"] {
-            kv(&server, &log_in(server.channel(), user).await).put(put("b", user)).await.unwrap();
+            kv(&server, &log_in(server.channel(), user).await)
+                .put(put("b", user))
+                .await
+                .unwrap();
         }
         let server = server.crash().await;
-        let request = VersionsRequest { key: "b".into(), ..Default::default() };
-        let found = history(&server, &log_in(server.channel(), "alice").await).versions(request).await.unwrap();
-        assert_eq!(found.get_ref().versions.iter().map(|version| &version.user).collect::<Vec<_>>(), expected);
+        let request = VersionsRequest {
+            key: "b".into(),
+            ..Default::default()
+        };
+        let found = history(&server, &log_in(server.channel(), "alice").await)
+            .versions(request)
+            .await
+            .unwrap();
+        assert_eq!(
+            found
+                .get_ref()
+                .versions
+                .iter()
+                .map(|version| &version.user)
+                .collect::<Vec<_>>(),
+            expected
+        );
         server.stop().await;
     }
     let log = std::fs::read_to_string(path).unwrap();
-    assert!(log.lines().any(|line| line.contains("History/Versions") && line.contains(r#""read":[{"key":"b"}]"#)));
+    assert!(
+        log.lines()
+            .any(|line| line.contains("History/Versions")
+                && line.contains(r#""read":[{"key":"b"}]"#))
+    );
 }
 
 #[tokio::test(start_paused = true)]
 async fn a_search_shows_nothing_of_keys_that_the_caller_may_not_read() {
     let server = start_member(&[]).await;
     let root = log_in(server.channel(), "root").await;
-    for (kind, key, range_end) in [(Type::Read, "b", "d"), (Type::Write, "d", "e"), (Type::Read, "f", "")] {
-        let perm = Some(Permission { perm_type: kind.into(), key: key.into(), range_end: range_end.into() });
-        let granted = AuthRoleGrantPermissionRequest { name: "app".to_owned(), perm };
-        auth(&server, &root).role_grant_permission(granted).await.unwrap();
+    for (kind, key, range_end) in [
+        (Type::Read, "b", "d"),
+        (Type::Write, "d", "e"),
+        (Type::Read, "f", ""),
+    ] {
+        let perm = Some(Permission {
+            perm_type: kind.into(),
+            key: key.into(),
+            range_end: range_end.into(),
+        });
+        let granted = AuthRoleGrantPermissionRequest {
+            name: "app".to_owned(),
+            perm,
+        };
+        auth(&server, &root)
+            .role_grant_permission(granted)
+            .await
+            .unwrap();
     }
     for key in ["0", "a", "b", "c", "d", "e", "f", "f1"] {
         kv(&server, &root).put(put(key, "a secret")).await.unwrap();
     }
     let mut alice = history(&server, &log_in(server.channel(), "alice").await);
     let (key, range_end, text) = ("\0".into(), "\0".into(), "SECRET".into());
-    let request = SearchRequest { key, range_end, text, in_values: true, limit: 3, ..Default::default() };
+    let request = SearchRequest {
+        key,
+        range_end,
+        text,
+        in_values: true,
+        limit: 3,
+        ..Default::default()
+    };
     let first = alice.search(request.clone()).await.unwrap().into_inner();
-    let keys: Vec<_> = first.matches.iter().map(|found| found.version.clone().unwrap().kv.unwrap().key).collect();
+    let keys: Vec<_> = first
+        .matches
+        .iter()
+        .map(|found| found.version.clone().unwrap().kv.unwrap().key)
+        .collect();
     assert_eq!(keys, ["a", "b", "c"]);
-    assert_eq!((&first.next_key[..], first.searched_keys, first.remaining_keys), (&b"f"[..], 3, 1));
+    assert_eq!(
+        (
+            &first.next_key[..],
+            first.searched_keys,
+            first.remaining_keys
+        ),
+        (&b"f"[..], 3, 1)
+    );
     assert!(first.restricted && first.matches[0].excerpt == "a secret");
-    let second = alice.search(SearchRequest { key: first.next_key, ..request.clone() }).await.unwrap().into_inner();
+    let second = alice
+        .search(SearchRequest {
+            key: first.next_key,
+            ..request.clone()
+        })
+        .await
+        .unwrap()
+        .into_inner();
     assert_eq!((second.matches.len(), second.next_key.len()), (1, 0));
-    refused(alice.search(SearchRequest { key: "g".into(), ..request.clone() }).await, EtcdError::PermissionDenied);
-    refused(history(&server, &Token(String::new())).search(request.clone()).await, EtcdError::UserEmpty);
-    let all = history(&server, &root).search(SearchRequest { limit: 0, ..request }).await.unwrap().into_inner();
+    refused(
+        alice
+            .search(SearchRequest {
+                key: "g".into(),
+                ..request.clone()
+            })
+            .await,
+        EtcdError::PermissionDenied,
+    );
+    refused(
+        history(&server, &Token(String::new()))
+            .search(request.clone())
+            .await,
+        EtcdError::UserEmpty,
+    );
+    let all = history(&server, &root)
+        .search(SearchRequest {
+            limit: 0,
+            ..request
+        })
+        .await
+        .unwrap()
+        .into_inner();
     assert_eq!((all.matches.len(), all.restricted), (8, false));
     server.stop().await;
 }
@@ -104,18 +229,54 @@ async fn leases_and_locks_with_forbidden_keys_are_left_out() {
     let root = log_in(server.channel(), "root").await;
     for (id, key) in [(1, "b/1"), (2, "x/2")] {
         let mut leases = LeaseClient::with_interceptor(server.channel(), root.clone());
-        leases.lease_grant(LeaseGrantRequest { id, ttl: 60 }).await.unwrap();
-        kv(&server, &root).put(PutRequest { lease: id, ..put(key, "") }).await.unwrap();
+        leases
+            .lease_grant(LeaseGrantRequest { id, ttl: 60 })
+            .await
+            .unwrap();
+        kv(&server, &root)
+            .put(PutRequest {
+                lease: id,
+                ..put(key, "")
+            })
+            .await
+            .unwrap();
     }
-    for (token, count, restricted) in [(log_in(server.channel(), "alice").await, 1, true), (root, 2, false)] {
+    for (token, count, restricted) in [
+        (log_in(server.channel(), "alice").await, 1, true),
+        (root, 2, false),
+    ] {
         let mut introspection = IntrospectionClient::with_interceptor(server.channel(), token);
-        let leases = introspection.leases(LeasesRequest::default()).await.unwrap().into_inner();
-        assert_eq!((leases.leases.len(), leases.total as usize, leases.restricted), (count, count, restricted));
-        let queues = introspection.queues(QueuesRequest::default()).await.unwrap().into_inner();
-        assert_eq!((queues.queues.len(), queues.restricted), (count, restricted));
+        let leases = introspection
+            .leases(LeasesRequest::default())
+            .await
+            .unwrap()
+            .into_inner();
+        assert_eq!(
+            (
+                leases.leases.len(),
+                leases.total as usize,
+                leases.restricted
+            ),
+            (count, count, restricted)
+        );
+        let queues = introspection
+            .queues(QueuesRequest::default())
+            .await
+            .unwrap()
+            .into_inner();
+        assert_eq!(
+            (queues.queues.len(), queues.restricted),
+            (count, restricted)
+        );
     }
     let mut anonymous = IntrospectionClient::new(server.channel());
-    refused(anonymous.leases(LeasesRequest::default()).await, EtcdError::UserEmpty);
-    refused(anonymous.queues(QueuesRequest::default()).await, EtcdError::UserEmpty);
+    refused(
+        anonymous.leases(LeasesRequest::default()).await,
+        EtcdError::UserEmpty,
+    );
+    refused(
+        anonymous.queues(QueuesRequest::default()).await,
+        EtcdError::UserEmpty,
+    );
     server.stop().await;
 }

@@ -8,7 +8,8 @@ use stentor_proto::EtcdError;
 use stentor_proto::authpb::Permission;
 use stentor_proto::etcdserverpb::auth_client::AuthClient;
 use stentor_proto::etcdserverpb::{
-    AuthRoleGrantPermissionRequest, AuthUserAddRequest, AuthUserChangePasswordRequest, AuthenticateRequest,
+    AuthRoleGrantPermissionRequest, AuthUserAddRequest, AuthUserChangePasswordRequest,
+    AuthenticateRequest,
 };
 use stentor_transport::{Accepted, Listener, MemoryListener, MemoryPort};
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
@@ -23,7 +24,8 @@ use crate::watch::client::metric;
 pub(crate) const FAILED: &str = "stentor_failed_logins_total";
 
 /// The bcrypt hash of `hashed`, in base64.
-const HASHED: &str = "JDJiJDA0JGFiY2RlZmdoaWprbG1ub3BxcnN0dXUzNjlMWWpKbGVnUWVHRDBDV3NqczU4ZkFTZVBLaldx";
+const HASHED: &str =
+    "JDJiJDA0JGFiY2RlZmdoaWprbG1ub3BxcnN0dXUzNjlMWWpKbGVnUWVHRDBDV3NqczU4ZkFTZVBLaldx";
 
 /// Time within which a login counts as not delayed.
 pub(crate) const AT_ONCE: Duration = Duration::from_millis(90);
@@ -33,7 +35,10 @@ struct Remote(MemoryListener, SocketAddr);
 
 impl Listener for Remote {
     async fn accept(&mut self) -> std::io::Result<Accepted> {
-        self.0.accept().await.map(|accepted| Accepted::new(accepted.stream, self.1))
+        self.0
+            .accept()
+            .await
+            .map(|accepted| Accepted::new(accepted.stream, self.1))
     }
 
     fn local_addr(&self) -> SocketAddr {
@@ -50,9 +55,14 @@ pub(crate) fn channel_from(server: &TestMember, host: u8) -> Channel {
 
 /// Returns whether a password is right.
 async fn is_right(channel: Channel, name: &str, password: &str) -> bool {
-    let request = AuthenticateRequest { name: name.to_owned(), password: password.to_owned() };
+    let request = AuthenticateRequest {
+        name: name.to_owned(),
+        password: password.to_owned(),
+    };
     let result = AuthClient::new(channel).authenticate(request).await;
-    result.inspect_err(|status| assert_eq!(status.message(), EtcdError::AuthFailed.text())).is_ok()
+    result
+        .inspect_err(|status| assert_eq!(status.message(), EtcdError::AuthFailed.text()))
+        .is_ok()
 }
 
 /// Returns the time that a login with the right password takes.
@@ -70,8 +80,14 @@ pub(crate) fn guess(server: &TestMember, host: u8) -> JoinSet<()> {
         async move {
             for round in 0.. {
                 let password = format!("{host} {number} {round}");
-                let mut request = tonic::Request::new(AuthenticateRequest { name: "root".to_owned(), password });
-                request.metadata_mut().insert("x-forwarded-for", format!("11.0.{number}.{round}").parse().unwrap());
+                let mut request = tonic::Request::new(AuthenticateRequest {
+                    name: "root".to_owned(),
+                    password,
+                });
+                request.metadata_mut().insert(
+                    "x-forwarded-for",
+                    format!("11.0.{number}.{round}").parse().unwrap(),
+                );
                 auth.authenticate(request).await.unwrap_err();
             }
         }
@@ -96,16 +112,28 @@ async fn hashed_passwords_are_used_and_missing_ones_match_nothing() {
     let accepted = async |name: &str| {
         let mut accepted = Vec::new();
         for password in ["", "\0", "alice's", "hashed", "plain"] {
-            accepted.extend(is_right(server.channel(), name, password).await.then_some(password));
+            accepted.extend(
+                is_right(server.channel(), name, password)
+                    .await
+                    .then_some(password),
+            );
         }
         accepted
     };
     auth.user_change_password(change("", HASHED)).await.unwrap();
     assert_eq!(accepted("alice").await, ["hashed"]);
-    auth.user_change_password(change("plain", HASHED)).await.unwrap();
+    auth.user_change_password(change("plain", HASHED))
+        .await
+        .unwrap();
     for invalid in ["not base64", "bm90IGJjcnlwdA=="] {
-        refused(auth.user_change_password(change("", invalid)).await, EtcdError::InvalidAuthMgmt);
-        refused(auth.user_add(add("bob", invalid)).await, EtcdError::InvalidAuthMgmt);
+        refused(
+            auth.user_change_password(change("", invalid)).await,
+            EtcdError::InvalidAuthMgmt,
+        );
+        refused(
+            auth.user_add(add("bob", invalid)).await,
+            EtcdError::InvalidAuthMgmt,
+        );
     }
     assert_eq!(accepted("alice").await, ["plain"]);
     auth.user_change_password(change("", "")).await.unwrap();
@@ -119,11 +147,27 @@ async fn hashed_passwords_are_used_and_missing_ones_match_nothing() {
 #[tokio::test(start_paused = true)]
 async fn a_permission_of_an_unknown_type_grants_nothing() {
     let server = start_member(&[]).await;
-    let (root, alice) = (log_in(server.channel(), "root").await, log_in(server.channel(), "alice").await);
-    let perm = Some(Permission { perm_type: 3, key: "x".into(), ..Default::default() });
-    let granted = AuthRoleGrantPermissionRequest { name: "app".to_owned(), perm };
-    auth(&server, &root).role_grant_permission(granted).await.unwrap();
-    refused(kv(&server, &alice).range(get("x")).await, EtcdError::PermissionDenied);
+    let (root, alice) = (
+        log_in(server.channel(), "root").await,
+        log_in(server.channel(), "alice").await,
+    );
+    let perm = Some(Permission {
+        perm_type: 3,
+        key: "x".into(),
+        ..Default::default()
+    });
+    let granted = AuthRoleGrantPermissionRequest {
+        name: "app".to_owned(),
+        perm,
+    };
+    auth(&server, &root)
+        .role_grant_permission(granted)
+        .await
+        .unwrap();
+    refused(
+        kv(&server, &alice).range(get("x")).await,
+        EtcdError::PermissionDenied,
+    );
 }
 
 #[tokio::test(start_paused = true)]
@@ -131,10 +175,16 @@ async fn a_remembered_password_is_not_revealed_to_a_guesser_that_does_not_wait()
     let server = start_member(&[]).await;
     log_in(server.channel(), "root").await;
     let channel = channel_from(&server, 1);
-    let guesses = (0..50).map(|number| format!("guess {number}")).chain(["root's".to_owned()]);
-    let guesses = guesses.map(async |guess| timeout(AT_ONCE, is_right(channel.clone(), "root", &guess)).await);
+    let guesses = (0..50)
+        .map(|number| format!("guess {number}"))
+        .chain(["root's".to_owned()]);
+    let guesses = guesses
+        .map(async |guess| timeout(AT_ONCE, is_right(channel.clone(), "root", &guess)).await);
     let responses = join_all(guesses).await;
-    assert!(responses[50].is_err(), "the right password was checked out of turn");
+    assert!(
+        responses[50].is_err(),
+        "the right password was checked out of turn"
+    );
     assert_eq!(responses.iter().flatten().count(), 10);
     assert_eq!(metric(&server, FAILED), 10);
     crate::harness::until(|| metric(&server, "stentor_throttled_logins_total") == 41).await;
@@ -147,7 +197,14 @@ async fn wrong_passwords_lock_nobody_out_and_reveal_no_names() {
     for (host, name) in [(1, "root"), (2, "nobody")] {
         let begun = Instant::now();
         for number in 0..12 {
-            assert!(!is_right(channel_from(&server, host), name, &format!("wrong {number}")).await);
+            assert!(
+                !is_right(
+                    channel_from(&server, host),
+                    name,
+                    &format!("wrong {number}")
+                )
+                .await
+            );
         }
         times.push(begun.elapsed().as_millis() / 100);
     }
@@ -170,13 +227,23 @@ async fn a_guesser_is_slow_and_its_neighbours_go_first() {
 pub(crate) async fn old_passwords_delay_nobody(server: &TestMember) {
     for _ in 0..10 {
         let retries = (0..15).map(|_| is_right(channel_from(server, 1), "alice", "old"));
-        let (retries, time) = tokio::join!(join_all(retries), time_to_log_in(channel_from(server, 1), "alice"));
+        let (retries, time) = tokio::join!(
+            join_all(retries),
+            time_to_log_in(channel_from(server, 1), "alice")
+        );
         assert!(retries == [false; 15] && time < AT_ONCE, "{time:?}");
         sleep(Duration::from_secs(1)).await;
     }
     assert_eq!(metric(server, FAILED), 150);
-    let change = AuthUserChangePasswordRequest { name: "alice".into(), password: "old".into(), ..Default::default() };
-    auth(server, &log_in(server.channel(), "root").await).user_change_password(change).await.unwrap();
+    let change = AuthUserChangePasswordRequest {
+        name: "alice".into(),
+        password: "old".into(),
+        ..Default::default()
+    };
+    auth(server, &log_in(server.channel(), "root").await)
+        .user_change_password(change)
+        .await
+        .unwrap();
     assert!(is_right(channel_from(server, 1), "alice", "old").await);
 }
 
@@ -191,7 +258,9 @@ async fn a_repeated_password_waits_for_its_turn_however_long_that_takes() {
     assert!(!is_right(channel_from(&server, 1), "root", "old").await);
     let channel = channel_from(&server, 1);
     let begun = Instant::now();
-    let guesses = (0..49).map(|number| format!("guess {number}")).chain(["old".to_owned()]);
+    let guesses = (0..49)
+        .map(|number| format!("guess {number}"))
+        .chain(["old".to_owned()]);
     let times = guesses.map(async |guess| {
         assert!(!is_right(channel.clone(), "root", &guess).await);
         begun.elapsed().as_secs()
@@ -215,9 +284,16 @@ async fn guesses_in_json_count_against_the_same_address() {
         let head = "POST /v3/auth/authenticate HTTP/1.1\r\nHost: localhost\r\nConnection: close";
         let mut pipe = server.pipe();
         let mut response = String::new();
-        pipe.write_all(format!("{head}\r\nContent-Length: {}\r\n\r\n{body}", body.len()).as_bytes()).await.unwrap();
+        pipe.write_all(
+            format!("{head}\r\nContent-Length: {}\r\n\r\n{body}", body.len()).as_bytes(),
+        )
+        .await
+        .unwrap();
         pipe.read_to_string(&mut response).await.unwrap();
-        assert!(response.contains(EtcdError::AuthFailed.text()), "{response}");
+        assert!(
+            response.contains(EtcdError::AuthFailed.text()),
+            "{response}"
+        );
     }
     assert!(time_to_log_in(channel_from(&server, 1), "root").await < AT_ONCE);
     assert!(time_to_log_in(server.channel(), "root").await > AT_ONCE);

@@ -33,6 +33,13 @@ fn auth(server: &TestMember, token: &Token) -> AuthClient<Calls> {
 
 /// Takes the permissions of `alice` away.
 pub(crate) async fn revoke(server: &TestMember, root: &Token) {
-    let revoked = AuthRoleRevokePermissionRequest { role: "app".to_owned(), key: "a".into(), range_end: "c".into() };
-    auth(server, root).role_revoke_permission(revoked).await.unwrap();
+    let revoked = AuthRoleRevokePermissionRequest {
+        role: "app".to_owned(),
+        key: "a".into(),
+        range_end: "c".into(),
+    };
+    auth(server, root)
+        .role_revoke_permission(revoked)
+        .await
+        .unwrap();
 }

@@ -10,10 +10,11 @@ use stentor_proto::etcdserverpb::maintenance_client::MaintenanceClient;
 use stentor_proto::etcdserverpb::watch_client::WatchClient;
 use stentor_proto::etcdserverpb::watch_request::RequestUnion;
 use stentor_proto::etcdserverpb::{
-    AlarmRequest, AuthRoleGetRequest, AuthRoleListRequest, AuthStatusRequest, AuthUserGetRequest, AuthUserListRequest,
-    CompactionRequest, DefragmentRequest, HashKvRequest, HashRequest, LeaseGrantRequest, LeaseKeepAliveRequest,
-    LeaseLeasesRequest, LeaseRevokeRequest, LeaseTimeToLiveRequest, MemberAddRequest, MemberListRequest,
-    MemberPromoteRequest, MemberRemoveRequest, MemberUpdateRequest, MoveLeaderRequest, PutRequest, RangeRequest,
+    AlarmRequest, AuthRoleGetRequest, AuthRoleListRequest, AuthStatusRequest, AuthUserGetRequest,
+    AuthUserListRequest, CompactionRequest, DefragmentRequest, HashKvRequest, HashRequest,
+    LeaseGrantRequest, LeaseKeepAliveRequest, LeaseLeasesRequest, LeaseRevokeRequest,
+    LeaseTimeToLiveRequest, MemberAddRequest, MemberListRequest, MemberPromoteRequest,
+    MemberRemoveRequest, MemberUpdateRequest, MoveLeaderRequest, PutRequest, RangeRequest,
     SnapshotRequest, StatusRequest, WatchCreateRequest, WatchRequest, WatchResponse,
 };
 use stentor_proto::v3electionpb::election_client::ElectionClient;
@@ -36,7 +37,10 @@ macro_rules! all_refused {
 async fn administration_needs_the_role_root() {
     let server = start_member(&[]).await;
     let alice = log_in(server.channel(), "alice").await;
-    for (token, error) in [(alice, EtcdError::PermissionDenied), (Token(String::new()), EtcdError::UserEmpty)] {
+    for (token, error) in [
+        (alice, EtcdError::PermissionDenied),
+        (Token(String::new()), EtcdError::UserEmpty),
+    ] {
         let mut maintenance = MaintenanceClient::with_interceptor(server.channel(), token.clone());
         let mut cluster = ClusterClient::with_interceptor(server.channel(), token.clone());
         let mut auth = auth(&server, &token);
@@ -68,28 +72,83 @@ async fn every_user_may_see_the_cluster_and_itself() {
     maintenance.status(StatusRequest {}).await.unwrap();
     maintenance.alarm(AlarmRequest::default()).await.unwrap();
     let mut cluster = ClusterClient::with_interceptor(server.channel(), alice.clone());
-    cluster.member_list(MemberListRequest::default()).await.unwrap();
+    cluster
+        .member_list(MemberListRequest::default())
+        .await
+        .unwrap();
     let mut auth = auth(&server, &alice);
-    let own = auth.user_get(AuthUserGetRequest { name: "alice".to_owned() }).await.unwrap().into_inner();
+    let own = auth
+        .user_get(AuthUserGetRequest {
+            name: "alice".to_owned(),
+        })
+        .await
+        .unwrap()
+        .into_inner();
     assert_eq!(own.roles, ["app"]);
-    assert_eq!(auth.role_get(AuthRoleGetRequest { role: "app".to_owned() }).await.unwrap().into_inner().perm.len(), 1);
+    assert_eq!(
+        auth.role_get(AuthRoleGetRequest {
+            role: "app".to_owned()
+        })
+        .await
+        .unwrap()
+        .into_inner()
+        .perm
+        .len(),
+        1
+    );
     // Clients without a token can find out that they need one.
     let mut anonymous = super::auth(&server, &Token(String::new()));
-    assert!(anonymous.auth_status(AuthStatusRequest {}).await.unwrap().into_inner().enabled);
-    refused(server.maintenance().status(StatusRequest {}).await, EtcdError::UserEmpty);
+    assert!(
+        anonymous
+            .auth_status(AuthStatusRequest {})
+            .await
+            .unwrap()
+            .into_inner()
+            .enabled
+    );
+    refused(
+        server.maintenance().status(StatusRequest {}).await,
+        EtcdError::UserEmpty,
+    );
 }
 
 #[tokio::test(start_paused = true)]
 async fn leases_need_permission_for_their_keys() {
     let server = start_member(&[]).await;
-    let (root, alice) = (log_in(server.channel(), "root").await, log_in(server.channel(), "alice").await);
+    let (root, alice) = (
+        log_in(server.channel(), "root").await,
+        log_in(server.channel(), "alice").await,
+    );
     let mut lease = LeaseClient::with_interceptor(server.channel(), alice.clone());
     for id in [1, 2] {
-        lease.lease_grant(LeaseGrantRequest { id, ttl: 60 }).await.unwrap();
+        lease
+            .lease_grant(LeaseGrantRequest { id, ttl: 60 })
+            .await
+            .unwrap();
     }
-    kv(&server, &alice).put(PutRequest { lease: 1, ..put("a", "1") }).await.unwrap();
-    kv(&server, &root).put(PutRequest { lease: 2, ..put("secret", "1") }).await.unwrap();
-    refused(kv(&server, &alice).put(PutRequest { lease: 2, ..put("a", "1") }).await, EtcdError::PermissionDenied);
+    kv(&server, &alice)
+        .put(PutRequest {
+            lease: 1,
+            ..put("a", "1")
+        })
+        .await
+        .unwrap();
+    kv(&server, &root)
+        .put(PutRequest {
+            lease: 2,
+            ..put("secret", "1")
+        })
+        .await
+        .unwrap();
+    refused(
+        kv(&server, &alice)
+            .put(PutRequest {
+                lease: 2,
+                ..put("a", "1")
+            })
+            .await,
+        EtcdError::PermissionDenied,
+    );
     let time = |id, keys| LeaseTimeToLiveRequest { id, keys };
     lease.lease_time_to_live(time(1, true)).await.unwrap();
     lease.lease_time_to_live(time(2, false)).await.unwrap();
@@ -108,7 +167,10 @@ async fn leases_need_permission_for_their_keys() {
         lease.lease_leases(LeaseLeasesRequest {}),
         lease.lease_revoke(LeaseRevokeRequest { id: 2 }),
     ];
-    lease.lease_revoke(LeaseRevokeRequest { id: 1 }).await.unwrap();
+    lease
+        .lease_revoke(LeaseRevokeRequest { id: 1 })
+        .await
+        .unwrap();
 }
 
 #[tokio::test(start_paused = true)]
@@ -116,8 +178,18 @@ async fn keys_need_permission() {
     let server = start_member(&[]).await;
     let alice = log_in(server.channel(), "alice").await;
     let mut kv = kv(&server, &alice);
-    kv.put(PutRequest { prev_kv: true, ..put("b", "1") }).await.unwrap();
-    kv.range(RangeRequest { range_end: "c".into(), ..get("a") }).await.unwrap();
+    kv.put(PutRequest {
+        prev_kv: true,
+        ..put("b", "1")
+    })
+    .await
+    .unwrap();
+    kv.range(RangeRequest {
+        range_end: "c".into(),
+        ..get("a")
+    })
+    .await
+    .unwrap();
     kv.range_stream(prefixed("a")).await.unwrap();
     all_refused![EtcdError::PermissionDenied;
         kv.put(put("c", "1")),
@@ -129,7 +201,10 @@ async fn keys_need_permission() {
     // The server refuses large reads as well, which it serves on another thread.
     let root = log_in(server.channel(), "root").await;
     for n in 0..100 {
-        super::kv(&server, &root).put(put(&format!("c{n}"), vec![0; 10_000])).await.unwrap();
+        super::kv(&server, &root)
+            .put(put(&format!("c{n}"), vec![0; 10_000]))
+            .await
+            .unwrap();
     }
     refused(kv.range(prefixed("c")).await, EtcdError::PermissionDenied);
 }
@@ -147,7 +222,11 @@ pub(super) async fn watch(
         }
         pending::<()>().await;
     };
-    WatchClient::with_interceptor(server.channel(), token.clone()).watch(requests).await.unwrap().into_inner()
+    WatchClient::with_interceptor(server.channel(), token.clone())
+        .watch(requests)
+        .await
+        .unwrap()
+        .into_inner()
 }
 
 /// The Go client compares the reason with the whole text of its gRPC library.
@@ -171,13 +250,20 @@ async fn refused_watchers_learn_the_reason() {
         (Token(String::new()), EtcdError::UserEmpty),
         (alice.clone(), EtcdError::PermissionDenied),
     ] {
-        let response = next(&mut watch(&server, &token, vec![("a", "\0")]).await).await.unwrap();
-        assert!(response.created && response.canceled && response.watch_id == -1, "{response:?}");
+        let response = next(&mut watch(&server, &token, vec![("a", "\0")]).await)
+            .await
+            .unwrap();
+        assert!(
+            response.created && response.canceled && response.watch_id == -1,
+            "{response:?}"
+        );
         assert_eq!(response.cancel_reason, grpc_text(reason));
     }
     // The stream's other watchers continue.
     let mut watching = watch(&server, &alice, vec![("x", ""), ("a", "")]).await;
-    assert!(next(&mut watching).await.unwrap().canceled && !next(&mut watching).await.unwrap().canceled);
+    assert!(
+        next(&mut watching).await.unwrap().canceled && !next(&mut watching).await.unwrap().canceled
+    );
     kv(&server, &alice).put(put("a", "1")).await.unwrap();
     assert_eq!(next(&mut watching).await.unwrap().events.len(), 1);
 }
@@ -186,7 +272,10 @@ async fn refused_watchers_learn_the_reason() {
 #[tokio::test(start_paused = true)]
 async fn a_watcher_gets_no_event_after_its_permission_was_revoked() {
     let server = start_member(&[]).await;
-    let (root, alice) = (log_in(server.channel(), "root").await, log_in(server.channel(), "alice").await);
+    let (root, alice) = (
+        log_in(server.channel(), "root").await,
+        log_in(server.channel(), "alice").await,
+    );
     let mut watching = watch(&server, &alice, vec![("a", "")]).await;
     let mut other = watch(&server, &root, vec![("a", "")]).await;
     assert!(next(&mut watching).await.unwrap().created && next(&mut other).await.unwrap().created);
@@ -194,7 +283,10 @@ async fn a_watcher_gets_no_event_after_its_permission_was_revoked() {
     assert_eq!(next(&mut watching).await.unwrap().events.len(), 1);
     revoke(&server, &root).await;
     let canceled = next(&mut watching).await.unwrap();
-    assert_eq!((canceled.canceled, canceled.cancel_reason), (true, grpc_text(EtcdError::PermissionDenied)));
+    assert_eq!(
+        (canceled.canceled, canceled.cancel_reason),
+        (true, grpc_text(EtcdError::PermissionDenied))
+    );
     kv(&server, &root).put(put("a", "2")).await.unwrap();
     for _ in 0..2 {
         assert_eq!(next(&mut other).await.unwrap().events.len(), 1);
@@ -207,16 +299,34 @@ async fn locks_and_elections_need_permission_for_their_keys() {
     let server = start_member(&[]).await;
     let alice = log_in(server.channel(), "alice").await;
     let mut locks = LockClient::with_interceptor(server.channel(), alice.clone());
-    let lock = |name: &str| LockRequest { name: name.to_owned().into(), lease: 0 };
+    let lock = |name: &str| LockRequest {
+        name: name.to_owned().into(),
+        lease: 0,
+    };
     let key = locks.lock(lock("a")).await.unwrap().into_inner().key;
     locks.unlock(UnlockRequest { key }).await.unwrap();
     let mut elections = ElectionClient::with_interceptor(server.channel(), alice);
     for refusal in [
         locks.lock(lock("x")).await.map(drop),
-        locks.unlock(UnlockRequest { key: "x/1".into() }).await.map(drop),
-        elections.leader(LeaderRequest { name: "x".into() }).await.map(drop),
-        elections.campaign(CampaignRequest { name: "x".into(), ..Default::default() }).await.map(drop),
+        locks
+            .unlock(UnlockRequest { key: "x/1".into() })
+            .await
+            .map(drop),
+        elections
+            .leader(LeaderRequest { name: "x".into() })
+            .await
+            .map(drop),
+        elections
+            .campaign(CampaignRequest {
+                name: "x".into(),
+                ..Default::default()
+            })
+            .await
+            .map(drop),
     ] {
-        assert_eq!(refusal.unwrap_err().message(), EtcdError::PermissionDenied.text());
+        assert_eq!(
+            refusal.unwrap_err().message(),
+            EtcdError::PermissionDenied.text()
+        );
     }
 }

@@ -4,8 +4,9 @@ use stentor_harness::cluster::Cluster as _;
 use stentor_harness::in_process::TestCluster;
 use stentor_proto::peerpb::peer_client::PeerClient;
 use stentor_proto::peerpb::{
-    CompareLogsRequest, Empty, HashKvRequest, LogMark, LogSummary, MembersRequest, MessagesRequest, PeerCall,
-    RaftEntry, RaftMessage, RaftSnapshot, RejoinRequest, Sender, SnapshotRequest, peer_call,
+    CompareLogsRequest, Empty, HashKvRequest, LogMark, LogSummary, MembersRequest, MessagesRequest,
+    PeerCall, RaftEntry, RaftMessage, RaftSnapshot, RejoinRequest, Sender, SnapshotRequest,
+    peer_call,
 };
 use tonic::transport::Channel;
 use tonic::{Code, Status};
@@ -28,10 +29,17 @@ struct Attacker<'a> {
 
 impl Attacker<'_> {
     async fn new(cluster: &TestCluster) -> Attacker<'_> {
-        let response =
-            PeerClient::new(cluster.peer_channel(99, 1)).members(MembersRequest {}).await.unwrap().into_inner();
+        let response = PeerClient::new(cluster.peer_channel(99, 1))
+            .members(MembersRequest {})
+            .await
+            .unwrap()
+            .into_inner();
         let term = cluster.list(1, false).await.header.unwrap().raft_term;
-        Attacker { cluster, cluster_id: response.cluster_id, term }
+        Attacker {
+            cluster,
+            cluster_id: response.cluster_id,
+            term,
+        }
     }
 
     fn client(&self, to: usize) -> PeerClient<Channel> {
@@ -39,16 +47,43 @@ impl Attacker<'_> {
     }
 
     fn sender(&self, member_id: u64, to: usize) -> Option<Sender> {
-        Some(Sender { cluster_id: self.cluster_id, member_id, to: self.cluster.id(to), ..Sender::default() })
+        Some(Sender {
+            cluster_id: self.cluster_id,
+            member_id,
+            to: self.cluster.id(to),
+            ..Sender::default()
+        })
     }
 
     /// Sends a message with this term in the name of a member, and disconnects.
     async fn say(&self, from: usize, to: usize, message: RaftMessage) -> Result<(), Status> {
-        let term = if message.kind == PROPOSE { 0 } else { message.term.max(self.term) };
-        let message = RaftMessage { from: self.cluster.id(from), to: self.cluster.id(to), term, ..message };
-        let first = MessagesRequest { sender: self.sender(message.from, to), ..Default::default() };
-        let requests = [first, MessagesRequest { messages: vec![message], ..Default::default() }];
-        let mut responses = self.client(to).messages(tokio_stream::iter(requests)).await?.into_inner();
+        let term = if message.kind == PROPOSE {
+            0
+        } else {
+            message.term.max(self.term)
+        };
+        let message = RaftMessage {
+            from: self.cluster.id(from),
+            to: self.cluster.id(to),
+            term,
+            ..message
+        };
+        let first = MessagesRequest {
+            sender: self.sender(message.from, to),
+            ..Default::default()
+        };
+        let requests = [
+            first,
+            MessagesRequest {
+                messages: vec![message],
+                ..Default::default()
+            },
+        ];
+        let mut responses = self
+            .client(to)
+            .messages(tokio_stream::iter(requests))
+            .await?
+            .into_inner();
         responses.message().await.map(drop)
     }
 
@@ -65,20 +100,49 @@ async fn forged_messages_do_not_stop_members() {
     cluster.put(1, "k", "before").await.unwrap();
     let leader = cluster.until_leader(&[1, 2, 3]).await;
     let attacker = Attacker::new(&cluster).await;
-    let of = |kind| RaftMessage { kind, ..RaftMessage::default() };
-    let entry = |data: &'static str, index, term| RaftEntry { data: data.into(), index, term, ..RaftEntry::default() };
+    let of = |kind| RaftMessage {
+        kind,
+        ..RaftMessage::default()
+    };
+    let entry = |data: &'static str, index, term| RaftEntry {
+        data: data.into(),
+        index,
+        term,
+        ..RaftEntry::default()
+    };
     let far = 1 << 40;
     for to in 1..=3 {
         // Followers receive these messages from their leader, and the leader receives them from a follower.
         let from = if to == leader { leader % 3 + 1 } else { leader };
-        let last_term = RaftMessage { term: u64::MAX, ..of(HEARTBEAT) };
-        let commit = RaftMessage { commit: far, ..of(HEARTBEAT) };
-        let gap = RaftMessage { index: far, log_term: 1, entries: vec![entry("", far + 7, 1)], ..of(APPEND) };
-        let no_entry = RaftMessage { entries: vec![entry("no entry", 0, 0)], ..of(PROPOSE) };
+        let last_term = RaftMessage {
+            term: u64::MAX,
+            ..of(HEARTBEAT)
+        };
+        let commit = RaftMessage {
+            commit: far,
+            ..of(HEARTBEAT)
+        };
+        let gap = RaftMessage {
+            index: far,
+            log_term: 1,
+            entries: vec![entry("", far + 7, 1)],
+            ..of(APPEND)
+        };
+        let no_entry = RaftMessage {
+            entries: vec![entry("no entry", 0, 0)],
+            ..of(PROPOSE)
+        };
         for (message, reason) in [
             (last_term, "term"),
             (commit, if to == leader { "not_leader" } else { "commit" }),
-            (gap, if to == leader { "not_leader" } else { "entries" }),
+            (
+                gap,
+                if to == leader {
+                    "not_leader"
+                } else {
+                    "entries"
+                },
+            ),
             (no_entry, "entry"),
             (of(TRANSFER_LEADER), "kind"),
             (of(SNAPSHOT), "address"),
@@ -89,7 +153,11 @@ async fn forged_messages_do_not_stop_members() {
             until(|| attacker.rejected(to, reason) > before).await;
         }
     }
-    assert_eq!(cluster.until_leader(&[1, 2, 3]).await, leader, "the leader must not change");
+    assert_eq!(
+        cluster.until_leader(&[1, 2, 3]).await,
+        leader,
+        "the leader must not change"
+    );
     for number in 1..=3 {
         cluster.put(number, "k", "after").await.unwrap();
     }
@@ -97,7 +165,10 @@ async fn forged_messages_do_not_stop_members() {
         cluster.kill(number).await;
         cluster.restart(number).await;
         cluster.until_leader(&[1, 2, 3]).await;
-        assert_eq!(cluster.get(number, "k").await.unwrap().as_deref(), Some("after"));
+        assert_eq!(
+            cluster.get(number, "k").await.unwrap().as_deref(),
+            Some("after")
+        );
     }
 }
 
@@ -108,13 +179,41 @@ async fn forged_claims_of_lost_data_take_no_member_down() {
     let victim = leader % 3 + 1;
     let other = (leader + 1) % 3 + 1;
     let attacker = Attacker::new(&cluster).await;
-    let ahead = Some(LogMark { term: 1, index: 1 << 40, checksum: None });
-    let log = Some(LogSummary { term: 1, committed: ahead, last: ahead });
-    let claim = CompareLogsRequest { sender: attacker.sender(cluster.id(other), leader), log };
-    assert!(attacker.client(leader).compare_logs(claim).await.unwrap().into_inner().conflicts);
-    let rejoin = RejoinRequest { sender: attacker.sender(cluster.id(victim), leader) };
+    let ahead = Some(LogMark {
+        term: 1,
+        index: 1 << 40,
+        checksum: None,
+    });
+    let log = Some(LogSummary {
+        term: 1,
+        committed: ahead,
+        last: ahead,
+    });
+    let claim = CompareLogsRequest {
+        sender: attacker.sender(cluster.id(other), leader),
+        log,
+    };
+    assert!(
+        attacker
+            .client(leader)
+            .compare_logs(claim)
+            .await
+            .unwrap()
+            .into_inner()
+            .conflicts
+    );
+    let rejoin = RejoinRequest {
+        sender: attacker.sender(cluster.id(victim), leader),
+    };
     let mut client = attacker.client(leader);
-    assert!(client.rejoin(rejoin).await.unwrap_err().message().contains("still running"));
+    assert!(
+        client
+            .rejoin(rejoin)
+            .await
+            .unwrap_err()
+            .message()
+            .contains("still running")
+    );
     // For a member that is down, the request can't be told from a real one.
     cluster.stop(victim).await;
     while client.rejoin(rejoin).await.is_err() {
@@ -135,22 +234,41 @@ async fn the_peer_port_serves_only_members() {
     for stranger in [7, 0, cluster.id(leader)] {
         let sender = attacker.sender(stranger, leader);
         let mut client = attacker.client(leader);
-        let stream = tokio_stream::iter([MessagesRequest { sender, ..Default::default() }]);
-        let store = tokio_stream::iter([SnapshotRequest { sender, ..SnapshotRequest::default() }]);
+        let stream = tokio_stream::iter([MessagesRequest {
+            sender,
+            ..Default::default()
+        }]);
+        let store = tokio_stream::iter([SnapshotRequest {
+            sender,
+            ..SnapshotRequest::default()
+        }]);
         let refusals = [
             client.messages(stream).await.map(drop),
             client.snapshot(store).await.map(drop),
-            client.call(PeerCall { sender, request: Some(peer_call::Request::Progress(Empty {})) }).await.map(drop),
             client
                 .call(PeerCall {
                     sender,
-                    request: Some(peer_call::Request::HashKv(HashKvRequest { revision: 1, applied: 0 })),
+                    request: Some(peer_call::Request::Progress(Empty {})),
+                })
+                .await
+                .map(drop),
+            client
+                .call(PeerCall {
+                    sender,
+                    request: Some(peer_call::Request::HashKv(HashKvRequest {
+                        revision: 1,
+                        applied: 0,
+                    })),
                 })
                 .await
                 .map(drop),
         ];
         for refusal in refusals {
-            assert_eq!(refusal.unwrap_err().code(), Code::PermissionDenied, "{stranger}");
+            assert_eq!(
+                refusal.unwrap_err().code(),
+                Code::PermissionDenied,
+                "{stranger}"
+            );
         }
     }
     assert_eq!(attacker.rejected(leader, "sender"), 12.0);
@@ -164,11 +282,25 @@ async fn invalid_snapshots_are_rejected_before_their_transfer() {
     let leader = cluster.until_leader(&[1, 2, 3]).await;
     let to = leader % 3 + 1;
     let all = |number| cluster.id(number);
-    let possible = RaftSnapshot { term: 1, index: 1 << 20, voters: [1, 2, 3].map(all).to_vec(), learners: Vec::new() };
+    let possible = RaftSnapshot {
+        term: 1,
+        index: 1 << 20,
+        voters: [1, 2, 3].map(all).to_vec(),
+        learners: Vec::new(),
+    };
     for snapshot in [
-        RaftSnapshot { index: u64::MAX, ..possible.clone() },
-        RaftSnapshot { voters: Vec::new(), ..possible.clone() },
-        RaftSnapshot { voters: vec![all(leader)], ..possible },
+        RaftSnapshot {
+            index: u64::MAX,
+            ..possible.clone()
+        },
+        RaftSnapshot {
+            voters: Vec::new(),
+            ..possible.clone()
+        },
+        RaftSnapshot {
+            voters: vec![all(leader)],
+            ..possible
+        },
     ] {
         let from = all(leader);
         let receiver = all(to);
@@ -181,9 +313,14 @@ async fn invalid_snapshots_are_rejected_before_their_transfer() {
             snapshot: Some(snapshot),
             ..RaftMessage::default()
         };
-        let first = SnapshotRequest { sender: attacker.sender(from, to), message: Some(message), ..Default::default() };
+        let first = SnapshotRequest {
+            sender: attacker.sender(from, to),
+            message: Some(message),
+            ..Default::default()
+        };
         // The stream remains open, as if the store were to follow.
-        let requests = tokio_stream::StreamExt::chain(tokio_stream::iter([first]), tokio_stream::pending());
+        let requests =
+            tokio_stream::StreamExt::chain(tokio_stream::iter([first]), tokio_stream::pending());
         let refusal = attacker.client(to).snapshot(requests).await.unwrap_err();
         assert_eq!(refusal.code(), Code::InvalidArgument, "{refusal:?}");
     }

@@ -6,7 +6,9 @@ use stentor_proto::EtcdError;
 use stentor_proto::authpb::{Permission, permission::Type};
 use stentor_proto::etcdserverpb::auth_client::AuthClient;
 use stentor_proto::etcdserverpb::kv_client::KvClient;
-use stentor_proto::etcdserverpb::{AuthRoleGrantPermissionRequest, AuthUserAddRequest, AuthUserGrantRoleRequest};
+use stentor_proto::etcdserverpb::{
+    AuthRoleGrantPermissionRequest, AuthUserAddRequest, AuthUserGrantRoleRequest,
+};
 
 use crate::harness::auth::{Calls, Token, log_in, set_up};
 use crate::harness::{get, put, refused, until};
@@ -26,19 +28,39 @@ async fn tokens_and_permissions_apply_on_every_member_at_once() {
     for round in 0..10 {
         for member in 1..=3 {
             let name = format!("user{round}{member}");
-            let user = AuthUserAddRequest { password: format!("{name}'s"), name: name.clone(), ..Default::default() };
+            let user = AuthUserAddRequest {
+                password: format!("{name}'s"),
+                name: name.clone(),
+                ..Default::default()
+            };
             auth.user_add(user).await.unwrap();
-            let role = AuthUserGrantRoleRequest { user: name.clone(), role: "app".to_owned() };
+            let role = AuthUserGrantRoleRequest {
+                user: name.clone(),
+                role: "app".to_owned(),
+            };
             auth.user_grant_role(role).await.unwrap();
             let token = log_in(cluster.channel(member), &name).await;
             for other in [1, 2, 3] {
-                kv(&cluster, other, &token).put(put("a", "1")).await.unwrap();
+                kv(&cluster, other, &token)
+                    .put(put("a", "1"))
+                    .await
+                    .unwrap();
             }
             let key = format!("x{name}");
-            let perm = Permission { perm_type: Type::Write.into(), key: key.clone().into(), ..Default::default() };
-            let grant = AuthRoleGrantPermissionRequest { name: "app".to_owned(), perm: Some(perm) };
+            let perm = Permission {
+                perm_type: Type::Write.into(),
+                key: key.clone().into(),
+                ..Default::default()
+            };
+            let grant = AuthRoleGrantPermissionRequest {
+                name: "app".to_owned(),
+                perm: Some(perm),
+            };
             auth.role_grant_permission(grant).await.unwrap();
-            kv(&cluster, 1 + member % 3, &token).put(put(&key, "1")).await.unwrap();
+            kv(&cluster, 1 + member % 3, &token)
+                .put(put(&key, "1"))
+                .await
+                .unwrap();
         }
     }
 }
@@ -46,7 +68,11 @@ async fn tokens_and_permissions_apply_on_every_member_at_once() {
 /// etcd 14571: a member recovered from a snapshot had the users, but not their permissions.
 #[tokio::test(start_paused = true)]
 async fn a_member_that_received_the_store_has_the_permissions() {
-    let flags = ["--bcrypt-cost=4", "--snapshot-count=5", "--snapshot-catchup-entries=5"];
+    let flags = [
+        "--bcrypt-cost=4",
+        "--snapshot-count=5",
+        "--snapshot-catchup-entries=5",
+    ];
     let cluster = TestCluster::start(3, &flags).await;
     let leader = cluster.until_leader(&[1, 2, 3]).await;
     let lagging = leader % 3 + 1;
@@ -59,8 +85,14 @@ async fn a_member_that_received_the_store_has_the_permissions() {
     cluster.network.set_reachable(lagging, &others, true);
     cluster.until_caught_up(lagging, leader).await;
     // The lagging member has not seen the login, whose entry is gone. The client logs in again.
-    refused(kv(&cluster, lagging, &alice).range(get("a")).await, EtcdError::InvalidAuthToken);
+    refused(
+        kv(&cluster, lagging, &alice).range(get("a")).await,
+        EtcdError::InvalidAuthToken,
+    );
     let alice = log_in(cluster.channel(lagging), "alice").await;
     kv(&cluster, lagging, &alice).range(get("a")).await.unwrap();
-    refused(kv(&cluster, lagging, &alice).range(get("x")).await, EtcdError::PermissionDenied);
+    refused(
+        kv(&cluster, lagging, &alice).range(get("x")).await,
+        EtcdError::PermissionDenied,
+    );
 }

@@ -33,7 +33,11 @@ struct Way {
 impl Backlog {
     /// Creates the counters for one store. `sent` counts the bytes read from it.
     pub(crate) fn new(sent: Counter) -> Backlog {
-        Backlog(Arc::new(Way { sent, written: AtomicU64::new(0), most: AtomicU64::new(0) }))
+        Backlog(Arc::new(Way {
+            sent,
+            written: AtomicU64::new(0),
+            most: AtomicU64::new(0),
+        }))
     }
 
     /// Returns the maximum number of bytes in flight.
@@ -47,17 +51,23 @@ impl Way {
         if !matches!(batch.ops().next(), Some(Op::Put(Family::History, ..))) {
             return;
         }
-        let written = self.written.fetch_add(batch.bytes() as u64, Ordering::SeqCst);
+        let written = self
+            .written
+            .fetch_add(batch.bytes() as u64, Ordering::SeqCst);
         if written == 0 {
             thread::sleep(MOMENT);
         }
-        self.most.fetch_max(self.sent.get().saturating_sub(written), Ordering::SeqCst);
+        self.most
+            .fetch_max(self.sent.get().saturating_sub(written), Ordering::SeqCst);
     }
 }
 
 impl Received for Backlog {
     fn begin(&self) -> Result<Arc<dyn Engine>, EngineError> {
-        Ok(Arc::new(Measured { engine: MemoryEngine::open(&Disk::new())?, way: self.0.clone() }))
+        Ok(Arc::new(Measured {
+            engine: MemoryEngine::open(&Disk::new())?,
+            way: self.0.clone(),
+        }))
     }
 
     fn find(&self) -> Result<Option<Arc<dyn Engine>>, EngineError> {
@@ -84,7 +94,12 @@ impl Read for Measured {
         self.engine.get(family, key)
     }
 
-    fn scan(&self, family: Family, from: &[u8], to: Option<&[u8]>) -> Result<Scan<'_>, EngineError> {
+    fn scan(
+        &self,
+        family: Family,
+        from: &[u8],
+        to: Option<&[u8]>,
+    ) -> Result<Scan<'_>, EngineError> {
         self.engine.scan(family, from, to)
     }
 }

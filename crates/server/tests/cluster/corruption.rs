@@ -11,7 +11,9 @@ use stentor_state::{Alarm, AlarmKind, Store};
 use stentor_node::{Damage, InitialCheckError, Integrity};
 use stentor_proto::etcdserverpb::alarm_request::AlarmAction;
 use stentor_proto::etcdserverpb::maintenance_client::MaintenanceClient;
-use stentor_proto::etcdserverpb::{AlarmRequest, AlarmType, CompactionRequest, MemberRemoveRequest, RangeRequest};
+use stentor_proto::etcdserverpb::{
+    AlarmRequest, AlarmType, CompactionRequest, MemberRemoveRequest, RangeRequest,
+};
 use stentor_proto::peerpb::peer_client::PeerClient;
 use stentor_proto::peerpb::{Empty, Lineage, MessagesRequest, PeerCall, Sender, peer_call};
 use stentor_proto::storagepb::{LogEntry, log_entry::Op};
@@ -23,31 +25,50 @@ use crate::watch::client::{Watching, everything, from};
 
 const PERIOD: Duration = Duration::from_secs(5);
 const NEWEST: &str = "--corrupt-check-time=5s";
-const COMPACTED: [&str; 2] = ["--experimental-compact-hash-check-enabled", "--compact-hash-check-time=5s"];
+const COMPACTED: [&str; 2] = [
+    "--experimental-compact-hash-check-enabled",
+    "--compact-hash-check-time=5s",
+];
 
 /// Returns the members with an active CORRUPT alarm, according to one member.
 fn alarms(cluster: &TestCluster, number: usize) -> Vec<u64> {
     let view = cluster.member(number).node.view();
-    let corrupt = view.all_alarms().filter(|alarm| alarm.kind == AlarmKind::Corrupt);
+    let corrupt = view
+        .all_alarms()
+        .filter(|alarm| alarm.kind == AlarmKind::Corrupt);
     corrupt.map(|Alarm { member_id, .. }| member_id).collect()
 }
 
 /// Returns the numbers of comparisons by result: all equal, incomplete, and different.
 fn compared(cluster: &TestCluster, number: usize) -> [u64; 3] {
     let metrics = &cluster.metrics(number).node.corruption;
-    [metrics.equal.get(), metrics.incomplete.get(), metrics.different.get()]
+    [
+        metrics.equal.get(),
+        metrics.incomplete.get(),
+        metrics.different.get(),
+    ]
 }
 
 async fn disarm(cluster: &TestCluster, number: usize, member_id: u64) {
     let action = AlarmAction::Deactivate.into();
     let alarm = AlarmType::Corrupt.into();
-    let request = AlarmRequest { action, member_id, alarm };
-    MaintenanceClient::new(cluster.channel(number)).alarm(request).await.unwrap();
+    let request = AlarmRequest {
+        action,
+        member_id,
+        alarm,
+    };
+    MaintenanceClient::new(cluster.channel(number))
+        .alarm(request)
+        .await
+        .unwrap();
 }
 
 /// Creates a revision that only this store has.
 fn write_alone(store: &Store) {
-    let entry = LogEntry { op: Some(Op::Put(put("k-alone", "v"))), ..LogEntry::default() };
+    let entry = LogEntry {
+        op: Some(Op::Put(put("k-alone", "v"))),
+        ..LogEntry::default()
+    };
     assert!(store.apply(&[entry], store.view().applied()).unwrap()[0].is_ok());
 }
 
@@ -63,14 +84,27 @@ fn integrity(cluster: &TestCluster, number: usize) -> &Integrity {
 }
 
 fn has_diverged(cluster: &TestCluster, number: usize) -> bool {
-    matches!(integrity(cluster, number).damage(), Some(Damage::Diverged { .. }))
+    matches!(
+        integrity(cluster, number).damage(),
+        Some(Damage::Diverged { .. })
+    )
 }
 
 /// Returns whether a member serves keys and says that it is ready. It must do both or neither.
 async fn serves(cluster: &TestCluster, number: usize) -> bool {
-    let read = cluster.kv(number).range(RangeRequest { serializable: true, ..prefixed("k") }).await;
+    let read = cluster
+        .kv(number)
+        .range(RangeRequest {
+            serializable: true,
+            ..prefixed("k")
+        })
+        .await;
     let ready = cluster.http(number, "/readyz").await;
-    assert_eq!(read.is_ok(), ready.starts_with("HTTP/1.1 200"), "{read:?}, {ready}");
+    assert_eq!(
+        read.is_ok(),
+        ready.starts_with("HTTP/1.1 200"),
+        "{read:?}, {ready}"
+    );
     read.is_ok()
 }
 
@@ -85,7 +119,10 @@ async fn only_this_is_repaired(cluster: &mut TestCluster, victim: usize) {
     cluster.until_caught_up(victim, leader).await;
     sleep(PERIOD).await;
     for number in [1, 2, 3] {
-        assert!(serves(cluster, number).await && alarms(cluster, number).is_empty(), "member {number}");
+        assert!(
+            serves(cluster, number).await && alarms(cluster, number).is_empty(),
+            "member {number}"
+        );
         assert_eq!(cluster.hash(number), cluster.hash(leader));
     }
 }
@@ -107,9 +144,24 @@ async fn a_starting_member_is_compared_before_it_serves() {
     let mut cluster = TestCluster::start(3, &[]).await;
     let victim = cluster.until_leader(&[1, 2, 3]).await % 3 + 1;
     cluster.stop(victim).await;
-    write_alone(&Store::open_shared(cluster.disks(victim).storage().unwrap().engine, Default::default()).unwrap());
+    write_alone(
+        &Store::open_shared(
+            cluster.disks(victim).storage().unwrap().engine,
+            Default::default(),
+        )
+        .unwrap(),
+    );
     cluster.restart(victim).await;
-    assert!(cluster.member(victim).node.leadership.caught_up().await.is_err() && has_diverged(&cluster, victim));
+    assert!(
+        cluster
+            .member(victim)
+            .node
+            .leadership
+            .caught_up()
+            .await
+            .is_err()
+            && has_diverged(&cluster, victim)
+    );
 }
 
 #[tokio::test(start_paused = true)]
@@ -135,8 +187,19 @@ async fn removing_one_of_two_members_ends_their_dispute() {
     let leader = cluster.until_leader(&[1, 2]).await;
     let trusted = 3 - leader;
     diverge(&cluster, leader).await;
-    until(|| [1, 2].iter().all(|number| integrity(&cluster, *number).is_disputed())).await;
-    cluster.membership(trusted).member_remove(MemberRemoveRequest { id: cluster.id(leader) }).await.unwrap();
+    until(|| {
+        [1, 2]
+            .iter()
+            .all(|number| integrity(&cluster, *number).is_disputed())
+    })
+    .await;
+    cluster
+        .membership(trusted)
+        .member_remove(MemberRemoveRequest {
+            id: cluster.id(leader),
+        })
+        .await
+        .unwrap();
     until(|| !integrity(&cluster, trusted).is_disputed()).await;
     cluster.until_leader(&[trusted]).await;
     assert!(serves(&cluster, trusted).await);
@@ -147,16 +210,47 @@ async fn forged_claims_of_a_difference_stop_nobody() {
     let cluster = TestCluster::start(3, &[]).await;
     cluster.put(1, "k", "v").await.unwrap();
     let node = &cluster.member(1).node;
-    let lineage = Some(Lineage { id: node.view().lineage().id, ..Default::default() });
+    let lineage = Some(Lineage {
+        id: node.view().lineage().id,
+        ..Default::default()
+    });
     for from in [2, 3] {
         let cluster_id = node.identity().cluster_id;
         let applied = node.view().applied().index;
-        let sender = Some(Sender { cluster_id, member_id: cluster.id(from), to: cluster.id(1), lineage });
-        let claim = MessagesRequest { applied, checksum: 1, ..Default::default() };
-        let requests = tokio_stream::iter([MessagesRequest { sender, ..Default::default() }, claim]);
+        let sender = Some(Sender {
+            cluster_id,
+            member_id: cluster.id(from),
+            to: cluster.id(1),
+            lineage,
+        });
+        let claim = MessagesRequest {
+            applied,
+            checksum: 1,
+            ..Default::default()
+        };
+        let requests = tokio_stream::iter([
+            MessagesRequest {
+                sender,
+                ..Default::default()
+            },
+            claim,
+        ]);
         let mut client = PeerClient::new(cluster.peer_channel(99, 1));
-        client.messages(requests).await.unwrap().into_inner().message().await.unwrap();
-        client.call(PeerCall { sender, request: Some(peer_call::Request::Suspect(Empty {})) }).await.unwrap();
+        client
+            .messages(requests)
+            .await
+            .unwrap()
+            .into_inner()
+            .message()
+            .await
+            .unwrap();
+        client
+            .call(PeerCall {
+                sender,
+                request: Some(peer_call::Request::Suspect(Empty {})),
+            })
+            .await
+            .unwrap();
     }
     sleep(PERIOD).await;
     assert!(serves(&cluster, 1).await);
@@ -165,7 +259,8 @@ async fn forged_claims_of_a_difference_stop_nobody() {
 /// Only the transfer of the store reads the damaged record.
 #[tokio::test(start_paused = true)]
 async fn an_idle_leader_that_cannot_send_its_store_steps_down() {
-    let mut cluster = TestCluster::start(3, &["--snapshot-count=10", "--snapshot-catchup-entries=10"]).await;
+    let mut cluster =
+        TestCluster::start(3, &["--snapshot-count=10", "--snapshot-catchup-entries=10"]).await;
     let leader = cluster.until_leader(&[1, 2, 3]).await;
     let behind = leader % 3 + 1;
     let intact = (leader + 1) % 3 + 1;
@@ -175,9 +270,15 @@ async fn an_idle_leader_that_cannot_send_its_store_steps_down() {
         cluster.put(leader, "k", "v").await.unwrap();
         sleep(Duration::from_millis(20)).await;
     }
-    cluster.disks(leader).engine().damage(Family::History, &change(first));
+    cluster
+        .disks(leader)
+        .engine()
+        .damage(Family::History, &change(first));
     cluster.restart(behind).await;
-    assert!(matches!(integrity(&cluster, leader).damaged().await, Damage::Store(_)));
+    assert!(matches!(
+        integrity(&cluster, leader).damaged().await,
+        Damage::Store(_)
+    ));
     assert_eq!(cluster.until_leader(&[behind, intact]).await, intact);
     cluster.until_caught_up(behind, intact).await;
     only_this_is_repaired(&mut cluster, leader).await;
@@ -189,7 +290,10 @@ async fn the_scrub_finds_damage_that_nobody_reads() {
     let revision = server.put("k", "v").await;
     let server = server.restart().await;
     server.disk().damage(Family::History, &change(revision));
-    until_within(Duration::from_secs(1), || server.node.integrity.damage().is_some()).await;
+    until_within(Duration::from_secs(1), || {
+        server.node.integrity.damage().is_some()
+    })
+    .await;
 }
 
 #[tokio::test(start_paused = true)]
@@ -240,7 +344,10 @@ async fn different_hashes_without_a_majority_raise_the_alarm() {
     cluster.corrupt(victim, revision);
     for number in [leader, victim] {
         until(|| alarms(&cluster, number) == [0]).await;
-        refused(cluster.kv(number).put(put("k", "v")).await, EtcdError::Corrupt);
+        refused(
+            cluster.kv(number).put(put("k", "v")).await,
+            EtcdError::Corrupt,
+        );
     }
     cluster.restart(absent).await;
     until(|| has_diverged(&cluster, victim)).await;
@@ -261,9 +368,15 @@ async fn equal_members_never_raise_the_corrupt_alarm() {
         // Comparisons run concurrently with writes and compactions. Some of them are lost with a leader.
         while begun.elapsed() < 3 * PERIOD {
             for number in [1, 2, 3] {
-                revision = cluster.put(number, &format!("k{}", revision % 7), "v").await.unwrap_or(revision);
+                revision = cluster
+                    .put(number, &format!("k{}", revision % 7), "v")
+                    .await
+                    .unwrap_or(revision);
             }
-            let compact = CompactionRequest { revision: revision - 2, physical: false };
+            let compact = CompactionRequest {
+                revision: revision - 2,
+                physical: false,
+            };
             let _ = cluster.kv(leader % 3 + 1).compact(compact).await;
             sleep(Duration::from_millis(pause_ms)).await;
         }
@@ -284,7 +397,15 @@ async fn equal_members_never_raise_the_corrupt_alarm() {
 async fn lagging_members_are_not_considered_corrupt() {
     let mut cluster = TestCluster::start(
         3,
-        &[&[NEWEST, "--snapshot-count=10", "--snapshot-catchup-entries=10"][..], &COMPACTED].concat(),
+        &[
+            &[
+                NEWEST,
+                "--snapshot-count=10",
+                "--snapshot-catchup-entries=10",
+            ][..],
+            &COMPACTED,
+        ]
+        .concat(),
     )
     .await;
     let leader = cluster.until_leader(&[1, 2, 3]).await;
@@ -298,16 +419,26 @@ async fn lagging_members_are_not_considered_corrupt() {
     let [equal, ..] = compared(&cluster, leader);
     compact(cluster.channel(leader), last).await;
     until(|| compared(&cluster, leader)[1] >= 2).await;
-    assert_eq!(compared(&cluster, leader)[0], equal, "a comparison without one member is incomplete");
+    assert_eq!(
+        compared(&cluster, leader)[0],
+        equal,
+        "a comparison without one member is incomplete"
+    );
     cluster.network.set_reachable(behind, &others, true);
     // Two comparisons are made: one at the latest revision, and one at the compacted revision.
     until(|| compared(&cluster, leader)[0] >= equal + 2).await;
     // A member that can't write still responds, but makes no progress.
     let [equal, in_part, _] = compared(&cluster, leader);
-    cluster.disks(behind).log.fail_sync(0, std::io::ErrorKind::Other);
+    cluster
+        .disks(behind)
+        .log
+        .fail_sync(0, std::io::ErrorKind::Other);
     cluster.put(leader, "k", "v").await.unwrap();
     until(|| compared(&cluster, leader)[1] >= in_part + 2).await;
-    assert_eq!((compared(&cluster, leader)[2], alarms(&cluster, leader)), (0, vec![]));
+    assert_eq!(
+        (compared(&cluster, leader)[2], alarms(&cluster, leader)),
+        (0, vec![])
+    );
     cluster.kill(behind).await;
     cluster.restart(behind).await;
     until(|| compared(&cluster, leader)[0] > equal).await;
@@ -315,7 +446,10 @@ async fn lagging_members_are_not_considered_corrupt() {
     let learner = cluster.add_and_join(true).await.unwrap();
     let [equal, ..] = compared(&cluster, leader);
     until(|| compared(&cluster, leader)[0] > equal).await;
-    assert_eq!((compared(&cluster, leader)[2], alarms(&cluster, learner)), (0, vec![]));
+    assert_eq!(
+        (compared(&cluster, leader)[2], alarms(&cluster, learner)),
+        (0, vec![])
+    );
 }
 
 #[tokio::test(start_paused = true)]
@@ -326,7 +460,11 @@ async fn members_are_compared_once_for_each_compaction() {
         cluster.put(leader, &format!("k{n}"), "v").await.unwrap();
     }
     sleep(3 * PERIOD).await;
-    assert_eq!(compared(&cluster, leader), [0, 0, 0], "nothing is compacted");
+    assert_eq!(
+        compared(&cluster, leader),
+        [0, 0, 0],
+        "nothing is compacted"
+    );
     for (revision, times) in [(3, 1), (5, 2)] {
         compact(cluster.channel(leader), revision).await;
         sleep(4 * PERIOD).await;
@@ -335,7 +473,10 @@ async fn members_are_compared_once_for_each_compaction() {
     let victim = leader % 3 + 1;
     cluster.corrupt(victim, 4);
     sleep(2 * PERIOD).await;
-    assert!(!has_diverged(&cluster, victim), "the damage is found only after the next compaction");
+    assert!(
+        !has_diverged(&cluster, victim),
+        "the damage is found only after the next compaction"
+    );
     compact(cluster.channel(leader), 6).await;
     until(|| has_diverged(&cluster, victim)).await;
 }
@@ -369,7 +510,12 @@ async fn a_member_with_different_data_does_not_serve_clients() {
     let Err(refusal @ InitialCheckError::Differs { .. }) = cluster.try_restart(victim).await else {
         panic!("it serves")
     };
-    assert!(refusal.to_string().contains(&format!("differs from that of {:x}", cluster.id(others[1]))), "{refusal}");
+    assert!(
+        refusal
+            .to_string()
+            .contains(&format!("differs from that of {:x}", cluster.id(others[1]))),
+        "{refusal}"
+    );
     // No member is available for the comparison.
     cluster.kill(others[1]).await;
     cluster.restart(victim).await;

@@ -13,12 +13,18 @@ use tonic::transport::Channel;
 use crate::harness::put;
 
 /// Puts one key after the other until it is stopped. Returns the number of puts and the longest duration of one.
-async fn write(mut kv: KvClient<Channel>, name: String, stop: CancellationToken) -> (usize, Duration) {
+async fn write(
+    mut kv: KvClient<Channel>,
+    name: String,
+    stop: CancellationToken,
+) -> (usize, Duration) {
     let mut count = 0;
     let mut slowest = Duration::ZERO;
     while !stop.is_cancelled() {
         let begun = Instant::now();
-        kv.put(put(&format!("k-{name}-{count}"), "v")).await.unwrap();
+        kv.put(put(&format!("k-{name}-{count}"), "v"))
+            .await
+            .unwrap();
         slowest = slowest.max(begun.elapsed());
         count += 1;
         // Paused time advances only when all tasks are idle.
@@ -34,13 +40,19 @@ async fn leadership_transfers_do_not_lose_delay_or_repeat_writes() {
     let mut writers = JoinSet::new();
     for number in [1, 2, 3] {
         for writer in 0..4 {
-            writers.spawn(write(cluster.kv(number), format!("{number}-{writer}"), stop.clone()));
+            writers.spawn(write(
+                cluster.kv(number),
+                format!("{number}-{writer}"),
+                stop.clone(),
+            ));
         }
     }
     for round in 0..60 {
         let leader = cluster.until_leader(&[1, 2, 3]).await;
         let target_id = cluster.id((leader + round % 2) % 3 + 1);
-        let moved = MaintenanceClient::new(cluster.channel(leader)).move_leader(MoveLeaderRequest { target_id }).await;
+        let moved = MaintenanceClient::new(cluster.channel(leader))
+            .move_leader(MoveLeaderRequest { target_id })
+            .await;
         moved.unwrap();
         sleep(Duration::from_millis(round as u64 % 7)).await;
     }
@@ -60,7 +72,11 @@ async fn stopping_leaders_do_not_lose_or_delay_writes() {
         let mut writers = JoinSet::new();
         for number in cluster.others(leader) {
             for writer in 0..8 {
-                writers.spawn(write(cluster.kv(number), format!("{round}-{number}-{writer}"), stop.clone()));
+                writers.spawn(write(
+                    cluster.kv(number),
+                    format!("{round}-{number}-{writer}"),
+                    stop.clone(),
+                ));
             }
         }
         sleep(Duration::from_millis(20 + round)).await;
@@ -83,11 +99,17 @@ async fn a_stopping_leader_skips_members_that_are_down() {
         let others: Vec<usize> = all.into_iter().filter(|number| *number != leader).collect();
         let down = others[round % others.len()];
         cluster.kill(down).await;
-        let left: Vec<usize> = others.into_iter().filter(|number| *number != down).collect();
+        let left: Vec<usize> = others
+            .into_iter()
+            .filter(|number| *number != down)
+            .collect();
         let begun = Instant::now();
         is_relieved_in_time(&mut cluster, leader, &left).await;
         // Asking a member takes at least that long if it doesn't respond.
-        assert!(begun.elapsed() < Duration::from_millis(100), "a member that is down was asked");
+        assert!(
+            begun.elapsed() < Duration::from_millis(100),
+            "a member that is down was asked"
+        );
         cluster.restart(down).await;
         cluster.restart(leader).await;
     }
@@ -115,20 +137,32 @@ async fn is_relieved_in_time(cluster: &mut TestCluster, leader: usize, others: &
     let begun = Instant::now();
     cluster.stop(leader).await;
     cluster.until_leader(others).await;
-    assert!(begun.elapsed() < Duration::from_millis(271), "{:?}", begun.elapsed());
+    assert!(
+        begun.elapsed() < Duration::from_millis(271),
+        "{:?}",
+        begun.elapsed()
+    );
 }
 
 /// The designated successor may have just ended, together with all others.
 #[tokio::test(start_paused = true)]
 async fn a_leader_without_successor_stops_anyway() {
-    let mut cluster = TestCluster::start(3, &["--heartbeat-interval=1000", "--election-timeout=10000"]).await;
+    let mut cluster = TestCluster::start(
+        3,
+        &["--heartbeat-interval=1000", "--election-timeout=10000"],
+    )
+    .await;
     let leader = cluster.until_leader(&[1, 2, 3]).await;
     for number in cluster.others(leader) {
         cluster.kill(number).await;
     }
     let begun = Instant::now();
     cluster.stop(leader).await;
-    assert!(begun.elapsed() < Duration::from_secs(2), "{:?}", begun.elapsed());
+    assert!(
+        begun.elapsed() < Duration::from_secs(2),
+        "{:?}",
+        begun.elapsed()
+    );
 }
 
 /// Waits for writers that were told to stop, and returns the number of their writes.
@@ -146,5 +180,9 @@ async fn finish(writers: &mut JoinSet<(usize, Duration)>) -> usize {
 /// Checks that every write was applied once.
 async fn has_all(cluster: &TestCluster, written: usize) {
     let keys = cluster.list(1, false).await.kvs;
-    assert!(keys.len() == written && keys.iter().all(|pair| pair.version == 1), "{} of {written}", keys.len());
+    assert!(
+        keys.len() == written && keys.iter().all(|pair| pair.version == 1),
+        "{} of {written}",
+        keys.len()
+    );
 }

@@ -7,13 +7,21 @@ use stentor_harness::in_process::TestCluster;
 use stentor_proto::etcdserverpb::lease_client::LeaseClient;
 use stentor_proto::etcdserverpb::{LeaseGrantRequest, PutRequest};
 use stentor_proto::introspectionpb::introspection_client::IntrospectionClient;
-use stentor_proto::introspectionpb::{Coverage, LeasesRequest, QueuesRequest, TopRequest, WatchersRequest};
+use stentor_proto::introspectionpb::{
+    Coverage, LeasesRequest, QueuesRequest, TopRequest, WatchersRequest,
+};
 
 use crate::harness::put;
 use crate::watch::client::{Watching, key};
 
 fn missing(coverage: Option<Coverage>) -> Vec<u64> {
-    coverage.unwrap().members.iter().filter(|member| !member.error.is_empty()).map(|member| member.id).collect()
+    coverage
+        .unwrap()
+        .members
+        .iter()
+        .filter(|member| !member.error.is_empty())
+        .map(|member| member.id)
+        .collect()
 }
 
 #[tokio::test(start_paused = true)]
@@ -27,22 +35,77 @@ async fn watchers_of_all_members_are_listed_and_silent_members_are_named() {
         streams.push(watching);
     }
     let mut introspection = IntrospectionClient::new(cluster.channel(1));
-    let request = WatchersRequest { cluster: true, ..Default::default() };
-    let all = introspection.watchers(request.clone()).await.unwrap().into_inner();
-    assert_eq!((all.totals.unwrap().matching, all.streams.len(), missing(all.coverage)), (3, 3, vec![]));
-    assert!((1..=3).all(|number| all.watchers.iter().any(|watcher| watcher.member_id == cluster.id(number))));
-    let one = introspection.watchers(WatchersRequest { limit: 1, ..request.clone() }).await.unwrap().into_inner();
-    assert_eq!((one.totals.unwrap().matching, one.watchers.len(), one.streams.len()), (3, 1, 1));
-    let own = introspection.watchers(WatchersRequest::default()).await.unwrap().into_inner();
+    let request = WatchersRequest {
+        cluster: true,
+        ..Default::default()
+    };
+    let all = introspection
+        .watchers(request.clone())
+        .await
+        .unwrap()
+        .into_inner();
+    assert_eq!(
+        (
+            all.totals.unwrap().matching,
+            all.streams.len(),
+            missing(all.coverage)
+        ),
+        (3, 3, vec![])
+    );
+    assert!((1..=3).all(|number| {
+        all.watchers
+            .iter()
+            .any(|watcher| watcher.member_id == cluster.id(number))
+    }));
+    let one = introspection
+        .watchers(WatchersRequest {
+            limit: 1,
+            ..request.clone()
+        })
+        .await
+        .unwrap()
+        .into_inner();
+    assert_eq!(
+        (
+            one.totals.unwrap().matching,
+            one.watchers.len(),
+            one.streams.len()
+        ),
+        (3, 1, 1)
+    );
+    let own = introspection
+        .watchers(WatchersRequest::default())
+        .await
+        .unwrap()
+        .into_inner();
     assert_eq!((own.watchers.len(), missing(own.coverage).len()), (1, 2));
-    let row = introspection.top(TopRequest::default()).await.unwrap().into_inner().rows.remove(0);
-    assert_eq!((&row.key[..], row.watchers, row.watchers_estimated), (&b"/app/"[..], 3, false));
+    let row = introspection
+        .top(TopRequest::default())
+        .await
+        .unwrap()
+        .into_inner()
+        .rows
+        .remove(0);
+    assert_eq!(
+        (&row.key[..], row.watchers, row.watchers_estimated),
+        (&b"/app/"[..], 3, false)
+    );
 
     cluster.network.set_reachable(3, &[1, 2], false);
     let some = introspection.watchers(request).await.unwrap().into_inner();
-    assert_eq!((some.watchers.len(), missing(some.coverage)), (2, vec![cluster.id(3)]));
-    let top = introspection.top(TopRequest::default()).await.unwrap().into_inner();
-    assert_eq!((top.rows[0].watchers, top.rows[0].watchers_estimated), (2, true));
+    assert_eq!(
+        (some.watchers.len(), missing(some.coverage)),
+        (2, vec![cluster.id(3)])
+    );
+    let top = introspection
+        .top(TopRequest::default())
+        .await
+        .unwrap()
+        .into_inner();
+    assert_eq!(
+        (top.rows[0].watchers, top.rows[0].watchers_estimated),
+        (2, true)
+    );
     assert_eq!(missing(top.coverage), [cluster.id(3)]);
 }
 
@@ -54,42 +117,134 @@ async fn a_member_with_too_many_watchers_to_send_says_so() {
         watching.watch(key(format!("{n:01000}"))).await;
     }
     let mut introspection = IntrospectionClient::new(cluster.channel(1));
-    let request = WatchersRequest { cluster: true, limit: 1_000, ..Default::default() };
+    let request = WatchersRequest {
+        cluster: true,
+        limit: 1_000,
+        ..Default::default()
+    };
     let all = introspection.watchers(request).await.unwrap().into_inner();
     assert!(all.totals.unwrap().matching == 300 && (100..300).contains(&all.watchers.len()));
     let members = all.coverage.unwrap().members;
-    assert!(members.iter().all(|member| member.truncated == (member.id == cluster.id(2))), "{members:?}");
-    let top = introspection.top(TopRequest::default()).await.unwrap().into_inner();
-    assert_eq!((top.total.unwrap().watchers, top.rows[0].watchers_estimated), (300, true));
+    assert!(
+        members
+            .iter()
+            .all(|member| member.truncated == (member.id == cluster.id(2))),
+        "{members:?}"
+    );
+    let top = introspection
+        .top(TopRequest::default())
+        .await
+        .unwrap()
+        .into_inner();
+    assert_eq!(
+        (top.total.unwrap().watchers, top.rows[0].watchers_estimated),
+        (300, true)
+    );
 }
 
 #[tokio::test(start_paused = true)]
 async fn leases_and_locks_are_listed_in_pages_by_every_member() {
     let cluster = TestCluster::start(3, &[]).await;
-    let keys = [(0x1f, "/lock/1f"), (-2, "/lock/-2"), (3, "/lock/3"), (3, "/vote/3"), (3, "/plain/4")];
+    let keys = [
+        (0x1f, "/lock/1f"),
+        (-2, "/lock/-2"),
+        (3, "/lock/3"),
+        (3, "/vote/3"),
+        (3, "/plain/4"),
+    ];
     for id in [0x1f, -2, 3] {
-        LeaseClient::new(cluster.channel(1)).lease_grant(LeaseGrantRequest { id, ttl: 60 }).await.unwrap();
+        LeaseClient::new(cluster.channel(1))
+            .lease_grant(LeaseGrantRequest { id, ttl: 60 })
+            .await
+            .unwrap();
     }
     for (lease, key) in keys {
-        cluster.kv(1).put(PutRequest { lease, ..put(key, "v") }).await.unwrap();
+        cluster
+            .kv(1)
+            .put(PutRequest {
+                lease,
+                ..put(key, "v")
+            })
+            .await
+            .unwrap();
     }
     tokio::time::sleep(Duration::from_secs(10)).await;
     for number in 1..=3 {
         let mut introspection = IntrospectionClient::new(cluster.channel(number));
         let mut leases = async |request| introspection.leases(request).await.unwrap().into_inner();
-        let first = leases(LeasesRequest { limit: 2, ..Default::default() }).await;
-        assert_eq!((first.total, first.leases[0].id, first.leases[1].id, first.next_id), (3, 3, 0x1f, -2));
+        let first = leases(LeasesRequest {
+            limit: 2,
+            ..Default::default()
+        })
+        .await;
+        assert_eq!(
+            (
+                first.total,
+                first.leases[0].id,
+                first.leases[1].id,
+                first.next_id
+            ),
+            (3, 3, 0x1f, -2)
+        );
         assert_eq!(first.leases[0].keys, ["/lock/3", "/plain/4", "/vote/3"]);
-        assert!(first.leases.iter().all(|lease| (45_000..=50_000).contains(&lease.remaining_ms)), "{first:?}");
-        let second = leases(LeasesRequest { start_id: first.next_id, ..Default::default() }).await;
+        assert!(
+            first
+                .leases
+                .iter()
+                .all(|lease| (45_000..=50_000).contains(&lease.remaining_ms)),
+            "{first:?}"
+        );
+        let second = leases(LeasesRequest {
+            start_id: first.next_id,
+            ..Default::default()
+        })
+        .await;
         assert_eq!((second.leases.len(), second.next_id), (1, 0));
-        let voters = leases(LeasesRequest { key_prefix: "/vote/".into(), ..Default::default() }).await;
-        assert_eq!((voters.total, voters.leases[0].key_count, &voters.leases[0].keys[0][..]), (1, 3, &b"/vote/3"[..]));
+        let voters = leases(LeasesRequest {
+            key_prefix: "/vote/".into(),
+            ..Default::default()
+        })
+        .await;
+        assert_eq!(
+            (
+                voters.total,
+                voters.leases[0].key_count,
+                &voters.leases[0].keys[0][..]
+            ),
+            (1, 3, &b"/vote/3"[..])
+        );
 
-        let first = introspection.queues(QueuesRequest { limit: 1, ..Default::default() }).await.unwrap().into_inner();
-        let turns: Vec<_> = first.queues[0].first.iter().map(|pair| pair.lease).collect();
-        assert_eq!((&first.queues[0].name[..], first.queues[0].length, turns), (&b"/lock/"[..], 3, vec![0x1f, -2, 3]));
-        let rest = introspection.queues(QueuesRequest { start_name: first.next_name, limit: 0 }).await.unwrap();
-        assert_eq!(rest.get_ref().queues.iter().map(|queue| &queue.name).collect::<Vec<_>>(), ["/vote/"]);
+        let first = introspection
+            .queues(QueuesRequest {
+                limit: 1,
+                ..Default::default()
+            })
+            .await
+            .unwrap()
+            .into_inner();
+        let turns: Vec<_> = first.queues[0]
+            .first
+            .iter()
+            .map(|pair| pair.lease)
+            .collect();
+        assert_eq!(
+            (&first.queues[0].name[..], first.queues[0].length, turns),
+            (&b"/lock/"[..], 3, vec![0x1f, -2, 3])
+        );
+        let rest = introspection
+            .queues(QueuesRequest {
+                start_name: first.next_name,
+                limit: 0,
+            })
+            .await
+            .unwrap();
+        assert_eq!(
+            rest.get_ref()
+                .queues
+                .iter()
+                .map(|queue| &queue.name)
+                .collect::<Vec<_>>(),
+            ["/vote/"]
+        );
     }
 }

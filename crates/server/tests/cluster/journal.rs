@@ -16,8 +16,8 @@ use stentor_proto::etcdserverpb::kv_client::KvClient;
 use stentor_proto::etcdserverpb::maintenance_client::MaintenanceClient;
 use stentor_proto::etcdserverpb::request_op::Request;
 use stentor_proto::etcdserverpb::{
-    Compare, LeaseGrantRequest, MemberListRequest, MemberRemoveRequest, MoveLeaderRequest, PutRequest, RequestOp,
-    TxnRequest,
+    Compare, LeaseGrantRequest, MemberListRequest, MemberRemoveRequest, MoveLeaderRequest,
+    PutRequest, RequestOp, TxnRequest,
 };
 use stentor_proto::historypb::Moment;
 use stentor_proto::historypb::moment::At;
@@ -43,13 +43,25 @@ const MEMBERS: [usize; 3] = [1, 2, 3];
 
 async fn start(flags: &[&str]) -> (TestCluster, Service) {
     let database = Service::with_journal();
-    (TestCluster::start_on_journal(&database, 3, flags).await, database)
+    (
+        TestCluster::start_on_journal(&database, 3, flags).await,
+        database,
+    )
 }
 
 async fn names(cluster: &TestCluster, asked: usize) -> Vec<String> {
-    let list = cluster.membership(asked).member_list(MemberListRequest { linearizable: true }).await.unwrap();
+    let list = cluster
+        .membership(asked)
+        .member_list(MemberListRequest { linearizable: true })
+        .await
+        .unwrap();
     let members = list.into_inner().members;
-    assert!(members.iter().all(|it| it.peer_ur_ls.is_empty() && !it.client_ur_ls.is_empty()), "{members:?}");
+    assert!(
+        members
+            .iter()
+            .all(|it| it.peer_ur_ls.is_empty() && !it.client_ur_ls.is_empty()),
+        "{members:?}"
+    );
     let mut names: Vec<_> = members.into_iter().map(|member| member.name).collect();
     names.sort();
     names
@@ -64,10 +76,27 @@ async fn one_of_competing_transactions_wins_and_every_member_has_the_same_histor
         let swap = async |member: usize| {
             let target = CompareTarget::Version.into();
             let target_union = Some(TargetUnion::Version(version));
-            let compare = vec![Compare { key: "k".into(), target, target_union, ..Compare::default() }];
-            let success = vec![RequestOp { request: Some(Request::RequestPut(put("k", version.to_string()))) }];
-            let request = TxnRequest { compare, success, failure: Vec::new() };
-            cluster.kv(member).txn(request).await.unwrap().into_inner().succeeded
+            let compare = vec![Compare {
+                key: "k".into(),
+                target,
+                target_union,
+                ..Compare::default()
+            }];
+            let success = vec![RequestOp {
+                request: Some(Request::RequestPut(put("k", version.to_string()))),
+            }];
+            let request = TxnRequest {
+                compare,
+                success,
+                failure: Vec::new(),
+            };
+            cluster
+                .kv(member)
+                .txn(request)
+                .await
+                .unwrap()
+                .into_inner()
+                .succeeded
         };
         let won = futures::future::join_all(MEMBERS.map(swap)).await;
         assert_eq!(won.iter().filter(|won| **won).count(), 1, "{won:?}");
@@ -76,8 +105,13 @@ async fn one_of_competing_transactions_wins_and_every_member_has_the_same_histor
     assert_eq!(watching.revisions(id), [2, 3, 4, 5, 6]);
     for member in MEMBERS {
         assert_eq!(cluster.get(member, "k").await.unwrap().unwrap(), "4");
-        let at = Some(Moment { at: Some(At::Revision(3)) });
-        assert_eq!(value_at(cluster.channel(member), "k", at).await.unwrap(), "1");
+        let at = Some(Moment {
+            at: Some(At::Revision(3)),
+        });
+        assert_eq!(
+            value_at(cluster.channel(member), "k", at).await.unwrap(),
+            "1"
+        );
     }
     cluster.converge().await.unwrap();
 }
@@ -85,8 +119,18 @@ async fn one_of_competing_transactions_wins_and_every_member_has_the_same_histor
 #[tokio::test(start_paused = true)]
 async fn a_lease_lives_while_any_member_renews_it_and_expires_under_another_leader() {
     let (mut cluster, _) = start(&[]).await;
-    leases(&cluster, 1).lease_grant(LeaseGrantRequest { id: 7, ttl: 2 }).await.unwrap();
-    cluster.kv(2).put(PutRequest { lease: 7, ..put("k", "v") }).await.unwrap();
+    leases(&cluster, 1)
+        .lease_grant(LeaseGrantRequest { id: 7, ttl: 2 })
+        .await
+        .unwrap();
+    cluster
+        .kv(2)
+        .put(PutRequest {
+            lease: 7,
+            ..put("k", "v")
+        })
+        .await
+        .unwrap();
     for member in [1, 2, 3, 1, 2, 3] {
         sleep(Duration::from_secs(1)).await;
         assert_eq!(keep_alive(&cluster, member, 7).await, 2);
@@ -105,15 +149,32 @@ async fn a_lock_passes_between_clients_of_different_members() {
         let mut leases = leases(&cluster, member);
         let mut locks = LockClient::new(cluster.channel(member));
         tokio::spawn(async move {
-            leases.lease_grant(LeaseGrantRequest { id: member as i64, ttl: 3600 }).await.unwrap();
-            locks.lock(LockRequest { name: "k".into(), lease: member as i64 }).await.unwrap().into_inner().key
+            leases
+                .lease_grant(LeaseGrantRequest {
+                    id: member as i64,
+                    ttl: 3600,
+                })
+                .await
+                .unwrap();
+            locks
+                .lock(LockRequest {
+                    name: "k".into(),
+                    lease: member as i64,
+                })
+                .await
+                .unwrap()
+                .into_inner()
+                .key
         })
     };
     let key = lock(1).await.unwrap();
     let waiting = lock(2);
     until(|| cluster.member(3).node.view().keys() == 2).await;
     assert!(!waiting.is_finished());
-    LockClient::new(cluster.channel(3)).unlock(UnlockRequest { key }).await.unwrap();
+    LockClient::new(cluster.channel(3))
+        .unlock(UnlockRequest { key })
+        .await
+        .unwrap();
     assert_eq!(waiting.await.unwrap(), "k/2");
 }
 
@@ -135,7 +196,12 @@ async fn one_member_compacts_for_all() {
     for member in MEMBERS {
         cluster.put(member, "k", "v").await.unwrap();
     }
-    until(|| MEMBERS.iter().all(|member| cluster.member(*member).node.view().compacted().is_some())).await;
+    until(|| {
+        MEMBERS
+            .iter()
+            .all(|member| cluster.member(*member).node.view().compacted().is_some())
+    })
+    .await;
     cluster.converge().await.unwrap();
 }
 
@@ -143,20 +209,33 @@ async fn one_member_compacts_for_all() {
 async fn a_relay_copies_and_forwards() {
     let (cluster, _) = start(&[]).await;
     let port = cluster.port(1);
-    let client = Client::builder(["source:1"]).connector(move |_| ready(port.connect())).build().unwrap();
+    let client = Client::builder(["source:1"])
+        .connector(move |_| ready(port.connect()))
+        .build()
+        .unwrap();
     let mut requests = None;
-    let relay = Setup::new(&[&format!("--cluster-id={}", cluster.member(1).node.identity().cluster_id)])
-        .start_with(|member| {
-            let relay = Relay::new(member.node.clone(), Source::new(client), RelayMetrics::default());
-            member.with_requests(requests.insert(Requests::new(relay)))
-        })
-        .await;
+    let relay = Setup::new(&[&format!(
+        "--cluster-id={}",
+        cluster.member(1).node.identity().cluster_id
+    )])
+    .start_with(|member| {
+        let relay = Relay::new(
+            member.node.clone(),
+            Source::new(client),
+            RelayMetrics::default(),
+        );
+        member.with_requests(requests.insert(Requests::new(relay)))
+    })
+    .await;
     let requests = requests.unwrap();
     tokio::spawn(requests.relay().clone().run());
     requests.ready().await;
     let mut watching = Watching::open(relay.channel()).await;
     let id = watching.watch(everything()).await;
-    let revisions = [cluster.put(2, "direct", "v").await.unwrap(), relay.put("forwarded", "v").await];
+    let revisions = [
+        cluster.put(2, "direct", "v").await.unwrap(),
+        relay.put("forwarded", "v").await,
+    ];
     watching.until_revision(id, revisions[1]).await;
     assert_eq!(watching.revisions(id), revisions);
 }
@@ -166,18 +245,33 @@ async fn the_members_are_those_that_run() {
     let (mut cluster, _) = start(&[]).await;
     assert_eq!(names(&cluster, 1).await, ["m1", "m2", "m3"]);
     let added = cluster.add(false).await.unwrap_err();
-    let removed = cluster.membership(1).member_remove(MemberRemoveRequest { id: cluster.id(2) }).await.unwrap_err();
+    let removed = cluster
+        .membership(1)
+        .member_remove(MemberRemoveRequest { id: cluster.id(2) })
+        .await
+        .unwrap_err();
     for refusal in [added, removed] {
-        assert!(refusal.code() == Code::FailedPrecondition && refusal.message().contains("journal"), "{refusal}");
+        assert!(
+            refusal.code() == Code::FailedPrecondition && refusal.message().contains("journal"),
+            "{refusal}"
+        );
     }
 
     let old = cluster.until_leader(&MEMBERS).await;
     let new = cluster.others(old)[0];
-    let request = MoveLeaderRequest { target_id: cluster.id(new) };
-    MaintenanceClient::new(cluster.channel(old)).move_leader(request).await.unwrap();
+    let request = MoveLeaderRequest {
+        target_id: cluster.id(new),
+    };
+    MaintenanceClient::new(cluster.channel(old))
+        .move_leader(request)
+        .await
+        .unwrap();
     until(|| cluster.member(old).node.leadership.leader() == Some(cluster.id(new))).await;
     let status = cluster.status(old).await.unwrap();
-    assert!(status.leader == cluster.id(new) && status.errors.is_empty() && status.raft_index > 0, "{status:?}");
+    assert!(
+        status.leader == cluster.id(new) && status.errors.is_empty() && status.raft_index > 0,
+        "{status:?}"
+    );
 
     cluster.stop(2).await;
     cluster.kill(3).await;
@@ -197,9 +291,16 @@ async fn reads_and_watches_continue_while_the_database_is_down() {
         revisions.push(cluster.put(1, "k", "v").await.unwrap());
         cluster.until_caught_up(2, 1).await;
         database.set_outage(Some(outage));
-        let failures = [cluster.put(2, "k", "lost").await.unwrap_err(), cluster.get(2, "k").await.unwrap_err()];
+        let failures = [
+            cluster.put(2, "k", "lost").await.unwrap_err(),
+            cluster.get(2, "k").await.unwrap_err(),
+        ];
         for failure in failures {
-            assert!(failure.code() == Code::Unavailable && failure.message().starts_with("etcdserver: "), "{failure}");
+            assert!(
+                failure.code() == Code::Unavailable
+                    && failure.message().starts_with("etcdserver: "),
+                "{failure}"
+            );
         }
         // Longer than a member that can't write to its disk counts as alive.
         sleep(Duration::from_secs(70)).await;
@@ -209,11 +310,19 @@ async fn reads_and_watches_continue_while_the_database_is_down() {
         for report in [
             cluster.http(2, "/readyz").await,
             cluster.status(2).await.unwrap().errors.join(", "),
-            introspection.diagnostics(DiagnosticsRequest {}).await.unwrap().into_inner().write_error,
+            introspection
+                .diagnostics(DiagnosticsRequest {})
+                .await
+                .unwrap()
+                .into_inner()
+                .write_error,
         ] {
             assert!(report.contains(&outage.to_string()), "{report}");
         }
-        assert_eq!(cluster.scrape(2, "stentor_journal_failing").await, Some(1.0));
+        assert_eq!(
+            cluster.scrape(2, "stentor_journal_failing").await,
+            Some(1.0)
+        );
 
         database.set_outage(None);
         cluster.until_leader(&MEMBERS).await;
@@ -240,7 +349,9 @@ async fn all_caches_can_be_deleted() {
     cluster.restart(2).await;
     let mut watching = Watching::open(cluster.channel(2)).await;
     let id = watching.watch(from(2, everything())).await;
-    watching.until_revision(id, cluster.put(2, "k", "v").await.unwrap()).await;
+    watching
+        .until_revision(id, cluster.put(2, "k", "v").await.unwrap())
+        .await;
     assert_eq!(watching.revisions(id), Vec::from_iter(2..=last + 1));
 }
 
@@ -249,7 +360,11 @@ async fn a_damaged_cache_is_replaced() {
     let (mut cluster, _) = start(&[]).await;
     let revision = cluster.put(1, "k", "v").await.unwrap();
     cluster.corrupt(1, revision);
-    cluster.member(1).node.integrity.report(stentor_node::Damage::StoreMissing);
+    cluster
+        .member(1)
+        .node
+        .integrity
+        .report(stentor_node::Damage::StoreMissing);
     cluster.stop_when_damaged(1).await;
     cluster.restart(1).await;
     assert_eq!(cluster.get(1, "k").await.unwrap().unwrap(), "v");
@@ -263,7 +378,9 @@ async fn a_loss_stops_all_members_until_it_is_accepted() {
     let lost = cluster.put(1, "k", "lost").await.unwrap();
     database.fail_over();
     for member in MEMBERS {
-        let halt = timeout(TIMEOUT, cluster.member(member).node.writes.failed()).await.unwrap();
+        let halt = timeout(TIMEOUT, cluster.member(member).node.writes.failed())
+            .await
+            .unwrap();
         assert!(matches!(halt, Halt::Journal(_)), "{halt}");
         cluster.stop(member).await;
     }
@@ -278,7 +395,10 @@ async fn a_loss_stops_all_members_until_it_is_accepted() {
 #[tokio::test(start_paused = true)]
 async fn a_failover_that_drops_only_bookkeeping_is_no_loss() {
     let (mut cluster, database) = start(&[]).await;
-    leases(&cluster, 1).lease_grant(LeaseGrantRequest { id: 7, ttl: 600 }).await.unwrap();
+    leases(&cluster, 1)
+        .lease_grant(LeaseGrantRequest { id: 7, ttl: 600 })
+        .await
+        .unwrap();
     let revision = cluster.put(1, "k", "kept").await.unwrap();
     set_up(cluster.channel(1)).await;
     database.set_replication(Replication::Lagging);
@@ -289,28 +409,51 @@ async fn a_failover_that_drops_only_bookkeeping_is_no_loss() {
     sleep(Duration::from_secs(2)).await;
     database.fail_over();
     for member in [1, 2] {
-        let halt = timeout(TIMEOUT, cluster.member(member).node.writes.failed()).await.unwrap();
-        assert!(matches!(halt, Halt::Journal(JournalError::Replaced(_))), "{halt}");
+        let halt = timeout(TIMEOUT, cluster.member(member).node.writes.failed())
+            .await
+            .unwrap();
+        assert!(
+            matches!(halt, Halt::Journal(JournalError::Replaced(_))),
+            "{halt}"
+        );
         cluster.stop(member).await;
     }
     for member in MEMBERS {
         cluster.restart(member).await;
     }
-    let mut kv = KvClient::with_interceptor(cluster.channel(3), log_in(cluster.channel(3), "root").await);
-    assert_eq!(kv.put(put("k", "next")).await.unwrap().into_inner().header.unwrap().revision, revision + 1);
+    let mut kv =
+        KvClient::with_interceptor(cluster.channel(3), log_in(cluster.channel(3), "root").await);
+    assert_eq!(
+        kv.put(put("k", "next"))
+            .await
+            .unwrap()
+            .into_inner()
+            .header
+            .unwrap()
+            .revision,
+        revision + 1
+    );
 }
 
 #[tokio::test(start_paused = true)]
 async fn a_dropped_renewal_of_a_checkpointed_lease_is_a_loss() {
     let (cluster, database) = start(&[]).await;
-    leases(&cluster, 1).lease_grant(LeaseGrantRequest { id: 7, ttl: 600 }).await.unwrap();
+    leases(&cluster, 1)
+        .lease_grant(LeaseGrantRequest { id: 7, ttl: 600 })
+        .await
+        .unwrap();
     sleep(Duration::from_secs(70)).await;
     database.set_replication(Replication::Lagging);
     assert_eq!(keep_alive(&cluster, 1, 7).await, 600);
     let leader = cluster.until_leader(&MEMBERS).await;
     database.fail_over();
-    let halt = timeout(TIMEOUT, cluster.member(leader).node.writes.failed()).await.unwrap();
-    assert!(matches!(halt, Halt::Journal(JournalError::Lost(_))), "{halt}");
+    let halt = timeout(TIMEOUT, cluster.member(leader).node.writes.failed())
+        .await
+        .unwrap();
+    assert!(
+        matches!(halt, Halt::Journal(JournalError::Lost(_))),
+        "{halt}"
+    );
 }
 
 #[tokio::test(start_paused = true)]
@@ -320,7 +463,15 @@ async fn a_loss_is_found_after_its_rows_were_trimmed() {
     let mut cluster = TestCluster::start_on_journal(&database, 1, &["--snapshot-count=10"]).await;
     let mut config = Config::from_flags(&[]).unwrap();
     config.use_database(database.connect());
-    let start = |seed| Member::start(&disks, &config, Setup::new(&[]).with_seed(seed).environment(), None, &|it| it);
+    let start = |seed| {
+        Member::start(
+            &disks,
+            &config,
+            Setup::new(&[]).with_seed(seed).environment(),
+            None,
+            &|it| it,
+        )
+    };
     let observer = start(101).await.unwrap();
     observer.node.leadership.caught_up().await.unwrap();
     database.set_replication(Replication::Lagging);
@@ -334,12 +485,23 @@ async fn a_loss_is_found_after_its_rows_were_trimmed() {
     database.fail_over();
     cluster.set_disks(1, Disks::new());
     cluster.restart(1).await;
-    while database.with_tables(|tables| tables.rows.keys().next().is_some_and(|first| *first <= position + 1)) {
-        assert!(cluster.put(1, "k", &"v".repeat(1_000)).await.unwrap() < 1_000, "the journal is never trimmed");
+    while database.with_tables(|tables| {
+        tables
+            .rows
+            .keys()
+            .next()
+            .is_some_and(|first| *first <= position + 1)
+    }) {
+        assert!(
+            cluster.put(1, "k", &"v".repeat(1_000)).await.unwrap() < 1_000,
+            "the journal is never trimmed"
+        );
         sleep(Duration::from_millis(200)).await;
     }
     let observer = start(102).await.unwrap();
-    let halt = timeout(TIMEOUT, observer.node.writes.failed()).await.unwrap();
+    let halt = timeout(TIMEOUT, observer.node.writes.failed())
+        .await
+        .unwrap();
     assert!(matches!(halt, Halt::Journal(_)), "{halt}");
     assert!(database.with_tables(|tables| tables.head.as_ref().is_some_and(|head| head.is_lost)));
 }
@@ -351,16 +513,27 @@ async fn members_of_a_restored_cluster_can_start_together() {
     let saved = old.put("k", "saved").await;
     let database = Service::new();
     let environment = |seed| Setup::new(&[]).with_seed(seed).environment();
-    stentor_node::journal::restore(old.node.store(), &*database.connect(), &environment(100)).await.unwrap();
+    stentor_node::journal::restore(old.node.store(), &*database.connect(), &environment(100))
+        .await
+        .unwrap();
     let start = async |seed| {
         let connection = database.connect();
         // Otherwise the first member would be ready before the second has begun.
         let delay = Duration::from_millis(10);
-        connection.set_fates(move || Fate { there: delay, back: delay, mishap: None });
+        connection.set_fates(move || Fate {
+            there: delay,
+            back: delay,
+            mishap: None,
+        });
         let mut config = Config::from_flags(&[]).unwrap();
         config.use_database(connection);
-        let member = Member::start(&Disks::new(), &config, environment(seed), None, &|it| it).await.unwrap();
-        timeout(TIMEOUT, member.node.leadership.caught_up()).await.unwrap().unwrap();
+        let member = Member::start(&Disks::new(), &config, environment(seed), None, &|it| it)
+            .await
+            .unwrap();
+        timeout(TIMEOUT, member.node.leadership.caught_up())
+            .await
+            .unwrap()
+            .unwrap();
         member
     };
     for member in futures::future::join_all([101, 102].map(start)).await {
@@ -379,7 +552,14 @@ async fn members_leave_an_emptied_database_alone_until_it_is_restored() {
         let mut config = Config::from_flags(flags).unwrap();
         config.use_database(database.connect());
         let environment = Setup::new(&[]).with_seed(101).environment();
-        assert!(timeout(TIMEOUT, Member::start(&Disks::new(), &config, environment, None, &|it| it)).await.is_err());
+        assert!(
+            timeout(
+                TIMEOUT,
+                Member::start(&Disks::new(), &config, environment, None, &|it| it)
+            )
+            .await
+            .is_err()
+        );
     }
     assert!(database.with_tables(|tables| tables.head.is_none() && tables.heartbeats.is_empty()));
     assert!(cluster.http(2, "/readyz").await.contains("has no journal"));
@@ -427,7 +607,10 @@ async fn a_loss_is_accepted_for_all_whichever_member_is_forced() {
 #[tokio::test(start_paused = true)]
 async fn renewals_add_no_rows_that_a_failover_could_lose() {
     let (cluster, database) = start(&[]).await;
-    leases(&cluster, 1).lease_grant(LeaseGrantRequest { id: 7, ttl: 60 }).await.unwrap();
+    leases(&cluster, 1)
+        .lease_grant(LeaseGrantRequest { id: 7, ttl: 60 })
+        .await
+        .unwrap();
     for member in [1, 2, 3, 1] {
         database.set_replication(Replication::Lagging);
         let before = database.backup().head;
@@ -441,14 +624,20 @@ async fn renewals_add_no_rows_that_a_failover_could_lose() {
 #[tokio::test(start_paused = true)]
 async fn a_lost_message_is_repeated_soon() {
     let (cluster, database) = start(&[]).await;
-    leases(&cluster, 1).lease_grant(LeaseGrantRequest { id: 7, ttl: 2 }).await.unwrap();
+    leases(&cluster, 1)
+        .lease_grant(LeaseGrantRequest { id: 7, ttl: 2 })
+        .await
+        .unwrap();
     let follower = cluster.others(cluster.until_leader(&MEMBERS).await)[0];
     database.set_outage(Some(ErrorKind::Unreachable));
     let recover = async {
         sleep(Duration::from_millis(50)).await;
         database.set_outage(None);
     };
-    assert_eq!(tokio::join!(keep_alive(&cluster, follower, 7), recover).0, 2);
+    assert_eq!(
+        tokio::join!(keep_alive(&cluster, follower, 7), recover).0,
+        2
+    );
 }
 
 #[tokio::test(start_paused = true)]
@@ -460,18 +649,34 @@ async fn a_watch_that_requires_a_leader_waits_a_minute_for_the_database_in_silen
     for _ in 0..2 {
         database.set_outage(Some(ErrorKind::Unreachable));
         sleep(Duration::from_secs(2)).await;
-        refused(cluster.kv(2).range(with_leader(get("k"))).await, EtcdError::NoLeader);
+        refused(
+            cluster.kv(2).range(with_leader(get("k"))).await,
+            EtcdError::NoLeader,
+        );
         assert!(Watching::open_with(cluster.channel(2), ask).await.is_err());
         watching.progress();
-        assert!(timeout(Duration::from_secs(50), watching.next()).await.is_err());
+        assert!(
+            timeout(Duration::from_secs(50), watching.next())
+                .await
+                .is_err()
+        );
         database.set_outage(None);
         assert_eq!(watching.response().await.watch_id, -1);
-        watching.until_revision(id, cluster.put(1, "k", "v").await.unwrap()).await;
+        watching
+            .until_revision(id, cluster.put(1, "k", "v").await.unwrap())
+            .await;
     }
     database.set_outage(Some(ErrorKind::Unreachable));
     let begun = Instant::now();
-    assert!(timeout(Duration::from_secs(50), watching.next()).await.is_err());
-    assert_eq!(watching.next().await.unwrap_err().message(), EtcdError::NoLeader.text());
+    assert!(
+        timeout(Duration::from_secs(50), watching.next())
+            .await
+            .is_err()
+    );
+    assert_eq!(
+        watching.next().await.unwrap_err().message(),
+        EtcdError::NoLeader.text()
+    );
     assert!((60..63).contains(&begun.elapsed().as_secs()));
 }
 
@@ -479,9 +684,20 @@ async fn a_watch_that_requires_a_leader_waits_a_minute_for_the_database_in_silen
 async fn our_client_leaves_a_member_without_a_database_within_seconds_and_resumes() {
     let (cluster, database) = start(&[]).await;
     let port = cluster.port(1);
-    let client = Client::builder(["member:1"]).connector(move |_| ready(port.connect())).build().unwrap();
-    let mut watch = client.watch(KeyRange::key("k")).await.unwrap().into_events();
-    let streams = async || cluster.scrape(1, "etcd_debugging_mvcc_watch_stream_total").await;
+    let client = Client::builder(["member:1"])
+        .connector(move |_| ready(port.connect()))
+        .build()
+        .unwrap();
+    let mut watch = client
+        .watch(KeyRange::key("k"))
+        .await
+        .unwrap()
+        .into_events();
+    let streams = async || {
+        cluster
+            .scrape(1, "etcd_debugging_mvcc_watch_stream_total")
+            .await
+    };
     assert_eq!(streams().await, Some(1.0));
     database.set_outage(Some(ErrorKind::Unreachable));
     sleep(Duration::from_secs(6)).await;
@@ -499,15 +715,33 @@ async fn a_start_waits_for_the_database_unless_that_refuses_it() {
     let disks = Disks::new();
     let mut config = Config::from_flags(&[]).unwrap();
     config.use_database(database.connect());
-    let start = |seed| Member::start(&disks, &config, Setup::new(&[]).with_seed(seed).environment(), None, &|it| it);
+    let start = |seed| {
+        Member::start(
+            &disks,
+            &config,
+            Setup::new(&[]).with_seed(seed).environment(),
+            None,
+            &|it| it,
+        )
+    };
 
     database.set_outage(Some(ErrorKind::Refused));
-    assert_eq!(start(1).await.err().unwrap().kind(), stentor_server::ErrorKind::Settings);
+    assert_eq!(
+        start(1).await.err().unwrap().kind(),
+        stentor_server::ErrorKind::Settings
+    );
     database.set_outage(Some(ErrorKind::Unreachable));
     let mut starting = start(2);
     assert!(timeout(TIMEOUT, &mut starting).await.is_err());
     database.set_outage(None);
-    starting.await.unwrap().node.leadership.caught_up().await.unwrap();
+    starting
+        .await
+        .unwrap()
+        .node
+        .leadership
+        .caught_up()
+        .await
+        .unwrap();
 }
 
 #[tokio::test(start_paused = true)]

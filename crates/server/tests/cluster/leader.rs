@@ -21,7 +21,9 @@ pub(super) fn with_leader<T>(message: T) -> Request<T> {
 
 /// Makes a request require a member with a leader.
 pub(super) fn ask<T>(request: &mut Request<T>) {
-    request.metadata_mut().insert("hasleader", "true".parse().unwrap());
+    request
+        .metadata_mut()
+        .insert("hasleader", "true".parse().unwrap());
 }
 
 #[tokio::test(start_paused = true)]
@@ -31,12 +33,30 @@ async fn leadership_moves_on_request() {
     let next = leader % 3 + 1;
     let move_to = |target_id| MoveLeaderRequest { target_id };
     let maintenance = |number| MaintenanceClient::new(cluster.channel(number));
-    refused(maintenance(next).move_leader(move_to(cluster.id(next))).await, EtcdError::NotLeader);
-    refused(maintenance(leader).move_leader(move_to(7)).await, EtcdError::BadLeaderTransferee);
-    maintenance(leader).move_leader(move_to(cluster.id(leader))).await.unwrap();
-    maintenance(leader).move_leader(move_to(cluster.id(next))).await.unwrap();
+    refused(
+        maintenance(next)
+            .move_leader(move_to(cluster.id(next)))
+            .await,
+        EtcdError::NotLeader,
+    );
+    refused(
+        maintenance(leader).move_leader(move_to(7)).await,
+        EtcdError::BadLeaderTransferee,
+    );
+    maintenance(leader)
+        .move_leader(move_to(cluster.id(leader)))
+        .await
+        .unwrap();
+    maintenance(leader)
+        .move_leader(move_to(cluster.id(next)))
+        .await
+        .unwrap();
     assert_eq!(cluster.until_leader(&[1, 2, 3]).await, next);
-    let status = maintenance(leader).status(StatusRequest {}).await.unwrap().into_inner();
+    let status = maintenance(leader)
+        .status(StatusRequest {})
+        .await
+        .unwrap()
+        .into_inner();
     assert_eq!((status.leader, status.errors.len()), (cluster.id(next), 0));
     cluster.put(leader, "k", "v").await.unwrap();
 }
@@ -52,7 +72,11 @@ async fn a_stopping_leader_hands_over() {
     cluster.until_leader(&others).await;
     cluster.put(others[0], "k", "v").await.unwrap();
     // No election timeout was necessary.
-    assert!(before.elapsed() < std::time::Duration::from_millis(271), "{:?}", before.elapsed());
+    assert!(
+        before.elapsed() < std::time::Duration::from_millis(271),
+        "{:?}",
+        before.elapsed()
+    );
     assert_eq!(cluster.member(others[0]).node.leadership.term(), term + 1);
 }
 
@@ -62,15 +86,26 @@ async fn clients_that_require_a_leader_receive_an_error_without_one() {
     let leader = cluster.until_leader(&[1, 2, 3]).await;
     let alone = leader % 3 + 1;
     let others = cluster.others(alone);
-    let mut asks = Watching::open_with(cluster.channel(alone), ask).await.unwrap();
+    let mut asks = Watching::open_with(cluster.channel(alone), ask)
+        .await
+        .unwrap();
     let mut stays = Watching::open(cluster.channel(alone)).await;
     let asking = asks.watch(client::range("k", "l")).await;
     let staying = stays.watch(client::range("k", "l")).await;
 
     // A planned leadership transfer doesn't count as a loss of the leader.
     let mut maintenance = MaintenanceClient::new(cluster.channel(leader));
-    let next = others.iter().copied().find(|number| *number != leader).unwrap();
-    maintenance.move_leader(MoveLeaderRequest { target_id: cluster.id(next) }).await.unwrap();
+    let next = others
+        .iter()
+        .copied()
+        .find(|number| *number != leader)
+        .unwrap();
+    maintenance
+        .move_leader(MoveLeaderRequest {
+            target_id: cluster.id(next),
+        })
+        .await
+        .unwrap();
     cluster.until_leader(&[1, 2, 3]).await;
     cluster.put(next, "k", "v").await.unwrap();
     asks.until_revision(asking, 2).await;
@@ -79,12 +114,25 @@ async fn clients_that_require_a_leader_receive_an_error_without_one() {
     cluster.network.set_reachable(alone, &others, false);
     let begun = tokio::time::Instant::now();
     let end = asks.next().await.unwrap_err();
-    assert_eq!((end.code(), end.message()), (tonic::Code::Unavailable, EtcdError::NoLeader.text()));
+    assert_eq!(
+        (end.code(), end.message()),
+        (tonic::Code::Unavailable, EtcdError::NoLeader.text())
+    );
     let took = begun.elapsed();
-    assert!(took >= 3 * std::time::Duration::from_millis(271) && took < std::time::Duration::from_secs(3), "{took:?}");
-    refused(cluster.kv(alone).put(with_leader(put("k", "v"))).await, EtcdError::NoLeader);
+    assert!(
+        took >= 3 * std::time::Duration::from_millis(271)
+            && took < std::time::Duration::from_secs(3),
+        "{took:?}"
+    );
+    refused(
+        cluster.kv(alone).put(with_leader(put("k", "v"))).await,
+        EtcdError::NoLeader,
+    );
     let status = status(cluster.channel(alone)).await;
-    assert_eq!((status.leader, &status.errors[..]), (0, &[EtcdError::NoLeader.text().to_owned()][..]));
+    assert_eq!(
+        (status.leader, &status.errors[..]),
+        (0, &[EtcdError::NoLeader.text().to_owned()][..])
+    );
 
     // Clients without this requirement continue when there is a leader again.
     cluster.put(next, "k2", "v").await.unwrap();
@@ -98,7 +146,9 @@ async fn a_leader_whose_disk_fails_is_replaced() {
         let cluster = TestCluster::start(3, &[]).await;
         let leader = cluster.until_leader(&[1, 2, 3]).await;
         let others = cluster.others(leader);
-        let mut asks = Watching::open_with(cluster.channel(leader), ask).await.unwrap();
+        let mut asks = Watching::open_with(cluster.channel(leader), ask)
+            .await
+            .unwrap();
         let mut stays = Watching::open(cluster.channel(leader)).await;
         asks.watch(client::range("k", "l")).await;
         stays.watch(client::range("k", "l")).await;
@@ -108,7 +158,10 @@ async fn a_leader_whose_disk_fails_is_replaced() {
         if fails_store {
             cluster.disks(leader).engine().fail_next_write(Fault::Io);
         } else {
-            cluster.disks(leader).log.fail_sync(0, std::io::ErrorKind::Other);
+            cluster
+                .disks(leader)
+                .log
+                .fail_sync(0, std::io::ErrorKind::Other);
         }
         let lost = cluster.put(leader, "k", "w").await.unwrap_err();
         assert_eq!(lost.code(), tonic::Code::Internal, "{lost:?}");
@@ -117,11 +170,25 @@ async fn a_leader_whose_disk_fails_is_replaced() {
         until(|| cluster.member(leader).node.leadership.leader().is_none()).await;
         // No more events will arrive here, so clients must not keep waiting.
         for mut watching in [asks, stays] {
-            assert_eq!(watching.next().await.unwrap_err().message(), EtcdError::NoLeader.text());
+            assert_eq!(
+                watching.next().await.unwrap_err().message(),
+                EtcdError::NoLeader.text()
+            );
         }
-        refused(cluster.kv(leader).put(with_leader(put("k", "v"))).await, EtcdError::NoLeader);
+        refused(
+            cluster.kv(leader).put(with_leader(put("k", "v"))).await,
+            EtcdError::NoLeader,
+        );
         refused(cluster.kv(leader).range(get("k")).await, EtcdError::Stopped);
-        assert!(cluster.metrics(leader).node.server.read_indexes_failed.get() > 0);
+        assert!(
+            cluster
+                .metrics(leader)
+                .node
+                .server
+                .read_indexes_failed
+                .get()
+                > 0
+        );
     }
 }
 
@@ -141,11 +208,17 @@ async fn a_leader_without_disk_space_hands_over_and_comes_back() {
         let mut kv = cluster.kv(leader);
         let waiting = tokio::spawn(async move { kv.put(put("k2", "v")).await });
         until(|| {
-            others.iter().any(|number| cluster.member(*number).node.leadership.leader() == Some(cluster.id(*number)))
+            others.iter().any(|number| {
+                cluster.member(*number).node.leadership.leader() == Some(cluster.id(*number))
+            })
         })
         .await;
         // No election timeout was necessary.
-        assert!(begun.elapsed() < Duration::from_millis(271), "{:?}", begun.elapsed());
+        assert!(
+            begun.elapsed() < Duration::from_millis(271),
+            "{:?}",
+            begun.elapsed()
+        );
         cluster.until_leader(&others).await;
         cluster.put(others[0], "k3", "v").await.unwrap();
         assert_eq!(
@@ -154,13 +227,14 @@ async fn a_leader_without_disk_space_hands_over_and_comes_back() {
             "it was sent before it was written"
         );
         let new_leader = || {
-            others
-                .iter()
-                .copied()
-                .find(|number| cluster.member(*number).node.leadership.leader() == Some(cluster.id(*number)))
+            others.iter().copied().find(|number| {
+                cluster.member(*number).node.leadership.leader() == Some(cluster.id(*number))
+            })
         };
         let mut maintenance = MaintenanceClient::new(cluster.channel(new_leader().unwrap()));
-        let back = MoveLeaderRequest { target_id: cluster.id(leader) };
+        let back = MoveLeaderRequest {
+            target_id: cluster.id(leader),
+        };
         maintenance.move_leader(back).await.unwrap_err();
 
         set_full(false);
@@ -168,7 +242,10 @@ async fn a_leader_without_disk_space_hands_over_and_comes_back() {
         cluster.until_caught_up(leader, others[0]).await;
         cluster.until_leader(&[1, 2, 3]).await;
         cluster.put(leader, "k4", "v").await.unwrap();
-        assert_eq!(cluster.get(leader, "k3").await.unwrap().as_deref(), Some("v"));
+        assert_eq!(
+            cluster.get(leader, "k3").await.unwrap().as_deref(),
+            Some("v")
+        );
         // It may lead again, so the members can run out of space one after the other.
         let mut maintenance = MaintenanceClient::new(cluster.channel(new_leader().unwrap()));
         maintenance.move_leader(back).await.unwrap();

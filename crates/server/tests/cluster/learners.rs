@@ -18,14 +18,25 @@ use crate::watch::client::{self, Watching};
 
 /// Promotes a learner as soon as it has caught up.
 async fn promote(cluster: &TestCluster, learner: usize) {
-    let promote = MemberPromoteRequest { id: cluster.id(learner) };
+    let promote = MemberPromoteRequest {
+        id: cluster.id(learner),
+    };
     let due = Instant::now() + TIMEOUT;
     while let Err(not_yet) = cluster.membership(1).member_promote(promote).await {
         assert_eq!(not_yet.message(), EtcdError::LearnerNotReady.text());
         assert!(Instant::now() < due, "it does not catch up");
         sleep(Duration::from_millis(1)).await;
     }
-    until(|| cluster.member(learner).node.view().members().voters().any(|id| id == promote.id)).await;
+    until(|| {
+        cluster
+            .member(learner)
+            .node
+            .view()
+            .members()
+            .voters()
+            .any(|id| id == promote.id)
+    })
+    .await;
 }
 
 /// Writes until it is stopped. Returns the longest time between two responses, and their number.
@@ -54,7 +65,10 @@ async fn growing_by_learners_never_blocks_writes() {
     stop.cancel();
     let (longest, count) = writing.await.unwrap();
     // The heartbeat interval is 29 ms, and the election timeout is 271 ms.
-    assert!(longest < Duration::from_millis(60), "{longest:?} without a response");
+    assert!(
+        longest < Duration::from_millis(60),
+        "{longest:?} without a response"
+    );
     for number in [1, 2, 3] {
         assert_eq!(cluster.list(number, false).await.kvs.len(), count);
     }
@@ -82,23 +96,62 @@ async fn learners_serve_few_calls() {
     let learner = cluster.add_and_join(true).await.unwrap();
     cluster.until_caught_up(learner, 1).await;
     let unsupported = EtcdError::NotSupportedForLearner;
-    assert_eq!(unsupported.text(), "etcdserver: rpc not supported for learner");
+    assert_eq!(
+        unsupported.text(),
+        "etcdserver: rpc not supported for learner"
+    );
     refused(cluster.kv(learner).put(put("k", "w")).await, unsupported);
     refused(cluster.kv(learner).range(get("k")).await, unsupported);
-    refused(cluster.kv(learner).range_stream(RangeRequest { serializable: true, ..get("k") }).await, unsupported);
-    let list = MemberListRequest { linearizable: false };
-    refused(cluster.membership(learner).member_list(list).await, unsupported);
-    let watch = Watching::open_with(cluster.channel(learner), |_| ()).await.map(|_| ()).unwrap_err();
-    assert_eq!((watch.code() as i32, watch.message()), (unsupported.code() as i32, unsupported.text()));
+    refused(
+        cluster
+            .kv(learner)
+            .range_stream(RangeRequest {
+                serializable: true,
+                ..get("k")
+            })
+            .await,
+        unsupported,
+    );
+    let list = MemberListRequest {
+        linearizable: false,
+    };
+    refused(
+        cluster.membership(learner).member_list(list).await,
+        unsupported,
+    );
+    let watch = Watching::open_with(cluster.channel(learner), |_| ())
+        .await
+        .map(|_| ())
+        .unwrap_err();
+    assert_eq!(
+        (watch.code() as i32, watch.message()),
+        (unsupported.code() as i32, unsupported.text())
+    );
     assert_eq!(cluster.list(learner, true).await.kvs.len(), 1);
     // Operators find the learner through the other members, and can see its progress.
-    until(|| cluster.member(1).node.view().members().iter().all(|member| !member.client_urls.is_empty())).await;
+    until(|| {
+        cluster
+            .member(1)
+            .node
+            .view()
+            .members()
+            .iter()
+            .all(|member| !member.client_urls.is_empty())
+    })
+    .await;
     let status = status(cluster.channel(learner)).await;
-    assert!(status.is_learner && status.raft_applied_index >= 2, "{status:?}");
+    assert!(
+        status.is_learner && status.raft_applied_index >= 2,
+        "{status:?}"
+    );
     cluster.put(1, "k2", "v").await.unwrap();
     promote(&cluster, learner).await;
     assert_eq!(cluster.list(learner, false).await.kvs.len(), 2);
-    assert!(Watching::open_with(cluster.channel(learner), |_| ()).await.is_ok());
+    assert!(
+        Watching::open_with(cluster.channel(learner), |_| ())
+            .await
+            .is_ok()
+    );
 }
 
 #[tokio::test(start_paused = true)]
@@ -108,31 +161,71 @@ async fn learners_can_serve_watches_and_streamed_ranges() {
     let learner = cluster.add_and_join(true).await.unwrap();
     cluster.until_caught_up(learner, 1).await;
     let mut watching = Watching::open(cluster.channel(learner)).await;
-    let id = watching.watch(client::from(2, client::range("k", "l"))).await;
+    let id = watching
+        .watch(client::from(2, client::range("k", "l")))
+        .await;
     cluster.put(1, "k2", "v").await.unwrap();
     watching.until_revision(id, 3).await;
     assert_eq!(watching.revisions(id), [2, 3]);
-    let serializable = RangeRequest { serializable: true, ..prefixed("k") };
-    let mut stream = cluster.kv(learner).range_stream(serializable).await.unwrap().into_inner();
-    let first = stream.message().await.unwrap().unwrap().range_response.unwrap();
+    let serializable = RangeRequest {
+        serializable: true,
+        ..prefixed("k")
+    };
+    let mut stream = cluster
+        .kv(learner)
+        .range_stream(serializable)
+        .await
+        .unwrap()
+        .into_inner();
+    let first = stream
+        .message()
+        .await
+        .unwrap()
+        .unwrap()
+        .range_response
+        .unwrap();
     assert_eq!(first.kvs.len(), 2);
     // Calls that need the other members are still rejected.
-    refused(cluster.kv(learner).range_stream(prefixed("k")).await, EtcdError::NotSupportedForLearner);
-    refused(cluster.kv(learner).put(put("k", "v")).await, EtcdError::NotSupportedForLearner);
+    refused(
+        cluster.kv(learner).range_stream(prefixed("k")).await,
+        EtcdError::NotSupportedForLearner,
+    );
+    refused(
+        cluster.kv(learner).put(put("k", "v")).await,
+        EtcdError::NotSupportedForLearner,
+    );
 }
 
 #[tokio::test(start_paused = true)]
 async fn a_cluster_can_have_two_learners() {
     let mut cluster = TestCluster::start(1, &["--max-learners=2"]).await;
     cluster.put(1, "k1", "v").await.unwrap();
-    let learners = [cluster.add_and_join(true).await.unwrap(), cluster.add_and_join(true).await.unwrap()];
-    let third = MemberAddRequest { peer_ur_ls: vec!["http://m9:9".to_owned()], is_learner: true };
-    refused(cluster.membership(1).member_add(third).await, EtcdError::TooManyLearners);
+    let learners = [
+        cluster.add_and_join(true).await.unwrap(),
+        cluster.add_and_join(true).await.unwrap(),
+    ];
+    let third = MemberAddRequest {
+        peer_ur_ls: vec!["http://m9:9".to_owned()],
+        is_learner: true,
+    };
+    refused(
+        cluster.membership(1).member_add(third).await,
+        EtcdError::TooManyLearners,
+    );
     cluster.put(1, "k2", "v").await.unwrap();
     for learner in learners {
         cluster.until_caught_up(learner, 1).await;
         assert_eq!(cluster.list(learner, true).await.kvs.len(), 2);
-        assert_eq!(cluster.member(learner).node.view().members().learners().count(), 2);
+        assert_eq!(
+            cluster
+                .member(learner)
+                .node
+                .view()
+                .members()
+                .learners()
+                .count(),
+            2
+        );
     }
     // Neither of these members is needed for a majority.
     cluster.kill(2).await;
@@ -156,23 +249,47 @@ async fn updating_peer_urls_keeps_a_learner_a_learner() {
     let learner = cluster.add_and_join(true).await.unwrap();
     cluster.until_caught_up(learner, 1).await;
     let id = cluster.id(learner);
-    let update = MemberUpdateRequest { id, peer_ur_ls: vec![format!("http://other:{learner}")] };
-    let response = cluster.membership(1).member_update(update).await.unwrap().into_inner();
-    let updated = response.members.iter().find(|member| member.id == id).unwrap();
-    assert!(updated.is_learner && updated.peer_ur_ls[0].contains("other"), "{updated:?}");
+    let update = MemberUpdateRequest {
+        id,
+        peer_ur_ls: vec![format!("http://other:{learner}")],
+    };
+    let response = cluster
+        .membership(1)
+        .member_update(update)
+        .await
+        .unwrap()
+        .into_inner();
+    let updated = response
+        .members
+        .iter()
+        .find(|member| member.id == id)
+        .unwrap();
+    assert!(
+        updated.is_learner && updated.peer_ur_ls[0].contains("other"),
+        "{updated:?}"
+    );
     cluster.put(1, "k", "v").await.unwrap();
     for number in [1, learner] {
         cluster.until_caught_up(number, 1).await;
         let view = cluster.member(number).node.view();
         let members = view.members();
-        assert_eq!((members.voters().count(), members.learners().collect::<Vec<_>>()), (1, vec![id]));
+        assert_eq!(
+            (
+                members.voters().count(),
+                members.learners().collect::<Vec<_>>()
+            ),
+            (1, vec![id])
+        );
     }
     // The log also has a single voter, which decides without the learner.
     cluster.kill(learner).await;
     cluster.put(1, "k", "w").await.unwrap();
     cluster.restart(learner).await;
     cluster.until_caught_up(learner, 1).await;
-    refused(cluster.kv(learner).range(get("k")).await, EtcdError::NotSupportedForLearner);
+    refused(
+        cluster.kv(learner).range(get("k")).await,
+        EtcdError::NotSupportedForLearner,
+    );
 }
 
 /// etcd 21667: one member that is down kept a learner from being added.
@@ -190,6 +307,12 @@ async fn a_learner_is_added_while_one_of_three_is_down() {
     cluster.until_caught_up(learner, leader).await;
     assert_eq!(cluster.list(learner, true).await.kvs.len(), 1);
     // Adding a voter would change the majority, so it is refused.
-    let voter = MemberAddRequest { peer_ur_ls: vec!["http://m9:9".to_owned()], is_learner: false };
-    refused(cluster.membership(leader).member_add(voter).await, EtcdError::Unhealthy);
+    let voter = MemberAddRequest {
+        peer_ur_ls: vec!["http://m9:9".to_owned()],
+        is_learner: false,
+    };
+    refused(
+        cluster.membership(leader).member_add(voter).await,
+        EtcdError::Unhealthy,
+    );
 }

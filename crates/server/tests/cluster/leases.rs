@@ -8,7 +8,9 @@ use stentor_harness::in_process::TestCluster;
 use stentor_harness::network::Mode;
 use stentor_mvcc::LeaseId;
 use stentor_proto::etcdserverpb::lease_client::LeaseClient;
-use stentor_proto::etcdserverpb::{LeaseGrantRequest, LeaseKeepAliveRequest, LeaseTimeToLiveRequest, PutRequest};
+use stentor_proto::etcdserverpb::{
+    LeaseGrantRequest, LeaseKeepAliveRequest, LeaseTimeToLiveRequest, PutRequest,
+};
 use tokio::time::{Instant, sleep, timeout};
 use tonic::transport::Channel;
 
@@ -22,18 +24,37 @@ pub(super) fn leases(cluster: &TestCluster, number: usize) -> LeaseClient<Channe
 
 pub(super) async fn keep_alive(cluster: &TestCluster, number: usize, id: i64) -> i64 {
     let requests = tokio_stream::once(LeaseKeepAliveRequest { id });
-    let mut responses = leases(cluster, number).lease_keep_alive(requests).await.unwrap().into_inner();
+    let mut responses = leases(cluster, number)
+        .lease_keep_alive(requests)
+        .await
+        .unwrap()
+        .into_inner();
     responses.message().await.unwrap().unwrap().ttl
 }
 
 async fn time_to_live(cluster: &TestCluster, number: usize, id: i64) -> i64 {
     let request = LeaseTimeToLiveRequest { id, keys: false };
-    leases(cluster, number).lease_time_to_live(request).await.unwrap().into_inner().ttl
+    leases(cluster, number)
+        .lease_time_to_live(request)
+        .await
+        .unwrap()
+        .into_inner()
+        .ttl
 }
 
 async fn with_key(cluster: &TestCluster, number: usize, id: i64) {
-    leases(cluster, number).lease_grant(LeaseGrantRequest { id, ttl: TTL }).await.unwrap();
-    cluster.kv(number).put(PutRequest { lease: id, ..put("k", "v") }).await.unwrap();
+    leases(cluster, number)
+        .lease_grant(LeaseGrantRequest { id, ttl: TTL })
+        .await
+        .unwrap();
+    cluster
+        .kv(number)
+        .put(PutRequest {
+            lease: id,
+            ..put("k", "v")
+        })
+        .await
+        .unwrap();
 }
 
 #[tokio::test(start_paused = true)]
@@ -41,19 +62,37 @@ async fn any_member_renews_a_lease() {
     let cluster = TestCluster::start(3, &[]).await;
     for number in [1, 2, 3] {
         let id = number as i64;
-        leases(&cluster, number).lease_grant(LeaseGrantRequest { id, ttl: TTL }).await.unwrap();
+        leases(&cluster, number)
+            .lease_grant(LeaseGrantRequest { id, ttl: TTL })
+            .await
+            .unwrap();
         for by in [1, 2, 3] {
             assert_eq!(keep_alive(&cluster, by, id).await, TTL);
             assert_eq!(time_to_live(&cluster, by, id).await, TTL);
         }
-        assert_eq!((keep_alive(&cluster, number, 99).await, time_to_live(&cluster, number, 99).await), (0, -1));
+        assert_eq!(
+            (
+                keep_alive(&cluster, number, 99).await,
+                time_to_live(&cluster, number, 99).await
+            ),
+            (0, -1)
+        );
     }
 }
 
 /// Grants every 100th lease up to 50,000, with a TTL that tells its id. The others cost a stream as many round trips.
 pub(crate) async fn grant_many(client: LeaseClient<Channel>) {
     let grant = async |n: i64| {
-        drop(client.clone().lease_grant(LeaseGrantRequest { id: n * 100, ttl: 1_000 + n }).await.unwrap())
+        drop(
+            client
+                .clone()
+                .lease_grant(LeaseGrantRequest {
+                    id: n * 100,
+                    ttl: 1_000 + n,
+                })
+                .await
+                .unwrap(),
+        )
     };
     stream::iter(1..=500).for_each_concurrent(None, grant).await;
 }
@@ -62,11 +101,21 @@ pub(crate) async fn grant_many(client: LeaseClient<Channel>) {
 pub(crate) async fn renew_many(mut client: LeaseClient<Channel>) {
     let begun = Instant::now();
     let requests = stream::iter(1..=50_000).map(|id| LeaseKeepAliveRequest { id });
-    let mut responses = client.lease_keep_alive(requests).await.unwrap().into_inner();
+    let mut responses = client
+        .lease_keep_alive(requests)
+        .await
+        .unwrap()
+        .into_inner();
     for id in 1..=50_000 {
         let response = responses.message().await.unwrap().unwrap();
-        assert_eq!((response.id, response.ttl), (id, if id % 100 == 0 { 1_000 + id / 100 } else { 0 }));
-        assert!(begun.elapsed() < Duration::from_secs(10) / 3, "only {id} were renewed in time");
+        assert_eq!(
+            (response.id, response.ttl),
+            (id, if id % 100 == 0 { 1_000 + id / 100 } else { 0 })
+        );
+        assert!(
+            begun.elapsed() < Duration::from_secs(10) / 3,
+            "only {id} were renewed in time"
+        );
     }
 }
 
@@ -76,11 +125,16 @@ async fn renewals_share_their_round_trips_and_the_reset_of_their_checkpoints() {
     grant_many(leases(&cluster, 1)).await;
     let checkpoints = || {
         let view = cluster.member(1).node.view();
-        view.leases().iter().filter(|(_, lease)| lease.remaining_seconds.is_some()).count()
+        view.leases()
+            .iter()
+            .filter(|(_, lease)| lease.remaining_seconds.is_some())
+            .count()
     };
     sleep(Duration::from_secs(70)).await;
     assert_eq!(checkpoints(), 500);
-    cluster.network.set_all(&[1, 2, 3], Mode::Slow(Duration::from_millis(100)));
+    cluster
+        .network
+        .set_all(&[1, 2, 3], Mode::Slow(Duration::from_millis(100)));
     for number in [1, 2, 3] {
         renew_many(leases(&cluster, number)).await;
     }
@@ -96,8 +150,19 @@ async fn a_new_lease_is_found_through_a_lagging_member() {
     let deaf = leader % 3 + 1;
     let others = cluster.others(deaf);
     cluster.network.set_receives(deaf, &others, false);
-    leases(&cluster, leader).lease_grant(LeaseGrantRequest { id: 7, ttl: TTL }).await.unwrap();
-    assert!(cluster.member(deaf).node.view().leases().get(LeaseId::new(7).unwrap()).is_none());
+    leases(&cluster, leader)
+        .lease_grant(LeaseGrantRequest { id: 7, ttl: TTL })
+        .await
+        .unwrap();
+    assert!(
+        cluster
+            .member(deaf)
+            .node
+            .view()
+            .leases()
+            .get(LeaseId::new(7).unwrap())
+            .is_none()
+    );
     assert_eq!(keep_alive(&cluster, deaf, 7).await, TTL);
 }
 
@@ -124,7 +189,10 @@ async fn leases_keep_their_full_time_across_a_leader_change() {
 async fn a_new_leader_continues_with_the_remaining_lease_time() {
     let mut cluster = TestCluster::start(3, &[]).await;
     let leader = cluster.until_leader(&[1, 2, 3]).await;
-    leases(&cluster, leader).lease_grant(LeaseGrantRequest { id: 7, ttl: 60 }).await.unwrap();
+    leases(&cluster, leader)
+        .lease_grant(LeaseGrantRequest { id: 7, ttl: 60 })
+        .await
+        .unwrap();
     sleep(Duration::from_secs(40)).await;
     cluster.kill(leader).await;
     let left = cluster.others(leader);
@@ -151,7 +219,11 @@ async fn a_former_leader_expires_no_leases() {
     cluster.until_leader(&[1, 2, 3]).await;
     cluster.put(old, "k2", "v").await.unwrap();
     cluster.until_caught_up(old, new).await;
-    assert_eq!(cluster.get(old, "k").await.unwrap().as_deref(), Some("v"), "the key must still exist");
+    assert_eq!(
+        cluster.get(old, "k").await.unwrap().as_deref(),
+        Some("v"),
+        "the key must still exist"
+    );
     // The lease is no longer renewed.
     until(|| cluster.member(new).node.view().keys() == 1).await;
 }
@@ -174,7 +246,10 @@ async fn a_leader_with_a_stalled_disk_expires_and_renews_no_leases() {
     let (new, early) = tokio::join!(cluster.until_leader(&others), early);
     assert_eq!(early, TTL);
     let renewal = timeout(Duration::from_millis(500), keep_alive(&cluster, old, 7)).await;
-    assert!(renewal.is_err(), "a member without a majority returned {renewal:?}");
+    assert!(
+        renewal.is_err(),
+        "a member without a majority returned {renewal:?}"
+    );
     while granted.elapsed() < Duration::from_secs(TTL as u64 + 2) {
         assert_eq!(keep_alive(&cluster, others[0], 7).await, TTL);
         sleep(Duration::from_millis(100)).await;
@@ -187,5 +262,13 @@ async fn a_leader_with_a_stalled_disk_expires_and_renews_no_leases() {
     cluster.until_caught_up(new, old).await;
     assert_eq!(cluster.get(old, "k").await.unwrap().as_deref(), Some("v"));
     assert!(time_to_live(&cluster, new, 7).await >= 0);
-    assert!(cluster.metrics(old).node.server.heartbeat_send_failures.get() > 0);
+    assert!(
+        cluster
+            .metrics(old)
+            .node
+            .server
+            .heartbeat_send_failures
+            .get()
+            > 0
+    );
 }

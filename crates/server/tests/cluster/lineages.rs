@@ -23,7 +23,10 @@ async fn lineage(cluster: &TestCluster, number: usize) -> u64 {
 /// Returns the newest and the compacted revision.
 fn revisions(cluster: &TestCluster, number: usize) -> (i64, Option<i64>) {
     let view = cluster.member(number).node.view();
-    (view.revision().get(), view.compacted().map(|compacted| compacted.get()))
+    (
+        view.revision().get(),
+        view.compacted().map(|compacted| compacted.get()),
+    )
 }
 
 #[tokio::test(start_paused = true)]
@@ -35,7 +38,10 @@ async fn all_members_have_the_same_lineage() {
     cluster.kill(2).await;
     cluster.restart(2).await;
     for number in 1..=4 {
-        assert_eq!((lineage(&cluster, number).await, revisions(&cluster, number)), (first, (1, None)));
+        assert_eq!(
+            (lineage(&cluster, number).await, revisions(&cluster, number)),
+            (first, (1, None))
+        );
     }
 }
 
@@ -45,18 +51,39 @@ async fn calls_and_open_streams_of_another_lineage_are_refused() {
     let own = lineage(&cluster, 1).await;
     let cluster_id = cluster.member(1).node.identity().cluster_id;
     let sender = |id| {
-        let lineage = Some(Lineage { id, ..Lineage::default() });
-        Some(Sender { cluster_id, member_id: cluster.id(2), to: cluster.id(1), lineage })
+        let lineage = Some(Lineage {
+            id,
+            ..Lineage::default()
+        });
+        Some(Sender {
+            cluster_id,
+            member_id: cluster.id(2),
+            to: cluster.id(1),
+            lineage,
+        })
     };
     let mut peer = PeerClient::new(cluster.peer_channel(9, 1));
     let call = peer
-        .call(PeerCall { sender: sender(own ^ 1), request: Some(peer_call::Request::Progress(Empty {})) })
+        .call(PeerCall {
+            sender: sender(own ^ 1),
+            request: Some(peer_call::Request::Progress(Empty {})),
+        })
         .await
         .unwrap_err();
-    let requests = [0, own ^ 1].map(|id| MessagesRequest { sender: sender(id), ..MessagesRequest::default() });
-    let mut opened = peer.messages(tokio_stream::iter(requests)).await.unwrap().into_inner();
+    let requests = [0, own ^ 1].map(|id| MessagesRequest {
+        sender: sender(id),
+        ..MessagesRequest::default()
+    });
+    let mut opened = peer
+        .messages(tokio_stream::iter(requests))
+        .await
+        .unwrap()
+        .into_inner();
     for status in [call, opened.message().await.unwrap_err()] {
-        assert!(status.code() == Code::FailedPrecondition && status.message().contains("lineage"), "{status}");
+        assert!(
+            status.code() == Code::FailedPrecondition && status.message().contains("lineage"),
+            "{status}"
+        );
     }
     // Anybody can claim another lineage, so that must not keep the member from serving.
     cluster.put(1, "k", "v").await.unwrap();
@@ -74,8 +101,19 @@ async fn the_members_that_a_forced_one_has_left_stop_serving() {
     let (revision, compacted) = revisions(&cluster, 1);
     assert!(revision >= START_BY_TIME && compacted == Some(revision));
     for number in [2, 3] {
-        until(|| !cluster.member(number).node.leadership.watch().has_current_lineage()).await;
-        let read = RangeRequest { serializable: true, ..get("k") };
+        until(|| {
+            !cluster
+                .member(number)
+                .node
+                .leadership
+                .watch()
+                .has_current_lineage()
+        })
+        .await;
+        let read = RangeRequest {
+            serializable: true,
+            ..get("k")
+        };
         refused(cluster.kv(number).range(read).await, EtcdError::NoLeader);
     }
     // The original members have lost nothing, and continue if the operator chooses them.
@@ -111,7 +149,10 @@ async fn an_unfinished_fork_is_completed_once() {
         cluster.kill(number).await;
     }
     let engine = cluster.disks(1).storage().unwrap().engine;
-    Store::open_shared(engine, Default::default()).unwrap().require_new_lineage().unwrap();
+    Store::open_shared(engine, Default::default())
+        .unwrap()
+        .require_new_lineage()
+        .unwrap();
     cluster.disks(1).close();
     cluster.restart(1).await;
     let new = lineage(&cluster, 1).await;
@@ -120,7 +161,13 @@ async fn an_unfinished_fork_is_completed_once() {
     cluster.add(true).await.unwrap();
     cluster.kill(1).await;
     cluster.restart(1).await;
-    assert_eq!((lineage(&cluster, 1).await, revisions(&cluster, 1)), (new, bumped));
+    assert_eq!(
+        (lineage(&cluster, 1).await, revisions(&cluster, 1)),
+        (new, bumped)
+    );
     assert_eq!(cluster.member(1).node.view().members().iter().count(), 2);
-    assert_eq!(cluster.get(1, "k").await.unwrap().as_deref(), Some("only in the log"));
+    assert_eq!(
+        cluster.get(1, "k").await.unwrap().as_deref(),
+        Some("only in the log")
+    );
 }

@@ -17,10 +17,23 @@ use crate::harness::refused;
 async fn members_are_reached_through_any_working_peer_url() {
     let cluster = TestCluster::start(3, &[]).await;
     let leader = cluster.until_leader(&[1, 2, 3]).await;
-    leases(&cluster, leader).lease_grant(LeaseGrantRequest { id: 7, ttl: 1_000 }).await.unwrap();
-    let peer_ur_ls = vec!["http://nowhere:9".to_owned(), format!("http://m{leader}:{leader}")];
-    let update = MemberUpdateRequest { id: cluster.id(leader), peer_ur_ls };
-    cluster.membership(leader).member_update(update).await.unwrap();
+    leases(&cluster, leader)
+        .lease_grant(LeaseGrantRequest { id: 7, ttl: 1_000 })
+        .await
+        .unwrap();
+    let peer_ur_ls = vec![
+        "http://nowhere:9".to_owned(),
+        format!("http://m{leader}:{leader}"),
+    ];
+    let update = MemberUpdateRequest {
+        id: cluster.id(leader),
+        peer_ur_ls,
+    };
+    cluster
+        .membership(leader)
+        .member_update(update)
+        .await
+        .unwrap();
     sleep(Duration::from_secs(5)).await;
     for number in [1, 2, 3] {
         assert_eq!(keep_alive(&cluster, number, 7).await, 1_000);
@@ -33,7 +46,10 @@ async fn members_are_reached_through_any_working_peer_url() {
 async fn links_between_members_are_long_lived() {
     const TTL: i64 = 1_000;
     let cluster = TestCluster::start(3, &[]).await;
-    leases(&cluster, 1).lease_grant(LeaseGrantRequest { id: 7, ttl: TTL }).await.unwrap();
+    leases(&cluster, 1)
+        .lease_grant(LeaseGrantRequest { id: 7, ttl: TTL })
+        .await
+        .unwrap();
     let call_each_other = async || {
         for number in [1, 2, 3] {
             assert_eq!(keep_alive(&cluster, number, 7).await, TTL);
@@ -60,17 +76,24 @@ async fn a_slow_link_stays_open_and_a_silent_one_does_not() {
     let link = cluster.network.link(leader, slow);
     let made = link.accepted();
     cluster.throttle(slow, 40_000);
-    cluster.put(leader, "k", &"v".repeat(500_000)).await.unwrap();
+    cluster
+        .put(leader, "k", &"v".repeat(500_000))
+        .await
+        .unwrap();
     cluster.until_caught_up(slow, leader).await;
     assert_eq!(link.accepted(), made);
     link.set(Mode::Held);
-    sleep(cluster.member(leader).node.local.settings.time_limit() + Duration::from_millis(1_500)).await;
+    sleep(cluster.member(leader).node.local.settings.time_limit() + Duration::from_millis(1_500))
+        .await;
     assert!(link.accepted() > made);
 }
 
 #[tokio::test(start_paused = true)]
 async fn a_blackout_within_the_election_timeout_breaks_no_link_and_fails_no_write() {
-    for (flag, seconds) in [("--election-timeout=5000", 3), ("--election-timeout=20000", 12)] {
+    for (flag, seconds) in [
+        ("--election-timeout=5000", 3),
+        ("--election-timeout=20000", 12),
+    ] {
         let cluster = TestCluster::start(3, &[flag]).await;
         let follower = cluster.until_leader(&[1, 2, 3]).await % 3 + 1;
         // Some connections are opened only when they are first needed.
@@ -81,7 +104,9 @@ async fn a_blackout_within_the_election_timeout_breaks_no_link_and_fails_no_writ
             sleep(Duration::from_secs(seconds)).await;
             cluster.network.heal();
         };
-        tokio::join!(cluster.put(follower, "k", "v"), blackout).0.unwrap();
+        tokio::join!(cluster.put(follower, "k", "v"), blackout)
+            .0
+            .unwrap();
         assert_eq!(cluster.network.accepted(), made, "{flag}");
     }
 }
@@ -93,6 +118,11 @@ async fn a_silent_member_does_not_count_as_running_while_its_link_is_open() {
     let others = cluster.others(leader);
     cluster.network.set_all(&[leader, others[0]], Mode::Held);
     sleep(Duration::from_millis(2_500)).await;
-    let removal = MemberRemoveRequest { id: cluster.id(others[1]) };
-    refused(cluster.membership(leader).member_remove(removal).await, EtcdError::Unhealthy);
+    let removal = MemberRemoveRequest {
+        id: cluster.id(others[1]),
+    };
+    refused(
+        cluster.membership(leader).member_remove(removal).await,
+        EtcdError::Unhealthy,
+    );
 }

@@ -23,20 +23,39 @@ fn lock(
     lease: i64,
 ) -> impl Future<Output = Result<Response<LockResponse>, Status>> + Send + use<> {
     let mut client = LockClient::new(cluster.channel(number));
-    async move { client.lock(LockRequest { name: "k".into(), lease }).await }
+    async move {
+        client
+            .lock(LockRequest {
+                name: "k".into(),
+                lease,
+            })
+            .await
+    }
 }
 
 /// Returns the keys of the queue that a member has.
 fn queue(cluster: &TestCluster, number: usize) -> Vec<String> {
-    let pairs = cluster.member(number).node.view().range(&crate::harness::prefixed("k/")).unwrap().kvs;
-    pairs.iter().map(|pair| String::from_utf8(pair.key.to_vec()).unwrap()).collect()
+    let pairs = cluster
+        .member(number)
+        .node
+        .view()
+        .range(&crate::harness::prefixed("k/"))
+        .unwrap()
+        .kvs;
+    pairs
+        .iter()
+        .map(|pair| String::from_utf8(pair.key.to_vec()).unwrap())
+        .collect()
 }
 
 async fn start() -> (TestCluster, usize) {
     let cluster = TestCluster::start(3, &[]).await;
     let leader = cluster.until_leader(&MEMBERS).await;
     for id in 1..=2 {
-        leases(&cluster, leader).lease_grant(LeaseGrantRequest { id, ttl: 3600 }).await.unwrap();
+        leases(&cluster, leader)
+            .lease_grant(LeaseGrantRequest { id, ttl: 3600 })
+            .await
+            .unwrap();
     }
     (cluster, leader)
 }
@@ -49,13 +68,19 @@ async fn callers_keep_waiting_while_there_is_no_leader() {
     let waiting = tokio::spawn(lock(&cluster, followers[0], 2));
     until(|| queue(&cluster, followers[0]).len() == 2).await;
     cluster.network.set_reachable(leader, &followers, false);
-    cluster.network.set_reachable(followers[0], &followers[1..], false);
+    cluster
+        .network
+        .set_reachable(followers[0], &followers[1..], false);
     sleep(Duration::from_secs(30)).await;
     cluster.network.set_reachable(leader, &followers, true);
-    cluster.network.set_reachable(followers[0], &followers[1..], true);
+    cluster
+        .network
+        .set_reachable(followers[0], &followers[1..], true);
     cluster.until_leader(&MEMBERS).await;
     assert!(!waiting.is_finished());
-    let unlocked = LockClient::new(cluster.channel(followers[1])).unlock(UnlockRequest { key: "k/1".into() }).await;
+    let unlocked = LockClient::new(cluster.channel(followers[1]))
+        .unlock(UnlockRequest { key: "k/1".into() })
+        .await;
     unlocked.unwrap();
     assert_eq!(waiting.await.unwrap().unwrap().into_inner().key, "k/2");
 }

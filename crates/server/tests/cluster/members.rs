@@ -7,8 +7,8 @@ use stentor_harness::in_process::TestCluster;
 use stentor_proto::EtcdError;
 use stentor_proto::etcdserverpb::maintenance_client::MaintenanceClient;
 use stentor_proto::etcdserverpb::{
-    MemberAddRequest, MemberListRequest, MemberPromoteRequest, MemberRemoveRequest, MemberUpdateRequest,
-    MoveLeaderRequest,
+    MemberAddRequest, MemberListRequest, MemberPromoteRequest, MemberRemoveRequest,
+    MemberUpdateRequest, MoveLeaderRequest,
 };
 use tokio::task::JoinSet;
 use tokio::time::{Duration, Instant};
@@ -26,14 +26,42 @@ async fn a_single_member_grows_to_three_under_load() {
         cluster.put(1, &format!("k-{number}"), "v").await.unwrap();
         cluster.until_caught_up(number, 1).await;
         // A member counts as started once it has published its name.
-        until(|| cluster.member(1).node.view().members().iter().all(|member| !member.name.is_empty())).await;
-        cluster.put(number, &format!("k-by-{number}"), "v").await.unwrap();
+        until(|| {
+            cluster
+                .member(1)
+                .node
+                .view()
+                .members()
+                .iter()
+                .all(|member| !member.name.is_empty())
+        })
+        .await;
+        cluster
+            .put(number, &format!("k-by-{number}"), "v")
+            .await
+            .unwrap();
     }
     assert_eq!(cluster.list(3, false).await.kvs.len(), 24);
-    let list = cluster.membership(2).member_list(MemberListRequest { linearizable: true }).await.unwrap().into_inner();
-    let mut names: Vec<_> = list.members.iter().map(|m| (&m.name[..], &m.client_ur_ls[0][..])).collect();
+    let list = cluster
+        .membership(2)
+        .member_list(MemberListRequest { linearizable: true })
+        .await
+        .unwrap()
+        .into_inner();
+    let mut names: Vec<_> = list
+        .members
+        .iter()
+        .map(|m| (&m.name[..], &m.client_ur_ls[0][..]))
+        .collect();
     names.sort_unstable();
-    assert_eq!(names, [("m1", "http://client1:1"), ("m2", "http://client2:1"), ("m3", "http://client3:1")]);
+    assert_eq!(
+        names,
+        [
+            ("m1", "http://client1:1"),
+            ("m2", "http://client2:1"),
+            ("m3", "http://client3:1")
+        ]
+    );
     // Any two members continue without the third.
     cluster.kill(1).await;
     cluster.until_leader(&[2, 3]).await;
@@ -48,13 +76,28 @@ async fn a_single_member_grows_to_three_under_load() {
 #[tokio::test(start_paused = true)]
 async fn a_member_that_lost_its_data_does_not_start_as_new() {
     let mut cluster = TestCluster::start(3, &[]).await;
-    until(|| cluster.member(1).node.view().members().iter().all(|member| !member.client_urls.is_empty())).await;
+    until(|| {
+        cluster
+            .member(1)
+            .node
+            .view()
+            .members()
+            .iter()
+            .all(|member| !member.client_urls.is_empty())
+    })
+    .await;
     cluster.kill(3).await;
     assert!(!cluster.may_start_as_new(3).await);
     cluster.kill(1).await;
-    assert!(!cluster.may_start_as_new(3).await, "one member that knows this one is sufficient");
+    assert!(
+        !cluster.may_start_as_new(3).await,
+        "one member that knows this one is sufficient"
+    );
     cluster.kill(2).await;
-    assert!(cluster.may_start_as_new(3).await, "a new cluster may start if no other member responds");
+    assert!(
+        cluster.may_start_as_new(3).await,
+        "a new cluster may start if no other member responds"
+    );
 }
 
 /// The member doesn't know the leader's address, and must respond to the leader to receive the entry that contains it.
@@ -68,7 +111,12 @@ async fn a_returning_member_catches_up_from_an_unknown_leader() {
     let joined = cluster.join(&[away]).await;
     cluster.until_caught_up(joined, leader).await;
     let mut maintenance = MaintenanceClient::new(cluster.channel(leader));
-    maintenance.move_leader(MoveLeaderRequest { target_id: cluster.id(joined) }).await.unwrap();
+    maintenance
+        .move_leader(MoveLeaderRequest {
+            target_id: cluster.id(joined),
+        })
+        .await
+        .unwrap();
     cluster.put(joined, "k", "v").await.unwrap();
     cluster.restart(away).await;
     cluster.until_caught_up(away, joined).await;
@@ -78,17 +126,53 @@ async fn a_returning_member_catches_up_from_an_unknown_leader() {
 #[tokio::test(start_paused = true)]
 async fn membership_changes_that_endanger_the_majority_are_refused() {
     let mut cluster = TestCluster::start(1, &[]).await;
-    let add = |url: &str, is_learner| MemberAddRequest { peer_ur_ls: vec![url.to_owned()], is_learner };
-    refused(cluster.membership(1).member_add(add("no url", false)).await, EtcdError::MemberBadURLs);
-    refused(cluster.membership(1).member_add(add("http://m1:1", false)).await, EtcdError::PeerURLExist);
+    let add = |url: &str, is_learner| MemberAddRequest {
+        peer_ur_ls: vec![url.to_owned()],
+        is_learner,
+    };
+    refused(
+        cluster.membership(1).member_add(add("no url", false)).await,
+        EtcdError::MemberBadURLs,
+    );
+    refused(
+        cluster
+            .membership(1)
+            .member_add(add("http://m1:1", false))
+            .await,
+        EtcdError::PeerURLExist,
+    );
     let remove = MemberRemoveRequest { id: cluster.id(1) };
-    refused(cluster.membership(1).member_remove(remove).await, EtcdError::MemberNotEnoughStarted);
-    refused(cluster.membership(1).member_remove(MemberRemoveRequest { id: 7 }).await, EtcdError::MemberNotFound);
-    refused(cluster.membership(1).member_promote(MemberPromoteRequest { id: 7 }).await, EtcdError::MemberNotFound);
+    refused(
+        cluster.membership(1).member_remove(remove).await,
+        EtcdError::MemberNotEnoughStarted,
+    );
+    refused(
+        cluster
+            .membership(1)
+            .member_remove(MemberRemoveRequest { id: 7 })
+            .await,
+        EtcdError::MemberNotFound,
+    );
+    refused(
+        cluster
+            .membership(1)
+            .member_promote(MemberPromoteRequest { id: 7 })
+            .await,
+        EtcdError::MemberNotFound,
+    );
     let promote = MemberPromoteRequest { id: cluster.id(1) };
-    refused(cluster.membership(1).member_promote(promote).await, EtcdError::MemberNotLearner);
+    refused(
+        cluster.membership(1).member_promote(promote).await,
+        EtcdError::MemberNotLearner,
+    );
     cluster.add_and_join(true).await.unwrap();
-    refused(cluster.membership(1).member_add(add("http://m9:9", true)).await, EtcdError::TooManyLearners);
+    refused(
+        cluster
+            .membership(1)
+            .member_add(add("http://m9:9", true))
+            .await,
+        EtcdError::TooManyLearners,
+    );
 }
 
 #[tokio::test(start_paused = true)]
@@ -99,34 +183,65 @@ async fn concurrent_membership_changes_all_succeed() {
     for n in 0..9 {
         let mut members = cluster.membership(n % 3 + 1);
         let url = format!("http://m9:{}", n + 10);
-        calls.spawn(
-            async move { members.member_add(MemberAddRequest { peer_ur_ls: vec![url], is_learner: true }).await },
-        );
+        calls.spawn(async move {
+            members
+                .member_add(MemberAddRequest {
+                    peer_ur_ls: vec![url],
+                    is_learner: true,
+                })
+                .await
+        });
     }
     for added in calls.join_all().await {
         added.unwrap();
     }
     // No change had to wait until another one timed out.
-    assert!(begun.elapsed() < Duration::from_secs(1), "{:?}", begun.elapsed());
-    assert_eq!(cluster.member(1).node.view().members().learners().count(), 9);
+    assert!(
+        begun.elapsed() < Duration::from_secs(1),
+        "{:?}",
+        begun.elapsed()
+    );
+    assert_eq!(
+        cluster.member(1).node.view().members().learners().count(),
+        9
+    );
 }
 
 /// Two of the changes are safe. All together would leave three running members of six voters.
 #[tokio::test(start_paused = true)]
 async fn concurrent_changes_that_endanger_the_majority_are_refused() {
     let cluster = TestCluster::start(3, &[]).await;
-    until(|| (1..=3).all(|n| cluster.member(n).node.view().members().iter().all(|m| !m.name.is_empty()))).await;
+    until(|| {
+        (1..=3).all(|n| {
+            cluster
+                .member(n)
+                .node
+                .view()
+                .members()
+                .iter()
+                .all(|m| !m.name.is_empty())
+        })
+    })
+    .await;
     let mut calls = JoinSet::new();
     for n in 1..=3 {
         let mut members = cluster.membership(n);
         let url = format!("http://m9:{}", n + 10);
-        calls.spawn(
-            async move { members.member_add(MemberAddRequest { peer_ur_ls: vec![url], is_learner: false }).await },
-        );
+        calls.spawn(async move {
+            members
+                .member_add(MemberAddRequest {
+                    peer_ur_ls: vec![url],
+                    is_learner: false,
+                })
+                .await
+        });
     }
-    let (added, others): (Vec<_>, Vec<_>) = calls.join_all().await.into_iter().partition(Result::is_ok);
+    let (added, others): (Vec<_>, Vec<_>) =
+        calls.join_all().await.into_iter().partition(Result::is_ok);
     assert_eq!((added.len(), others.len()), (2, 1));
-    others.into_iter().for_each(|response| refused(response, EtcdError::MemberNotEnoughStarted));
+    others
+        .into_iter()
+        .for_each(|response| refused(response, EtcdError::MemberNotEnoughStarted));
     assert_eq!(cluster.member(1).node.view().members().voters().count(), 5);
 }
 
@@ -136,11 +251,26 @@ async fn a_removed_member_can_be_added_again_immediately() {
     let cluster = TestCluster::start(1, &[]).await;
     let mut ids = BTreeSet::new();
     for _ in 0..3 {
-        let add = MemberAddRequest { peer_ur_ls: vec!["http://m9:9".to_owned()], is_learner: true };
-        let added = cluster.membership(1).member_add(add.clone()).await.unwrap().into_inner();
-        refused(cluster.membership(1).member_add(add).await, EtcdError::PeerURLExist);
+        let add = MemberAddRequest {
+            peer_ur_ls: vec!["http://m9:9".to_owned()],
+            is_learner: true,
+        };
+        let added = cluster
+            .membership(1)
+            .member_add(add.clone())
+            .await
+            .unwrap()
+            .into_inner();
+        refused(
+            cluster.membership(1).member_add(add).await,
+            EtcdError::PeerURLExist,
+        );
         let id = added.member.unwrap().id;
-        cluster.membership(1).member_remove(MemberRemoveRequest { id }).await.unwrap();
+        cluster
+            .membership(1)
+            .member_remove(MemberRemoveRequest { id })
+            .await
+            .unwrap();
         ids.insert(id);
     }
     assert_eq!(ids.len(), 3);
@@ -151,11 +281,28 @@ async fn a_removed_member_stops_and_is_ignored() {
     for removes_leader in [false, true] {
         let mut cluster = TestCluster::start(3, &[]).await;
         let leader = cluster.until_leader(&[1, 2, 3]).await;
-        let victim = if removes_leader { leader } else { leader % 3 + 1 };
+        let victim = if removes_leader {
+            leader
+        } else {
+            leader % 3 + 1
+        };
         let others = cluster.others(victim);
         let id = cluster.id(victim);
-        until(|| cluster.member(others[0]).node.view().members().iter().all(|m| !m.client_urls.is_empty())).await;
-        cluster.membership(others[0]).member_remove(MemberRemoveRequest { id }).await.unwrap();
+        until(|| {
+            cluster
+                .member(others[0])
+                .node
+                .view()
+                .members()
+                .iter()
+                .all(|m| !m.client_urls.is_empty())
+        })
+        .await;
+        cluster
+            .membership(others[0])
+            .member_remove(MemberRemoveRequest { id })
+            .await
+            .unwrap();
         cluster.member(victim).node.membership.removed().await;
         cluster.stop(victim).await;
         cluster.until_leader(&others).await;
@@ -175,7 +322,11 @@ async fn a_member_that_missed_its_removal_learns_of_it_from_the_others() {
     let victim = leader % 3 + 1;
     let id = cluster.id(victim);
     cluster.kill(victim).await;
-    cluster.membership(leader).member_remove(MemberRemoveRequest { id }).await.unwrap();
+    cluster
+        .membership(leader)
+        .member_remove(MemberRemoveRequest { id })
+        .await
+        .unwrap();
     cluster.restart(victim).await;
     cluster.member(victim).node.membership.removed().await;
 }
@@ -185,15 +336,36 @@ async fn updated_peer_urls_are_used() {
     let cluster = TestCluster::start(3, &[]).await;
     let id = cluster.id(2);
     // This is the same address under another name.
-    let update = MemberUpdateRequest { id, peer_ur_ls: vec!["http://other:2".to_owned()] };
-    let response = cluster.membership(3).member_update(update).await.unwrap().into_inner();
-    let urls = response.members.iter().find(|member| member.id == id).map(|member| &member.peer_ur_ls[..]);
+    let update = MemberUpdateRequest {
+        id,
+        peer_ur_ls: vec!["http://other:2".to_owned()],
+    };
+    let response = cluster
+        .membership(3)
+        .member_update(update)
+        .await
+        .unwrap()
+        .into_inner();
+    let urls = response
+        .members
+        .iter()
+        .find(|member| member.id == id)
+        .map(|member| &member.peer_ur_ls[..]);
     assert_eq!(urls, Some(&["http://other:2".to_owned()][..]));
-    let taken = MemberUpdateRequest { id, peer_ur_ls: vec!["http://m1:1".to_owned()] };
-    refused(cluster.membership(1).member_update(taken).await, EtcdError::PeerURLExist);
+    let taken = MemberUpdateRequest {
+        id,
+        peer_ur_ls: vec!["http://m1:1".to_owned()],
+    };
+    refused(
+        cluster.membership(1).member_update(taken).await,
+        EtcdError::PeerURLExist,
+    );
     cluster.put(2, "k", "v").await.unwrap();
     for number in [1, 2, 3] {
-        assert_eq!(cluster.get(number, "k").await.unwrap().as_deref(), Some("v"));
+        assert_eq!(
+            cluster.get(number, "k").await.unwrap().as_deref(),
+            Some("v")
+        );
     }
 }
 
@@ -205,7 +377,16 @@ async fn a_surviving_member_can_become_a_new_cluster_with_all_data() {
         for _ in 0..2 {
             let number = cluster.add_and_join(false).await.unwrap();
             cluster.until_caught_up(number, 1).await;
-            until(|| cluster.member(1).node.view().members().iter().all(|m| !m.name.is_empty())).await;
+            until(|| {
+                cluster
+                    .member(1)
+                    .node
+                    .view()
+                    .members()
+                    .iter()
+                    .all(|m| !m.name.is_empty())
+            })
+            .await;
         }
         cluster.put(3, "k2", "v").await.unwrap();
         cluster.until_caught_up(1, 3).await;
@@ -220,15 +401,31 @@ async fn a_surviving_member_can_become_a_new_cluster_with_all_data() {
         }
         cluster.restart_with(1, "--force-new-cluster").await;
         assert_eq!(cluster.until_leader(&[1]).await, 1);
-        assert!(cluster.member(1).node.view().compacted().is_some(), "the others may have had more writes");
+        assert!(
+            cluster.member(1).node.view().compacted().is_some(),
+            "the others may have had more writes"
+        );
         cluster.put(1, "k3", "v").await.unwrap();
         cluster.kill(1).await;
         cluster.restart(1).await;
         cluster.until_leader(&[1]).await;
-        assert_eq!((cluster.id(1), cluster.list(1, false).await.kvs.len()), (id, 3));
-        let list =
-            cluster.membership(1).member_list(MemberListRequest { linearizable: true }).await.unwrap().into_inner();
-        assert_eq!(list.members.iter().map(|member| member.id).collect::<Vec<_>>(), [id]);
+        assert_eq!(
+            (cluster.id(1), cluster.list(1, false).await.kvs.len()),
+            (id, 3)
+        );
+        let list = cluster
+            .membership(1)
+            .member_list(MemberListRequest { linearizable: true })
+            .await
+            .unwrap()
+            .into_inner();
+        assert_eq!(
+            list.members
+                .iter()
+                .map(|member| member.id)
+                .collect::<Vec<_>>(),
+            [id]
+        );
         // The cluster can grow again.
         let number = cluster.add_and_join(false).await.unwrap();
         cluster.until_caught_up(number, 1).await;

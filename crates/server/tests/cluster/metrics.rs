@@ -29,21 +29,42 @@ async fn learner_progress_is_a_metric() {
     let follower = |what: &str| format!("stentor_follower_{what}{{member=\"{id:x}\"}}");
     let (matched, missing) = (follower("matched_index"), follower("missing_entries"));
     // The member was added but has not started.
-    cluster.until_metric(1, &matched, |value| value == Some(0.0)).await;
+    cluster
+        .until_metric(1, &matched, |value| value == Some(0.0))
+        .await;
     assert!(cluster.metric(1, &missing).unwrap() >= 20.0);
-    refused(cluster.membership(1).member_promote(MemberPromoteRequest { id }).await, EtcdError::LearnerNotReady);
+    refused(
+        cluster
+            .membership(1)
+            .member_promote(MemberPromoteRequest { id })
+            .await,
+        EtcdError::LearnerNotReady,
+    );
 
     let learner = cluster.join(&[]).await;
-    cluster.until_metric(1, &missing, |value| value == Some(0.0)).await;
+    cluster
+        .until_metric(1, &missing, |value| value == Some(0.0))
+        .await;
     assert!(cluster.metric(1, &matched).unwrap() >= 20.0);
-    assert_eq!(cluster.metric(learner, &missing), None, "only leaders report followers");
+    assert_eq!(
+        cluster.metric(learner, &missing),
+        None,
+        "only leaders report followers"
+    );
     assert_eq!(cluster.scrape(learner, IS_LEARNER).await, Some(1.0));
-    cluster.membership(1).member_promote(MemberPromoteRequest { id }).await.unwrap();
+    cluster
+        .membership(1)
+        .member_promote(MemberPromoteRequest { id })
+        .await
+        .unwrap();
     cluster.until_caught_up(learner, 1).await;
     for number in [1, learner] {
         assert_eq!(cluster.scrape(number, IS_LEARNER).await, Some(0.0));
     }
-    assert_eq!(cluster.metric(1, "etcd_server_learner_promote_successes"), Some(1.0));
+    assert_eq!(
+        cluster.metric(1, "etcd_server_learner_promote_successes"),
+        Some(1.0)
+    );
 }
 
 #[tokio::test(start_paused = true)]
@@ -54,16 +75,26 @@ async fn traffic_between_members_is_counted() {
     let to = |what: &str| format!("etcd_network_peer_{what}{{To=\"{:x}\"}}", cluster.id(other));
     let (sent, failed) = (to("sent_bytes_total"), to("sent_failures_total"));
     let responses = to("round_trip_time_seconds_count");
-    let received = format!("etcd_network_peer_received_bytes_total{{From=\"{:x}\"}}", cluster.id(leader));
-    let before = (cluster.metric(leader, &sent).unwrap(), cluster.metric(other, &received).unwrap());
+    let received = format!(
+        "etcd_network_peer_received_bytes_total{{From=\"{:x}\"}}",
+        cluster.id(leader)
+    );
+    let before = (
+        cluster.metric(leader, &sent).unwrap(),
+        cluster.metric(other, &received).unwrap(),
+    );
     cluster.put(leader, "k", &"v".repeat(10_000)).await.unwrap();
     cluster.until_caught_up(other, leader).await;
     assert!(cluster.metric(leader, &sent).unwrap() >= before.0 + 10_000.0);
     assert!(cluster.metric(other, &received).unwrap() >= before.1 + 10_000.0);
-    cluster.until_metric(leader, &responses, |value| value >= Some(2.0)).await;
+    cluster
+        .until_metric(leader, &responses, |value| value >= Some(2.0))
+        .await;
     let failures = cluster.metric(leader, &failed);
     cluster.kill(other).await;
-    cluster.until_metric(leader, &failed, |value| value > failures).await;
+    cluster
+        .until_metric(leader, &failed, |value| value > failures)
+        .await;
 }
 
 /// Checks the metrics and labels selected by the alerts and panels of etcd's mixin.
@@ -74,7 +105,10 @@ async fn metrics_match_the_queries_of_etcds_mixin() {
     cluster.put(leader, "k", "v").await.unwrap();
     // Members ask each other every four seconds.
     sleep(Duration::from_secs(5)).await;
-    assert_eq!(cluster.scrape(leader, "etcd_server_has_leader").await, Some(1.0));
+    assert_eq!(
+        cluster.scrape(leader, "etcd_server_has_leader").await,
+        Some(1.0)
+    );
     let text = cluster.metrics(leader).text();
     let selected: [(&str, &[&str]); 18] = [
         ("etcd_server_has_leader", &[]),
@@ -90,19 +124,40 @@ async fn metrics_match_the_queries_of_etcds_mixin() {
         ("etcd_network_peer_received_bytes_total", &["From"]),
         ("etcd_network_peer_sent_bytes_total", &["To"]),
         ("etcd_network_peer_sent_failures_total", &["To"]),
-        ("etcd_network_peer_round_trip_time_seconds_bucket", &["To", "le"]),
-        ("grpc_server_started_total", &["grpc_type", "grpc_service", "grpc_method"]),
-        ("grpc_server_handled_total", &["grpc_type", "grpc_service", "grpc_method", "grpc_code"]),
-        ("grpc_server_handling_seconds_bucket", &["grpc_type", "grpc_service", "grpc_method", "le"]),
+        (
+            "etcd_network_peer_round_trip_time_seconds_bucket",
+            &["To", "le"],
+        ),
+        (
+            "grpc_server_started_total",
+            &["grpc_type", "grpc_service", "grpc_method"],
+        ),
+        (
+            "grpc_server_handled_total",
+            &["grpc_type", "grpc_service", "grpc_method", "grpc_code"],
+        ),
+        (
+            "grpc_server_handling_seconds_bucket",
+            &["grpc_type", "grpc_service", "grpc_method", "le"],
+        ),
         ("process_resident_memory_bytes", &[]),
     ];
     for (metric, labels) in selected {
-        let has_labels = |line: &str| labels.iter().all(|label| line.contains(&format!("{label}=\"")));
-        let is_found = |line: &str| line.split(['{', ' ']).next() == Some(metric) && has_labels(line);
-        assert!(text.lines().any(is_found), "{metric} with {labels:?} is missing in\n{text}");
+        let has_labels = |line: &str| {
+            labels
+                .iter()
+                .all(|label| line.contains(&format!("{label}=\"")))
+        };
+        let is_found =
+            |line: &str| line.split(['{', ' ']).next() == Some(metric) && has_labels(line);
+        assert!(
+            text.lines().any(is_found),
+            "{metric} with {labels:?} is missing in\n{text}"
+        );
     }
     let handled = |service: &str, method: &str| {
-        let labels = format!("{{grpc_method=\"{method}\",grpc_service=\"{service}\",grpc_type=\"unary\"}}");
+        let labels =
+            format!("{{grpc_method=\"{method}\",grpc_service=\"{service}\",grpc_type=\"unary\"}}");
         text.contains(&format!("grpc_server_handling_seconds_count{labels} 1\n"))
     };
     assert!(handled("etcdserverpb.KV", "Put"), "{text}");
@@ -114,11 +169,21 @@ async fn peer_metrics_follow_reachability() {
     let leader = cluster.until_leader(&[1, 2, 3]).await;
     let other = leader % 3 + 1;
     let (local, remote) = (cluster.id(leader), cluster.id(other));
-    let series =
-        |kind: &str, remote: u64| format!("etcd_network_{kind}_peers{{Local=\"{local:x}\",Remote=\"{remote:x}\"}}");
-    assert_eq!(cluster.scrape(leader, &series("known", local)).await, Some(1.0));
-    assert_eq!(cluster.scrape(leader, &series("known", remote)).await, Some(1.0));
-    assert_eq!(cluster.scrape(leader, &series("active", remote)).await, Some(1.0));
+    let series = |kind: &str, remote: u64| {
+        format!("etcd_network_{kind}_peers{{Local=\"{local:x}\",Remote=\"{remote:x}\"}}")
+    };
+    assert_eq!(
+        cluster.scrape(leader, &series("known", local)).await,
+        Some(1.0)
+    );
+    assert_eq!(
+        cluster.scrape(leader, &series("known", remote)).await,
+        Some(1.0)
+    );
+    assert_eq!(
+        cluster.scrape(leader, &series("active", remote)).await,
+        Some(1.0)
+    );
     assert_eq!(cluster.scrape(leader, &series("active", local)).await, None);
     cluster.kill(other).await;
     let is_lost = async {
@@ -127,7 +192,10 @@ async fn peer_metrics_follow_reachability() {
         }
     };
     timeout(Duration::from_secs(60), is_lost).await.unwrap();
-    assert_eq!(cluster.scrape(leader, &series("known", remote)).await, Some(1.0));
+    assert_eq!(
+        cluster.scrape(leader, &series("known", remote)).await,
+        Some(1.0)
+    );
 }
 
 #[tokio::test(start_paused = true)]
@@ -135,7 +203,14 @@ async fn store_transfers_are_visible_in_metrics() {
     let cluster = TestCluster::start(3, &[]).await;
     let leader = cluster.until_leader(&[1, 2, 3]).await;
     let to = leader % 3 + 1;
-    let receiving = || cluster.metrics(to).node.server.snapshot_apply_in_progress.get();
+    let receiving = || {
+        cluster
+            .metrics(to)
+            .node
+            .server
+            .snapshot_apply_in_progress
+            .get()
+    };
     let identity = cluster.member(leader).node.identity();
     let sender = Sender {
         cluster_id: identity.cluster_id,
@@ -150,17 +225,34 @@ async fn store_transfers_are_visible_in_metrics() {
         to: sender.to,
         from: sender.member_id,
         term,
-        snapshot: Some(RaftSnapshot { term, index: 1_000, voters, ..RaftSnapshot::default() }),
+        snapshot: Some(RaftSnapshot {
+            term,
+            index: 1_000,
+            voters,
+            ..RaftSnapshot::default()
+        }),
         ..RaftMessage::default()
     };
     let (send, requests) = mpsc::unbounded_channel();
-    send.send(SnapshotRequest { sender: Some(sender), message: Some(message), ..SnapshotRequest::default() }).unwrap();
+    send.send(SnapshotRequest {
+        sender: Some(sender),
+        message: Some(message),
+        ..SnapshotRequest::default()
+    })
+    .unwrap();
     let mut client = PeerClient::new(cluster.peer_channel(leader, to));
-    let sending = tokio::spawn(async move { client.snapshot(UnboundedReceiverStream::new(requests)).await });
+    let sending = tokio::spawn(async move {
+        client
+            .snapshot(UnboundedReceiverStream::new(requests))
+            .await
+    });
     until(|| receiving() == 1).await;
     // The transfer ends early.
     drop(send);
     sending.await.unwrap().unwrap_err();
     assert_eq!(receiving(), 0);
-    assert!(cluster.disks(to).find().unwrap().is_none(), "an incomplete store must be removed");
+    assert!(
+        cluster.disks(to).find().unwrap().is_none(),
+        "an incomplete store must be removed"
+    );
 }

@@ -38,11 +38,18 @@ use crate::watch::client::{self, Watching};
 async fn members_agree_on_all_writes() {
     let cluster = TestCluster::start(3, &[]).await;
     for number in [1, 2, 3] {
-        cluster.put(number, &format!("k{number}"), "v").await.unwrap();
+        cluster
+            .put(number, &format!("k{number}"), "v")
+            .await
+            .unwrap();
     }
     for number in [1, 2, 3] {
         let list = cluster.list(number, false).await;
-        let keys: Vec<_> = list.kvs.iter().map(|pair| (&pair.key[..], pair.mod_revision)).collect();
+        let keys: Vec<_> = list
+            .kvs
+            .iter()
+            .map(|pair| (&pair.key[..], pair.mod_revision))
+            .collect();
         assert_eq!(keys, [(&b"k1"[..], 2), (b"k2", 3), (b"k3", 4)]);
         assert_eq!(list.header.unwrap().member_id, cluster.id(number));
     }
@@ -51,7 +58,9 @@ async fn members_agree_on_all_writes() {
 
 #[tokio::test(start_paused = true)]
 async fn writes_survive_the_loss_of_the_leader() {
-    scenarios::writes_survive_the_loss_of_the_leader(&mut TestCluster::start(3, &[]).await).await.unwrap();
+    scenarios::writes_survive_the_loss_of_the_leader(&mut TestCluster::start(3, &[]).await)
+        .await
+        .unwrap();
 }
 
 #[tokio::test(start_paused = true)]
@@ -65,14 +74,20 @@ async fn an_isolated_leader_acknowledges_nothing_and_catches_up_later() {
     refused(lost, EtcdError::Timeout);
     let new = cluster.until_leader(&others).await;
     cluster.put(others[0], "k", "after").await.unwrap();
-    assert_eq!(cluster.get(others[1], "k").await.unwrap().as_deref(), Some("after"));
+    assert_eq!(
+        cluster.get(others[1], "k").await.unwrap().as_deref(),
+        Some("after")
+    );
     let stale = cluster.kv(old).range(crate::harness::get("k")).await;
     refused(stale, EtcdError::Timeout);
     assert!(cluster.metrics(old).node.server.slow_read_indexes.get() > 0);
 
     cluster.network.set_reachable(old, &others, true);
     cluster.until_caught_up(old, new).await;
-    assert_eq!(cluster.get(old, "k").await.unwrap().as_deref(), Some("after"));
+    assert_eq!(
+        cluster.get(old, "k").await.unwrap().as_deref(),
+        Some("after")
+    );
     assert!(cluster.hash(old) == cluster.hash(new));
 }
 
@@ -81,12 +96,22 @@ async fn acknowledged_writes_survive_power_loss() {
     let mut cluster = TestCluster::start(3, &[]).await;
     for round in 0..6 {
         let leader = cluster.until_leader(&[1, 2, 3]).await;
-        let victim = if round % 2 == 0 { leader } else { leader % 3 + 1 };
-        cluster.put(victim, &format!("k{round}"), "v").await.unwrap();
+        let victim = if round % 2 == 0 {
+            leader
+        } else {
+            leader % 3 + 1
+        };
+        cluster
+            .put(victim, &format!("k{round}"), "v")
+            .await
+            .unwrap();
         cluster.kill(victim).await;
         let left = cluster.others(victim);
         cluster.until_leader(&left).await;
-        cluster.put(left[0], &format!("k{round}"), "w").await.unwrap();
+        cluster
+            .put(left[0], &format!("k{round}"), "w")
+            .await
+            .unwrap();
         cluster.restart(victim).await;
     }
     // Finally, kill all members at once.
@@ -105,7 +130,8 @@ async fn acknowledged_writes_survive_power_loss() {
 
 #[tokio::test(start_paused = true)]
 async fn a_lagging_member_receives_the_store_and_its_watchers_miss_nothing() {
-    let cluster = TestCluster::start(3, &["--snapshot-count=10", "--snapshot-catchup-entries=10"]).await;
+    let cluster =
+        TestCluster::start(3, &["--snapshot-count=10", "--snapshot-catchup-entries=10"]).await;
     let leader = cluster.until_leader(&[1, 2, 3]).await;
     let lagging = leader % 3 + 1;
     let others = cluster.others(lagging);

@@ -21,7 +21,10 @@ async fn a_restarted_member_is_ready_after_catching_up() {
         cluster.stop(away).await;
         let mut last = 0;
         for n in 0..200 {
-            last = cluster.put(leader, &format!("k{n}"), &"v".repeat(1_000)).await.unwrap();
+            last = cluster
+                .put(leader, &format!("k{n}"), &"v".repeat(1_000))
+                .await
+                .unwrap();
         }
         // With this rate limit, catching up takes several seconds.
         cluster.throttle(away, 50_000);
@@ -46,11 +49,24 @@ async fn a_member_without_a_majority_is_not_ready() {
         cluster.stop(number).await;
     }
     cluster.restart(1).await;
-    let waiting = timeout(Duration::from_secs(30), cluster.member(1).node.leadership.caught_up()).await;
-    assert!(waiting.is_err(), "a member must not be ready without a majority");
+    let waiting = timeout(
+        Duration::from_secs(30),
+        cluster.member(1).node.leadership.caught_up(),
+    )
+    .await;
+    assert!(
+        waiting.is_err(),
+        "a member must not be ready without a majority"
+    );
     cluster.restart(2).await;
     for number in [1, 2] {
-        cluster.member(number).node.leadership.caught_up().await.unwrap();
+        cluster
+            .member(number)
+            .node
+            .leadership
+            .caught_up()
+            .await
+            .unwrap();
         assert_eq!(cluster.member(number).node.view().revision().get(), 2);
     }
 }
@@ -59,11 +75,26 @@ async fn a_member_without_a_majority_is_not_ready() {
 async fn a_learner_can_be_promoted_as_soon_as_it_is_ready() {
     let mut cluster = TestCluster::start(1, &[]).await;
     for n in 0..200 {
-        cluster.put(1, &format!("k{n}"), &"v".repeat(1_000)).await.unwrap();
+        cluster
+            .put(1, &format!("k{n}"), &"v".repeat(1_000))
+            .await
+            .unwrap();
     }
     cluster.throttle(2, 50_000);
     let learner = cluster.add_and_join(true).await.unwrap();
-    cluster.member(learner).node.leadership.caught_up().await.unwrap();
+    cluster
+        .member(learner)
+        .node
+        .leadership
+        .caught_up()
+        .await
+        .unwrap();
     assert_eq!(cluster.list(learner, true).await.kvs.len(), 200);
-    cluster.membership(1).member_promote(MemberPromoteRequest { id: cluster.id(learner) }).await.unwrap();
+    cluster
+        .membership(1)
+        .member_promote(MemberPromoteRequest {
+            id: cluster.id(learner),
+        })
+        .await
+        .unwrap();
 }

@@ -32,8 +32,14 @@ fn raise(number: u64) -> TxnRequest {
         target_union: Some(TargetUnion::Value(value.clone().into())),
         ..Compare::default()
     };
-    let op = RequestOp { request: Some(Op::RequestPut(put("k", value))) };
-    TxnRequest { compare: vec![smaller], success: vec![op], failure: vec![] }
+    let op = RequestOp {
+        request: Some(Op::RequestPut(put("k", value))),
+    };
+    TxnRequest {
+        compare: vec![smaller],
+        success: vec![op],
+        failure: vec![],
+    }
 }
 
 impl Number {
@@ -52,10 +58,16 @@ impl Number {
     async fn read(self, mut member: KvClient<Channel>, reads: Arc<AtomicU64>) {
         loop {
             let least = self.0.load(Ordering::SeqCst);
-            if let Ok(Ok(response)) = timeout(Duration::from_secs(1), member.range(get("k"))).await {
+            if let Ok(Ok(response)) = timeout(Duration::from_secs(1), member.range(get("k"))).await
+            {
                 let kvs = response.into_inner().kvs;
-                let found = kvs.first().map_or(0, |pair| std::str::from_utf8(&pair.value).unwrap().parse().unwrap());
-                assert!(found >= least, "{found} was read after {least} was acknowledged");
+                let found = kvs.first().map_or(0, |pair| {
+                    std::str::from_utf8(&pair.value).unwrap().parse().unwrap()
+                });
+                assert!(
+                    found >= least,
+                    "{found} was read after {least} was acknowledged"
+                );
                 reads.fetch_add(1, Ordering::Relaxed);
             }
             sleep(Duration::from_millis(1)).await;
@@ -73,7 +85,11 @@ async fn linearizable_reads_during_a_leader_change_are_not_stale() {
     let number = Number::default();
     let reads = Arc::new(AtomicU64::new(0));
     let mut callers = JoinSet::new();
-    callers.spawn(number.clone().write([1, 2, 3].map(|member| cluster.kv(member)).into()));
+    callers.spawn(
+        number
+            .clone()
+            .write([1, 2, 3].map(|member| cluster.kv(member)).into()),
+    );
     for member in [1, 2, 3, 1, 2, 3] {
         callers.spawn(number.clone().read(cluster.kv(member), reads.clone()));
     }
@@ -84,13 +100,20 @@ async fn linearizable_reads_during_a_leader_change_are_not_stale() {
         let others = cluster.others(leader);
         let target_id = cluster.id(others[round % 2]);
         let mut maintenance = MaintenanceClient::new(cluster.channel(leader));
-        let moving = tokio::spawn(async move { maintenance.move_leader(MoveLeaderRequest { target_id }).await });
+        let moving = tokio::spawn(async move {
+            maintenance
+                .move_leader(MoveLeaderRequest { target_id })
+                .await
+        });
         for _ in 0..round {
             tokio::task::yield_now().await;
         }
         cluster.network.set_receives(leader, &others, false);
-        let replaced =
-            || others.iter().all(|member| cluster.member(*member).node.leadership.leader() == Some(target_id));
+        let replaced = || {
+            others
+                .iter()
+                .all(|member| cluster.member(*member).node.leadership.leader() == Some(target_id))
+        };
         // The leader may have changed by a transfer or by an election.
         let _ = moving.await.unwrap();
         cluster.until_leader(&others).await;
@@ -104,7 +127,10 @@ async fn linearizable_reads_during_a_leader_change_are_not_stale() {
     }
     let written = number.0.load(Ordering::SeqCst);
     let reads = reads.load(Ordering::Relaxed);
-    assert!(written > rounds as u64 / 2 && reads > 100, "{written} written, {reads} reads");
+    assert!(
+        written > rounds as u64 / 2 && reads > 100,
+        "{written} written, {reads} reads"
+    );
     assert!(unheard > 0, "no leader was replaced while it was isolated");
 }
 

@@ -24,7 +24,15 @@ const KEYS: usize = 20;
 async fn started<const N: usize>() -> (TestCluster, [usize; N]) {
     let cluster = TestCluster::start(N, &[]).await;
     let all = cluster.members();
-    let knows_all = |number: &usize| cluster.member(*number).node.view().members().iter().all(|m| m.durable_index > 0);
+    let knows_all = |number: &usize| {
+        cluster
+            .member(*number)
+            .node
+            .view()
+            .members()
+            .iter()
+            .all(|m| m.durable_index > 0)
+    };
     until(|| N == 1 || all.iter().all(knows_all)).await;
     let leader = cluster.until_leader(&all).await;
     (cluster, std::array::from_fn(|n| (leader - 1 + n) % N + 1))
@@ -38,22 +46,40 @@ async fn write(cluster: &TestCluster, through: usize) {
 
 /// Returns a copy of the disks of a member that is down.
 fn copy(cluster: &TestCluster, number: usize) -> Disks {
-    Disks::of(cluster.disks(number).engine().copy(), cluster.disks(number).log.copy())
+    Disks::of(
+        cluster.disks(number).engine().copy(),
+        cluster.disks(number).log.copy(),
+    )
 }
 
 /// Checks that a member which is down waits instead of starting.
 async fn assert_waits(cluster: &mut TestCluster, number: usize) {
-    assert!(timeout(LONG, cluster.restart(number)).await.is_err(), "it has started");
+    assert!(
+        timeout(LONG, cluster.restart(number)).await.is_err(),
+        "it has started"
+    );
 }
 
 /// Checks that a repaired member has all keys, and that it votes again.
 async fn assert_repaired(cluster: &mut TestCluster, number: usize) {
-    cluster.member(number).node.leadership.caught_up().await.unwrap();
+    cluster
+        .member(number)
+        .node
+        .leadership
+        .caught_up()
+        .await
+        .unwrap();
     assert_eq!(cluster.list(number, true).await.kvs.len(), KEYS);
     assert!(cluster.metric(number, "stentor_last_repair_timestamp_seconds") > Some(0.0));
     let leader = cluster.until_leader(&cluster.members()).await;
     assert_eq!(cluster.hash(number), cluster.hash(leader));
-    cluster.member(leader).node.leadership.move_leader(cluster.id(number)).await.unwrap();
+    cluster
+        .member(leader)
+        .node
+        .leadership
+        .move_leader(cluster.id(number))
+        .await
+        .unwrap();
 }
 
 #[tokio::test(start_paused = true)]
@@ -107,7 +133,10 @@ async fn a_damaged_member_waits_for_the_one_that_has_the_writes() {
         cluster.set_disks(b, damage(cluster.disks(b)));
         cluster.restart(c).await;
         assert_waits(&mut cluster, b).await;
-        assert!(!cluster.disks(b).log.list().unwrap().is_empty(), "its files stay in place");
+        assert!(
+            !cluster.disks(b).log.list().unwrap().is_empty(),
+            "its files stay in place"
+        );
         cluster.restart(a).await;
         cluster.restart(b).await;
         assert_repaired(&mut cluster, b).await;
@@ -120,9 +149,15 @@ async fn assert_loss_is_noticed(mut cluster: TestCluster, [a, b, c]: [usize; 3],
     cluster.set_disks(b, disks);
     cluster.restart(b).await;
     cluster.restart(c).await;
-    assert!(timeout(LONG, cluster.until_leader(&[b, c])).await.is_err(), "it has voted");
+    assert!(
+        timeout(LONG, cluster.until_leader(&[b, c])).await.is_err(),
+        "it has voted"
+    );
     assert_eq!(cluster.metric(b, "stentor_data_damaged"), Some(1.0));
-    assert_eq!(cluster.metric(c, "etcd_server_leader_changes_seen_total"), Some(0.0));
+    assert_eq!(
+        cluster.metric(c, "etcd_server_leader_changes_seen_total"),
+        Some(0.0)
+    );
     cluster.restart(a).await;
     assert_repaired(&mut cluster, b).await;
 }
@@ -142,7 +177,18 @@ async fn a_member_with_an_older_copy_of_its_data_never_votes() {
     cluster.stop(b).await;
     let older = copy(&cluster, b);
     cluster.restart(b).await;
-    until(|| cluster.member(c).node.view().members().get(id).unwrap().durable_index > last).await;
+    until(|| {
+        cluster
+            .member(c)
+            .node
+            .view()
+            .members()
+            .get(id)
+            .unwrap()
+            .durable_index
+            > last
+    })
+    .await;
     assert_loss_is_noticed(cluster, [a, b, c], older).await;
 }
 
@@ -205,7 +251,10 @@ async fn a_member_that_contradicts_its_leader_stops() {
     cluster.restart(c).await;
     write(&cluster, cluster.until_leader(&[b, c]).await).await;
     cluster.restart(a).await;
-    assert!(matches!(cluster.stop_when_damaged(a).await, Damage::Conflict { .. }));
+    assert!(matches!(
+        cluster.stop_when_damaged(a).await,
+        Damage::Conflict { .. }
+    ));
     cluster.restart(a).await;
     assert_repaired(&mut cluster, a).await;
 }
@@ -214,15 +263,35 @@ async fn a_member_that_contradicts_its_leader_stops() {
 async fn a_damaged_leader_hands_over_and_serves_nothing() {
     let (mut cluster, [a, b, c]) = started().await;
     write(&cluster, a).await;
-    let watching = WatchClient::new(cluster.channel(a)).watch(tokio_stream::pending()).await;
+    let watching = WatchClient::new(cluster.channel(a))
+        .watch(tokio_stream::pending())
+        .await;
     let reported = tokio::time::Instant::now();
     cluster.member(a).node.integrity.report(Damage::LogMissing);
-    let read = cluster.kv(a).range(RangeRequest { serializable: true, ..get("k0") }).await;
+    let read = cluster
+        .kv(a)
+        .range(RangeRequest {
+            serializable: true,
+            ..get("k0")
+        })
+        .await;
     assert_eq!(read.unwrap_err().code(), Code::Unavailable);
-    assert_eq!(watching.unwrap().into_inner().message().await.unwrap_err().code(), Code::Unavailable);
+    assert_eq!(
+        watching
+            .unwrap()
+            .into_inner()
+            .message()
+            .await
+            .unwrap_err()
+            .code(),
+        Code::Unavailable
+    );
     assert_eq!(cluster.metric(a, "stentor_data_damaged"), Some(1.0));
     cluster.until_leader(&[b, c]).await;
-    assert!(reported.elapsed() < Duration::from_millis(200), "the others have waited for an election timeout");
+    assert!(
+        reported.elapsed() < Duration::from_millis(200),
+        "the others have waited for an election timeout"
+    );
     cluster.stop_when_damaged(a).await;
     cluster.restart(a).await;
     assert_repaired(&mut cluster, a).await;
@@ -242,7 +311,11 @@ async fn a_repair_survives_crashes_of_the_member_and_the_leader() {
     cluster.kill(a).await;
     inbound.iter().for_each(|link| link.set(Mode::Open));
     cluster.restart(b).await;
-    assert_eq!(cluster.until_leader(&[b, c]).await, c, "only that log has the floor");
+    assert_eq!(
+        cluster.until_leader(&[b, c]).await,
+        c,
+        "only that log has the floor"
+    );
     cluster.restart(a).await;
     assert_repaired(&mut cluster, b).await;
 }
@@ -266,7 +339,10 @@ async fn two_members_of_three_wait_without_changing_anything() {
     let (mut cluster, [_, b, c]) = started().await;
     for number in [b, c] {
         cluster.kill(number).await;
-        cluster.set_disks(number, Disks::of(cluster.disks(number).engine(), Default::default()));
+        cluster.set_disks(
+            number,
+            Disks::of(cluster.disks(number).engine(), Default::default()),
+        );
     }
     for number in [b, c] {
         assert_waits(&mut cluster, number).await;
@@ -280,10 +356,24 @@ async fn a_learner_is_repaired() {
     write(&cluster, a).await;
     let learner = cluster.add_and_join(true).await.unwrap();
     let id = cluster.id(learner);
-    until(|| cluster.member(a).node.view().members().get(id).unwrap().durable_index > 0).await;
+    until(|| {
+        cluster
+            .member(a)
+            .node
+            .view()
+            .members()
+            .get(id)
+            .unwrap()
+            .durable_index
+            > 0
+    })
+    .await;
     cluster.kill(learner).await;
     cluster.set_disks(learner, Disks::new());
     cluster.restart(learner).await;
     cluster.until_caught_up(learner, a).await;
-    assert_eq!((cluster.id(learner), cluster.hash(learner)), (id, cluster.hash(a)));
+    assert_eq!(
+        (cluster.id(learner), cluster.hash(learner)),
+        (id, cluster.hash(a))
+    );
 }

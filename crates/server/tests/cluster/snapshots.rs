@@ -30,19 +30,32 @@ impl Backups {
     fn new() -> Backups {
         let parent = tempfile::tempdir().unwrap();
         let path = parent.path().join("backups");
-        Backups { flag: format!("--snapshot-dir={}", path.display()), path, _parent: parent }
+        Backups {
+            flag: format!("--snapshot-dir={}", path.display()),
+            path,
+            _parent: parent,
+        }
     }
 
     fn flags(&self) -> [&str; 3] {
-        [&self.flag, "--snapshot-interval=10s", "--snapshot-retention=2"]
+        [
+            &self.flag,
+            "--snapshot-interval=10s",
+            "--snapshot-retention=2",
+        ]
     }
 
     /// Returns the sorted file names that start with `prefix`, without their lineage.
     fn names(&self, prefix: &str) -> Vec<String> {
-        let names = fs::read_dir(&self.path).unwrap().map(|entry| entry.unwrap().file_name().into_string().unwrap());
+        let names = fs::read_dir(&self.path)
+            .unwrap()
+            .map(|entry| entry.unwrap().file_name().into_string().unwrap());
         let mut names: Vec<_> = names.filter(|name| name.starts_with(prefix)).collect();
         names.sort();
-        names.iter().map(|name| name.rsplit_once('-').unwrap().0.to_owned()).collect()
+        names
+            .iter()
+            .map(|name| name.rsplit_once('-').unwrap().0.to_owned())
+            .collect()
     }
 }
 
@@ -60,14 +73,37 @@ async fn each_period_has_one_snapshot_despite_restarts() {
     for _ in 0..3 {
         member = member.restart().await;
         sleep(Duration::from_secs(3)).await;
-        assert_eq!((last_success(&member), member.metrics.snapshots.interval.get()), (0, 10));
+        assert_eq!(
+            (
+                last_success(&member),
+                member.metrics.snapshots.interval.get()
+            ),
+            (0, 10)
+        );
         assert_eq!(backups.names(""), ["default-2023-11-14T22-13-20Z-r1"]);
     }
     sleep(INTERVAL + Duration::from_secs(3)).await;
-    assert_eq!(backups.names(""), ["default-2023-11-14T22-13-30Z-r2", "default-2023-11-14T22-13-40Z-r2"]);
-    assert_eq!((last_success(&member), member.metrics.snapshots.failures.get()), (20, 0));
+    assert_eq!(
+        backups.names(""),
+        [
+            "default-2023-11-14T22-13-30Z-r2",
+            "default-2023-11-14T22-13-40Z-r2"
+        ]
+    );
+    assert_eq!(
+        (
+            last_success(&member),
+            member.metrics.snapshots.failures.get()
+        ),
+        (20, 0)
+    );
 
-    let file = fs::read_dir(&backups.path).unwrap().next().unwrap().unwrap().path();
+    let file = fs::read_dir(&backups.path)
+        .unwrap()
+        .next()
+        .unwrap()
+        .unwrap()
+        .path();
     let mode = |path| fs::metadata(path).unwrap().permissions().mode() & 0o777;
     assert_eq!((mode(&backups.path), mode(&file)), (0o700, 0o600));
 }
@@ -76,7 +112,8 @@ async fn each_period_has_one_snapshot_despite_restarts() {
 async fn a_member_that_starts_empty_keeps_the_snapshots_of_its_lost_data() {
     let backups = Backups::new();
     for seed in [1, 2] {
-        let member = Setup::new(&[&backups.flags()[..], &["--member-id=1"]].concat()).with_seed(seed);
+        let member =
+            Setup::new(&[&backups.flags()[..], &["--member-id=1"]].concat()).with_seed(seed);
         let member = member.start().await;
         until(|| last_success(&member) >= 30).await;
         member.stop().await;
@@ -89,14 +126,37 @@ async fn a_snapshot_from_the_future_does_not_suspend_the_schedule() {
     let backups = Backups::new();
     let member = TestMember::start(&backups.flags()).await;
     until(|| last_success(&member) == 0).await;
-    let name = fs::read_dir(&backups.path).unwrap().next().unwrap().unwrap().file_name().into_string().unwrap();
-    fs::rename(backups.path.join(&name), backups.path.join(name.replace("-2023-", "-2099-"))).unwrap();
+    let name = fs::read_dir(&backups.path)
+        .unwrap()
+        .next()
+        .unwrap()
+        .unwrap()
+        .file_name()
+        .into_string()
+        .unwrap();
+    fs::rename(
+        backups.path.join(&name),
+        backups.path.join(name.replace("-2023-", "-2099-")),
+    )
+    .unwrap();
     member.put("k", "v").await;
     let member = member.restart().await;
     until(|| last_success(&member) == 0).await;
-    assert_eq!(backups.names(""), ["default-2023-11-14T22-13-20Z-r2", "default-2099-11-14T22-13-20Z-r1"]);
+    assert_eq!(
+        backups.names(""),
+        [
+            "default-2023-11-14T22-13-20Z-r2",
+            "default-2099-11-14T22-13-20Z-r1"
+        ]
+    );
     sleep(INTERVAL + Duration::from_secs(1)).await;
-    assert_eq!(backups.names(""), ["default-2023-11-14T22-13-20Z-r2", "default-2023-11-14T22-13-30Z-r2"]);
+    assert_eq!(
+        backups.names(""),
+        [
+            "default-2023-11-14T22-13-20Z-r2",
+            "default-2023-11-14T22-13-30Z-r2"
+        ]
+    );
 }
 
 #[tokio::test(start_paused = true)]
@@ -117,7 +177,11 @@ async fn no_snapshot_is_taken_during_a_corrupt_alarm() {
     let backups = Backups::new();
     let member = TestMember::start(&backups.flags()).await;
     until(|| last_success(&member) == 0).await;
-    let alarm = AlarmRequest { action: AlarmAction::Activate.into(), member_id: 0, alarm: AlarmType::Corrupt.into() };
+    let alarm = AlarmRequest {
+        action: AlarmAction::Activate.into(),
+        member_id: 0,
+        alarm: AlarmType::Corrupt.into(),
+    };
     member.maintenance().alarm(alarm).await.unwrap();
     until(|| member.metrics.snapshots.failures.get() > 0).await;
     assert_eq!(backups.names("").len(), 1);
@@ -132,12 +196,23 @@ async fn a_member_that_is_cut_off_keeps_its_snapshots_in_a_shared_directory() {
     cluster.network.set_reachable(1, &[2, 3], false);
     let before = backups.names("m1");
     until_within(2 * TIMEOUT, || metrics(1).failures.get() > 0).await;
-    assert_eq!((backups.names("m1"), backups.names("m2").len(), backups.names("m3").len()), (before, 2, 2));
+    assert_eq!(
+        (
+            backups.names("m1"),
+            backups.names("m2").len(),
+            backups.names("m3").len()
+        ),
+        (before, 2, 2)
+    );
 
     cluster.put(2, "k", "v").await.unwrap();
     cluster.network.set_reachable(1, &[2, 3], true);
     until(|| backups.names("m1").len() > 1).await;
-    assert!(backups.names("m1")[1].ends_with("-r2"), "{:?}", backups.names(""));
+    assert!(
+        backups.names("m1")[1].ends_with("-r2"),
+        "{:?}",
+        backups.names("")
+    );
 }
 
 #[tokio::test(start_paused = true)]

@@ -24,15 +24,23 @@ struct Received(AtomicU64);
 impl Observer for Received {
     fn committed(&self, commit: &Commit) {
         // There are no compactions in this test.
-        self.0.fetch_add(commit.records.is_empty().into(), Ordering::Relaxed);
+        self.0
+            .fetch_add(commit.records.is_empty().into(), Ordering::Relaxed);
     }
 }
 
 /// Creates a cluster with a short log, and a disconnected follower that needs a store of `bytes` bytes. Returns the
 /// cluster, the leader, the follower and the receiving disk.
-async fn one_left_behind(bytes: usize, flags: &[&str]) -> (TestCluster, usize, usize, Arc<Received>) {
+async fn one_left_behind(
+    bytes: usize,
+    flags: &[&str],
+) -> (TestCluster, usize, usize, Arc<Received>) {
     const VALUE_BYTES: usize = 500_000;
-    let flags = [&["--snapshot-count=5", "--snapshot-catchup-entries=5"][..], flags].concat();
+    let flags = [
+        &["--snapshot-count=5", "--snapshot-catchup-entries=5"][..],
+        flags,
+    ]
+    .concat();
     let cluster = TestCluster::start(3, &flags).await;
     let leader = cluster.until_leader(&[1, 2, 3]).await;
     let lagging = leader % 3 + 1;
@@ -40,7 +48,10 @@ async fn one_left_behind(bytes: usize, flags: &[&str]) -> (TestCluster, usize, u
     cluster.member(lagging).node.store().observe(&received);
     set_reachable(&cluster, lagging, false);
     for n in 0..(bytes / VALUE_BYTES).max(10) {
-        cluster.put(leader, &format!("k{n}"), &"v".repeat(VALUE_BYTES)).await.unwrap();
+        cluster
+            .put(leader, &format!("k{n}"), &"v".repeat(VALUE_BYTES))
+            .await
+            .unwrap();
     }
     let has = cluster.member(lagging).node.view().applied().index;
     until(|| cluster.member(leader).node.leadership.log_start() > has).await;
@@ -65,8 +76,18 @@ async fn a_leader_keeps_the_entries_that_a_follower_lacks_although_the_store_is_
     let other = lagging % 3 + 1;
     set_reachable(&cluster, lagging, false);
     for _ in 0..8 {
-        let revision = cluster.put(leader, "k", &"v".repeat(1 << 20)).await.unwrap();
-        cluster.kv(leader).compact(CompactionRequest { revision, physical: true }).await.unwrap();
+        let revision = cluster
+            .put(leader, "k", &"v".repeat(1 << 20))
+            .await
+            .unwrap();
+        cluster
+            .kv(leader)
+            .compact(CompactionRequest {
+                revision,
+                physical: true,
+            })
+            .await
+            .unwrap();
     }
     let has = cluster.member(lagging).node.view().applied().index;
     let log_start = |number| cluster.member(number).node.leadership.log_start();
@@ -82,7 +103,11 @@ async fn a_store_transfer_may_take_longer_than_a_minute() {
     set_reachable(&cluster, lagging, true);
     cluster.throttle(lagging, 100_000);
     sleep(Duration::from_secs(70)).await;
-    assert_eq!(received.0.load(Ordering::Relaxed), 0, "the transfer must still be running");
+    assert_eq!(
+        received.0.load(Ordering::Relaxed),
+        0,
+        "the transfer must still be running"
+    );
     cluster.until_caught_up(lagging, leader).await;
     assert_eq!(received.0.load(Ordering::Relaxed), 1);
     assert!(cluster.hash(lagging) == cluster.hash(leader));
@@ -103,12 +128,21 @@ async fn a_store_is_sent_even_if_the_leader_keeps_its_log() {
 async fn store_transfers_use_bounded_memory() {
     const VALUES: u64 = 200;
     const VALUE_BYTES: u64 = 256 << 10;
-    let mut cluster = TestCluster::start(1, &["--snapshot-count=5", "--snapshot-catchup-entries=5"]).await;
+    let mut cluster =
+        TestCluster::start(1, &["--snapshot-count=5", "--snapshot-catchup-entries=5"]).await;
     for n in 0..VALUES {
-        cluster.put(1, &format!("k{n}"), &"v".repeat(VALUE_BYTES as usize)).await.unwrap();
+        cluster
+            .put(1, &format!("k{n}"), &"v".repeat(VALUE_BYTES as usize))
+            .await
+            .unwrap();
     }
     let id = cluster.add(true).await.unwrap();
-    let sent = cluster.metrics(1).node.network.peer_sent_bytes.get_or_create_owned(&[("To", format!("{id:x}"))]);
+    let sent = cluster
+        .metrics(1)
+        .node
+        .network
+        .peer_sent_bytes
+        .get_or_create_owned(&[("To", format!("{id:x}"))]);
     let backlog = Backlog::new(sent);
     cluster.received = Some(Arc::new(backlog.clone()));
     let learner = cluster.join(&[]).await;
@@ -116,7 +150,10 @@ async fn store_transfers_use_bounded_memory() {
     assert!(cluster.hash(learner) == cluster.hash(1));
     let most = backlog.most();
     let all = VALUES * VALUE_BYTES;
-    assert!((1..all / 10).contains(&most), "{most} bytes of {all} at once");
+    assert!(
+        (1..all / 10).contains(&most),
+        "{most} bytes of {all} at once"
+    );
 }
 
 /// During the transfer, more data is written than the log retains. The receiver must not need another store.
@@ -144,7 +181,8 @@ async fn one_store_transfer_is_sufficient_under_load() {
 /// during a transfer, and receives another store immediately.
 #[tokio::test(start_paused = true)]
 async fn consecutive_store_transfers_succeed() {
-    let cluster = TestCluster::start(3, &["--snapshot-count=5", "--snapshot-catchup-entries=5"]).await;
+    let cluster =
+        TestCluster::start(3, &["--snapshot-count=5", "--snapshot-catchup-entries=5"]).await;
     let leader = cluster.until_leader(&[1, 2, 3]).await;
     let lagging = leader % 3 + 1;
     let others = cluster.others(lagging);
@@ -153,7 +191,10 @@ async fn consecutive_store_transfers_succeed() {
     for round in 0..20 {
         cluster.network.set_reachable(lagging, &others, false);
         for n in 0..30 {
-            cluster.put(leader, &format!("k{n}"), &"v".repeat(round * 1_000)).await.unwrap();
+            cluster
+                .put(leader, &format!("k{n}"), &"v".repeat(round * 1_000))
+                .await
+                .unwrap();
         }
         let has = cluster.member(lagging).node.view().applied().index;
         until(|| cluster.member(leader).node.leadership.log_start() > has).await;
@@ -176,7 +217,8 @@ async fn consecutive_store_transfers_succeed() {
 /// start needs this store, even if the leader sends it again in the meantime.
 #[tokio::test(start_paused = true)]
 async fn a_received_store_survives_a_restart_before_its_adoption() {
-    let mut cluster = TestCluster::start(3, &["--snapshot-count=5", "--snapshot-catchup-entries=5"]).await;
+    let mut cluster =
+        TestCluster::start(3, &["--snapshot-count=5", "--snapshot-catchup-entries=5"]).await;
     let leader = cluster.until_leader(&[1, 2, 3]).await;
     let lagging = leader % 3 + 1;
     let others = cluster.others(lagging);
@@ -191,7 +233,11 @@ async fn a_received_store_survives_a_restart_before_its_adoption() {
     cluster.network.set_reachable(lagging, &others, true);
     sleep(Duration::from_secs(10)).await;
     assert_eq!(log.clear_faults(), 0, "the sync has failed");
-    assert_eq!(cluster.member(lagging).node.view().applied().index, has, "the store is not in use");
+    assert_eq!(
+        cluster.member(lagging).node.view().applied().index,
+        has,
+        "the store is not in use"
+    );
     cluster.stop(lagging).await;
     cluster.restart(lagging).await;
     cluster.until_caught_up(lagging, leader).await;
@@ -225,12 +271,22 @@ async fn failed_transfers_are_repeated_with_growing_pauses() {
     cluster.received = Some(disk.clone());
     cluster.add_and_join(true).await.unwrap();
     until(|| disk.0.load(Ordering::Relaxed) >= 8).await;
-    assert!(begun.elapsed() >= Duration::from_millis(20) * 127, "{:?}", begun.elapsed());
+    assert!(
+        begun.elapsed() >= Duration::from_millis(20) * 127,
+        "{:?}",
+        begun.elapsed()
+    );
 }
 
 /// Restarts a member after it has found damage in its store.
 async fn lose_store(cluster: &mut TestCluster, number: usize) {
-    cluster.member(number).node.integrity.report(Damage::Store(stentor_mvcc::Error::inconsistent("simulated")));
+    cluster
+        .member(number)
+        .node
+        .integrity
+        .report(Damage::Store(stentor_mvcc::Error::inconsistent(
+            "simulated",
+        )));
     cluster.stop_when_damaged(number).await;
     cluster.restart(number).await;
 }
@@ -243,7 +299,11 @@ async fn a_member_votes_and_acknowledges_while_its_store_is_replaced() {
     lose_store(&mut cluster, damaged).await;
     assert_eq!(cluster.until_leader(&[damaged, intact]).await, intact);
     cluster.put(intact, "meanwhile", "v").await.unwrap();
-    assert_eq!(cluster.member(damaged).node.view().applied().index, 0, "the transfer must still be running");
+    assert_eq!(
+        cluster.member(damaged).node.view().applied().index,
+        0,
+        "the transfer must still be running"
+    );
     sleep(Duration::from_secs(60)).await;
     cluster.until_caught_up(damaged, intact).await;
     assert!(cluster.hash(damaged) == cluster.hash(intact));
@@ -260,7 +320,11 @@ async fn the_only_intact_store_may_lag() {
     cluster.stop(lagging).await;
     cluster.put(follower, "k-late", "v").await.unwrap();
     for number in [leader, follower] {
-        cluster.member(number).node.integrity.report(Damage::StoreMissing);
+        cluster
+            .member(number)
+            .node
+            .integrity
+            .report(Damage::StoreMissing);
         cluster.stop_when_damaged(number).await;
     }
     for number in [lagging, leader, follower] {
@@ -268,7 +332,13 @@ async fn the_only_intact_store_may_lag() {
     }
     cluster.until_leader(&[1, 2, 3]).await;
     for number in 1..=3 {
-        cluster.member(number).node.leadership.caught_up().await.unwrap();
+        cluster
+            .member(number)
+            .node
+            .leadership
+            .caught_up()
+            .await
+            .unwrap();
         assert_eq!(cluster.list(number, true).await.kvs.len(), 2);
     }
 }
@@ -286,10 +356,17 @@ async fn a_member_without_a_store_may_be_behind_the_log_of_the_leader() {
 async fn a_lone_write_is_flushed_within_seconds_and_an_idle_store_never() {
     let cluster = TestCluster::start(1, &[]).await;
     let store = cluster.member(1).node.store();
-    let flushes = || cluster.metric(1, "etcd_snap_fsync_duration_seconds_count").unwrap();
+    let flushes = || {
+        cluster
+            .metric(1, "etcd_snap_fsync_duration_seconds_count")
+            .unwrap()
+    };
     cluster.put(1, "k", "v").await.unwrap();
     sleep(Duration::from_secs(5)).await;
-    assert_eq!((store.persisted_position().unwrap(), flushes()), (store.view().applied(), 1.0));
+    assert_eq!(
+        (store.persisted_position().unwrap(), flushes()),
+        (store.view().applied(), 1.0)
+    );
     sleep(Duration::from_secs(600)).await;
     assert_eq!(flushes(), 1.0);
 }

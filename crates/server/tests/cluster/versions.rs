@@ -25,25 +25,45 @@ async fn install(cluster: &mut TestCluster, number: usize, version: u32) {
     cluster.restart(number).await;
     let node = &cluster.member(number).node;
     let id = cluster.id(number);
-    until(|| node.view().members().get(id).is_some_and(|member| member.version == version)).await;
+    until(|| {
+        node.view()
+            .members()
+            .get(id)
+            .is_some_and(|member| member.version == version)
+    })
+    .await;
 }
 
 /// Asserts that this program refuses the disks as too new, which is no damage.
 fn assert_too_new(disks: &Disks, detail: &str) {
     let config = Config::from_flags(&[]).unwrap();
-    let refusal = Member::new(disks.storage().unwrap(), &config, Setup::new(&[]).environment()).err().unwrap();
+    let refusal = Member::new(
+        disks.storage().unwrap(),
+        &config,
+        Setup::new(&[]).environment(),
+    )
+    .err()
+    .unwrap();
     disks.close();
     let (StartError::Store(error) | StartError::Halted(Halt::Store(error))) = &refusal else {
         panic!("{refusal}");
     };
-    assert!(matches!(error, Error::TooNew { .. }) && error.to_string().contains(detail), "{error}");
+    assert!(
+        matches!(error, Error::TooNew { .. }) && error.to_string().contains(detail),
+        "{error}"
+    );
     assert!(!error.is_damage());
 }
 
 fn write_record(disks: &Disks, key: &'static str, value: &[u8]) {
     let mut batch = Batch::default();
     batch.put(Family::Meta, key, value);
-    disks.storage().unwrap().engine.write(batch, Durability::Synced).unwrap();
+    disks
+        .storage()
+        .unwrap()
+        .engine
+        .write(batch, Durability::Synced)
+        .unwrap();
     disks.close();
 }
 
@@ -53,12 +73,24 @@ async fn the_version_rises_when_all_members_support_it() {
     let learner = cluster.add_and_join(true).await.unwrap();
     cluster.until_caught_up(learner, 1).await;
     // Until the last member is upgraded, each one can go back.
-    for (number, version) in [(1, NEXT), (2, NEXT), (3, NEXT), (1, SUPPORTED), (learner, NEXT)] {
+    for (number, version) in [
+        (1, NEXT),
+        (2, NEXT),
+        (3, NEXT),
+        (1, SUPPORTED),
+        (learner, NEXT),
+    ] {
         install(&mut cluster, number, version).await;
         assert_eq!(cluster.member(number).node.view().version(), SUPPORTED);
     }
     install(&mut cluster, 1, NEXT).await;
-    until(|| cluster.members().iter().all(|number| cluster.member(*number).node.view().version() == NEXT)).await;
+    until(|| {
+        cluster
+            .members()
+            .iter()
+            .all(|number| cluster.member(*number).node.view().version() == NEXT)
+    })
+    .await;
     cluster.put(1, "k", "v").await.unwrap();
     cluster.until_caught_up(2, 1).await;
 
@@ -82,7 +114,8 @@ async fn a_single_member_raises_the_version_by_itself() {
 
 #[tokio::test(start_paused = true)]
 async fn an_old_member_that_has_missed_the_rise_stops_instead_of_rejecting_snapshots() {
-    let mut cluster = TestCluster::start(3, &["--snapshot-count=1", "--snapshot-catchup-entries=1"]).await;
+    let mut cluster =
+        TestCluster::start(3, &["--snapshot-count=1", "--snapshot-catchup-entries=1"]).await;
     install(&mut cluster, 1, NEXT).await;
     install(&mut cluster, 2, NEXT).await;
     cluster.stop(1).await;
@@ -93,7 +126,9 @@ async fn an_old_member_that_has_missed_the_rise_stops_instead_of_rejecting_snaps
     }
     cluster.supported_versions.insert(1, SUPPORTED);
     cluster.restart(1).await;
-    let halt = timeout(TIMEOUT, cluster.member(1).node.writes.failed()).await.unwrap();
+    let halt = timeout(TIMEOUT, cluster.member(1).node.writes.failed())
+        .await
+        .unwrap();
     assert!(halt.is_too_new(), "{halt}");
     install(&mut cluster, 1, NEXT).await;
     assert_eq!(cluster.get(1, "k").await.unwrap().as_deref(), Some("v"));
@@ -109,7 +144,10 @@ async fn the_last_old_member_on_a_journal_can_restart_but_does_not_hold_the_vers
     until(|| node.view().members().iter().count() == 1).await;
     assert_eq!(node.view().version(), SUPPORTED);
     until_within(Duration::from_secs(600), || node.view().version() == NEXT).await;
-    assert_eq!(cluster.scrape(1, "stentor_cluster_version").await, Some(NEXT.into()));
+    assert_eq!(
+        cluster.scrape(1, "stentor_cluster_version").await,
+        Some(NEXT.into())
+    );
 }
 
 #[tokio::test(start_paused = true)]
@@ -118,13 +156,18 @@ async fn an_old_member_on_a_journal_stops_without_loading_a_newer_snapshot() {
     let mut cluster = TestCluster::start_on_journal(&database, 1, &["--snapshot-count=10"]).await;
     install(&mut cluster, 1, NEXT).await;
     while database.with_tables(|tables| tables.rows.contains_key(&1)) {
-        assert!(cluster.put(1, "k", &"v".repeat(1_000)).await.unwrap() < 1_000, "the journal is never trimmed");
+        assert!(
+            cluster.put(1, "k", &"v".repeat(1_000)).await.unwrap() < 1_000,
+            "the journal is never trimmed"
+        );
         sleep(Duration::from_millis(200)).await;
     }
     let mut config = Config::from_flags(&[]).unwrap();
     config.use_database(database.connect());
     let environment = Setup::new(&[]).with_seed(100).environment();
-    let old = Member::start(&Disks::new(), &config, environment, None, &|it| it).await.unwrap();
+    let old = Member::start(&Disks::new(), &config, environment, None, &|it| it)
+        .await
+        .unwrap();
     let halt = timeout(TIMEOUT, old.node.writes.failed()).await.unwrap();
     assert!(halt.is_too_new(), "{halt}");
     assert_eq!(old.node.view().applied().index, 0);
@@ -139,7 +182,8 @@ async fn writes_above_the_cluster_version_are_refused() {
     cluster.restart(1).await;
     let status = cluster.kv(1).put(put("k", "v")).await.unwrap_err();
     assert!(
-        status.code() == Code::FailedPrecondition && status.message().contains("needs cluster version 1"),
+        status.code() == Code::FailedPrecondition
+            && status.message().contains("needs cluster version 1"),
         "{status}"
     );
 }

@@ -12,7 +12,11 @@ use crate::harness::{TIMEOUT, compact, until};
 use crate::watch::client::{self, Watching};
 
 fn from(start_revision: i64) -> WatchCreateRequest {
-    WatchCreateRequest { start_revision, progress_notify: true, ..client::range("k", "l") }
+    WatchCreateRequest {
+        start_revision,
+        progress_notify: true,
+        ..client::range("k", "l")
+    }
 }
 
 /// etcd 15271: after a partition a watch went back in time, since it was resumed on a member that lagged.
@@ -37,7 +41,10 @@ async fn a_watch_resumed_on_a_lagging_member_waits_for_new_events() {
     // The ledger rejects events and progress notifications below the start.
     let mut resumed = Watching::open(cluster.channel(behind)).await;
     let id = resumed.watch(from(last + 1)).await;
-    assert!(resumed.seen(id).created_at < last, "the member must be behind");
+    assert!(
+        resumed.seen(id).created_at < last,
+        "the member must be behind"
+    );
     resumed.progress();
     tokio::time::sleep(std::time::Duration::from_secs(2)).await;
     cluster.network.set_reachable(behind, &others, true);
@@ -50,7 +57,11 @@ async fn a_watch_resumed_on_a_lagging_member_waits_for_new_events() {
 /// etcd 20221: a watch of the future got what was before its start once its member had received a snapshot.
 #[tokio::test(start_paused = true)]
 async fn a_future_watch_receives_no_old_events_from_a_received_store() {
-    let flags = ["--snapshot-count=10", "--snapshot-catchup-entries=10", "--watch-progress-notify-interval=100ms"];
+    let flags = [
+        "--snapshot-count=10",
+        "--snapshot-catchup-entries=10",
+        "--watch-progress-notify-interval=100ms",
+    ];
     let cluster = TestCluster::start(3, &flags).await;
     let leader = cluster.until_leader(&[1, 2, 3]).await;
     let lagging = leader % 3 + 1;
@@ -82,20 +93,42 @@ async fn a_future_watch_receives_no_old_events_from_a_received_store() {
 async fn a_new_member_knows_which_watchers_have_missed_nothing() {
     let mut cluster = TestCluster::start(1, &[]).await;
     let first = cluster.put(1, "gone", "v").await.unwrap();
-    cluster.kv(1).delete_range(DeleteRangeRequest { key: "gone".into(), ..Default::default() }).await.unwrap();
+    cluster
+        .kv(1)
+        .delete_range(DeleteRangeRequest {
+            key: "gone".into(),
+            ..Default::default()
+        })
+        .await
+        .unwrap();
     let revision = cluster.put(1, "k", "v").await.unwrap();
     compact(cluster.channel(1), revision).await;
     let new = cluster.add_and_join(false).await.unwrap();
     cluster.until_caught_up(new, 1).await;
-    assert!(cluster.member(new).node.leadership.log_start() > 0, "the member must have received a store");
+    assert!(
+        cluster.member(new).node.leadership.log_start() > 0,
+        "the member must have received a store"
+    );
 
     let mut watching = Watching::open(cluster.channel(new)).await;
     let quiet = watching.watch(from(first)).await;
     assert_eq!(watching.events(1).await, [(quiet, revision)]);
-    let missed = watching.watch(client::from(first, client::key("gone"))).await;
+    let missed = watching
+        .watch(client::from(first, client::key("gone")))
+        .await;
     assert_eq!(watching.until_compacted(missed).await, revision);
-    assert_eq!(cluster.scrape(new, "stentor_watch_survived_compaction_total").await, Some(1.0));
-    assert_eq!(cluster.scrape(new, r#"stentor_watch_canceled_total{reason="compaction"}"#).await, Some(1.0));
+    assert_eq!(
+        cluster
+            .scrape(new, "stentor_watch_survived_compaction_total")
+            .await,
+        Some(1.0)
+    );
+    assert_eq!(
+        cluster
+            .scrape(new, r#"stentor_watch_canceled_total{reason="compaction"}"#)
+            .await,
+        Some(1.0)
+    );
 }
 
 /// Checks that a follower ends its watches while a part of it hangs, and serves them again afterwards. `hang` blocks that
@@ -105,17 +138,28 @@ async fn ends_watches_while<F: FnOnce()>(hang: impl FnOnce(&TestCluster, usize) 
     let leader = cluster.until_leader(&[1, 2, 3]).await;
     let hung = leader % 3 + 1;
     cluster.get(hung, "k").await.unwrap();
-    let mut watching = Watching::open_with(cluster.channel(hung), ask).await.unwrap();
+    let mut watching = Watching::open_with(cluster.channel(hung), ask)
+        .await
+        .unwrap();
     watching.watch(from(0)).await;
     let release = hang(&cluster, hung);
     cluster.put(leader, "other", "v").await.unwrap();
-    assert_eq!(watching.next().await.unwrap_err().message(), EtcdError::NoLeader.text());
+    assert_eq!(
+        watching.next().await.unwrap_err().message(),
+        EtcdError::NoLeader.text()
+    );
     let missed = cluster.put(leader, "k", "v").await.unwrap();
-    assert!(Watching::open_with(cluster.channel(hung), ask).await.is_err());
+    assert!(
+        Watching::open_with(cluster.channel(hung), ask)
+            .await
+            .is_err()
+    );
 
     release();
     until(|| cluster.member(hung).node.leadership.watch().has_leader()).await;
-    let mut watching = Watching::open_with(cluster.channel(hung), ask).await.unwrap();
+    let mut watching = Watching::open_with(cluster.channel(hung), ask)
+        .await
+        .unwrap();
     let id = watching.watch(from(missed)).await;
     watching.until_revision(id, missed).await;
 }
@@ -136,7 +180,9 @@ async fn a_member_whose_store_hangs_ends_the_watches_that_require_a_leader() {
         let store = cluster.member(member).node.store().clone();
         let (gate, waiting) = mpsc::sync_channel(0);
         // The applier waits for this write, which lasts from the first message to the second.
-        let write = std::thread::spawn(move || store.write(|_| Ok([(); 2].map(|()| waiting.recv_timeout(TIMEOUT)))));
+        let write = std::thread::spawn(move || {
+            store.write(|_| Ok([(); 2].map(|()| waiting.recv_timeout(TIMEOUT))))
+        });
         gate.send(()).unwrap();
         move || {
             gate.send(()).unwrap();

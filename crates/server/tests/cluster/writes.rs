@@ -12,7 +12,9 @@ use stentor_mvcc::Hashed;
 use stentor_proto::EtcdError;
 use stentor_proto::etcdserverpb::kv_client::KvClient;
 use stentor_proto::etcdserverpb::request_op::Request as Op;
-use stentor_proto::etcdserverpb::{CompactionRequest, DeleteRangeRequest, RangeRequest, RequestOp, TxnRequest};
+use stentor_proto::etcdserverpb::{
+    CompactionRequest, DeleteRangeRequest, RangeRequest, RequestOp, TxnRequest,
+};
 use tokio::task::JoinSet;
 use tokio::time::sleep;
 use tonic::transport::Channel;
@@ -22,16 +24,36 @@ use crate::harness::{get, put, quick_or_full, refused, until};
 /// Waits until these members have applied the same entries, and checks that they have the same data.
 async fn are_one(cluster: &TestCluster, members: &[usize]) {
     let view = |number: usize| cluster.member(number).node.view();
-    until(|| members.iter().all(|number| view(*number).applied() == view(members[0]).applied())).await;
-    let hashes: Vec<_> = members.iter().map(|number| view(*number).hash(Hashed::History(None)).unwrap()).collect();
+    until(|| {
+        members
+            .iter()
+            .all(|number| view(*number).applied() == view(members[0]).applied())
+    })
+    .await;
+    let hashes: Vec<_> = members
+        .iter()
+        .map(|number| view(*number).hash(Hashed::History(None)).unwrap())
+        .collect();
     assert!(hashes.iter().all(|hash| *hash == hashes[0]), "{hashes:?}");
 }
 
 /// Creates a transaction with a put and a read at an old revision.
 fn put_and_look_back(key: &str, revision: i64) -> TxnRequest {
-    let ops = [Op::RequestPut(put(key, "v")), Op::RequestRange(RangeRequest { revision, ..get("k1") })];
-    let success = ops.into_iter().map(|op| RequestOp { request: Some(op) }).collect();
-    TxnRequest { success, ..TxnRequest::default() }
+    let ops = [
+        Op::RequestPut(put(key, "v")),
+        Op::RequestRange(RangeRequest {
+            revision,
+            ..get("k1")
+        }),
+    ];
+    let success = ops
+        .into_iter()
+        .map(|op| RequestOp { request: Some(op) })
+        .collect();
+    TxnRequest {
+        success,
+        ..TxnRequest::default()
+    }
 }
 
 /// etcd 18667: a transaction that reads a compacted revision was done in part, and not by all members alike.
@@ -41,12 +63,24 @@ async fn a_transaction_at_a_compacted_revision_has_no_effect_on_any_member() {
     for n in 0..10 {
         cluster.put(1, &format!("k{n}"), "v").await.unwrap();
     }
-    let compact = CompactionRequest { revision: 5, physical: false };
+    let compact = CompactionRequest {
+        revision: 5,
+        physical: false,
+    };
     cluster.kv(2).compact(compact).await.unwrap();
     for number in [1, 2, 3] {
         let key = format!("k-refused-{number}");
-        refused(cluster.kv(number).txn(put_and_look_back(&key, 4)).await, EtcdError::Compacted);
-        assert_eq!((cluster.get(number, &key).await.unwrap(), cluster.list(number, false).await.kvs.len()), (None, 10));
+        refused(
+            cluster.kv(number).txn(put_and_look_back(&key, 4)).await,
+            EtcdError::Compacted,
+        );
+        assert_eq!(
+            (
+                cluster.get(number, &key).await.unwrap(),
+                cluster.list(number, false).await.kvs.len()
+            ),
+            (None, 10)
+        );
     }
     // While history is compacted, each transaction is applied completely or not at all, and equally on all members.
     let mut done = 0;
@@ -57,15 +91,26 @@ async fn a_transaction_at_a_compacted_revision_has_no_effect_on_any_member() {
         for number in [1, 2, 3] {
             let key = format!("k-{round}-{number}");
             let mut kv = cluster.kv(number);
-            calls.spawn(async move { (number, kv.txn(put_and_look_back(&key, newest - 1)).await.is_ok()) });
+            calls.spawn(async move {
+                (
+                    number,
+                    kv.txn(put_and_look_back(&key, newest - 1)).await.is_ok(),
+                )
+            });
         }
         let mut kv = cluster.kv(round % 3 + 1);
-        let compact = CompactionRequest { revision: newest, physical: false };
+        let compact = CompactionRequest {
+            revision: newest,
+            physical: false,
+        };
         kv.compact(compact).await.unwrap();
         while let Some(call) = calls.join_next().await {
             let (number, is_done) = call.unwrap();
             *if is_done { &mut done } else { &mut refusals } += 1;
-            let found = cluster.get(number % 3 + 1, &format!("k-{round}-{number}")).await.unwrap();
+            let found = cluster
+                .get(number % 3 + 1, &format!("k-{round}-{number}"))
+                .await
+                .unwrap();
             assert_eq!(found.is_some(), is_done);
         }
     }
@@ -94,7 +139,11 @@ async fn a_single_put_needs_one_log_sync_per_member() {
         let cluster = TestCluster::start(members, &[]).await;
         let all: Vec<_> = (1..=members).collect();
         let leader = cluster.until_leader(&all).await;
-        let syncs = || all.iter().map(|number| cluster.disks(*number).log.syncs()).collect::<Vec<_>>();
+        let syncs = || {
+            all.iter()
+                .map(|number| cluster.disks(*number).log.syncs())
+                .collect::<Vec<_>>()
+        };
         for _ in 0..3 {
             // Paused time advances only when all tasks are idle.
             sleep(Duration::from_secs(1)).await;
@@ -141,11 +190,23 @@ async fn cancelled_writes_do_not_pile_up_before_a_slow_log() {
         let mut kv = cluster.kv(1);
         puts.spawn(async move { kv.put(put(&format!("k{n}"), vec![0; 1 << 20])).await });
     }
-    cluster.until_metric(1, REQUEST_BYTES, |bytes| bytes >= Some((PUTS << 20) as f64)).await;
+    cluster
+        .until_metric(1, REQUEST_BYTES, |bytes| bytes >= Some((PUTS << 20) as f64))
+        .await;
     puts.shutdown().await;
-    cluster.until_metric(1, REQUEST_BYTES, |bytes| bytes == Some(0.0)).await;
+    cluster
+        .until_metric(1, REQUEST_BYTES, |bytes| bytes == Some(0.0))
+        .await;
     cluster.stall(1).set(false);
-    let last = cluster.kv(1).put(put("last", "v")).await.unwrap().into_inner().header.unwrap().revision;
+    let last = cluster
+        .kv(1)
+        .put(put("last", "v"))
+        .await
+        .unwrap()
+        .into_inner()
+        .header
+        .unwrap()
+        .revision;
     assert!(last < 40, "the store has reached revision {last}");
 }
 
@@ -155,11 +216,17 @@ async fn write(mut kv: KvClient<Channel>, mut random: StdRng, acknowledged: Arc<
         let key = format!("k{}", random.random_range(0..20));
         let is_done = match random.random_range(0..4) {
             0 => {
-                let delete = DeleteRangeRequest { key: key.into(), ..DeleteRangeRequest::default() };
+                let delete = DeleteRangeRequest {
+                    key: key.into(),
+                    ..DeleteRangeRequest::default()
+                };
                 kv.delete_range(delete).await.is_ok()
             }
             1 => kv.txn(put_and_look_back(&key, 0)).await.is_ok(),
-            _ => kv.put(put(&key, vec![b'v'; random.random_range(0..2_000)])).await.is_ok(),
+            _ => kv
+                .put(put(&key, vec![b'v'; random.random_range(0..2_000)]))
+                .await
+                .is_ok(),
         };
         acknowledged.fetch_add(is_done.into(), Ordering::Relaxed);
         // Paused time advances only when all tasks are idle.
@@ -171,7 +238,11 @@ async fn write(mut kv: KvClient<Channel>, mut random: StdRng, acknowledged: Arc<
 /// all, what the others had done once.
 #[tokio::test(start_paused = true)]
 async fn members_killed_under_load_have_equal_histories() {
-    let mut cluster = TestCluster::start(3, &["--snapshot-count=30", "--snapshot-catchup-entries=200"]).await;
+    let mut cluster = TestCluster::start(
+        3,
+        &["--snapshot-count=30", "--snapshot-catchup-entries=200"],
+    )
+    .await;
     let mut random = StdRng::seed_from_u64(13766);
     let acknowledged = Arc::new(AtomicU64::new(0));
     let rounds = quick_or_full(3, 25);

@@ -4,7 +4,8 @@ use stentor_proto::EtcdError;
 use stentor_proto::etcdserverpb::CompactionRequest;
 use stentor_proto::v3electionpb::election_client::ElectionClient;
 use stentor_proto::v3electionpb::{
-    CampaignRequest, CampaignResponse, LeaderKey, LeaderRequest, LeaderResponse, ProclaimRequest, ResignRequest,
+    CampaignRequest, CampaignResponse, LeaderKey, LeaderRequest, LeaderResponse, ProclaimRequest,
+    ResignRequest,
 };
 use tonic::transport::Channel;
 use tonic::{Status, Streaming};
@@ -19,25 +20,46 @@ fn client(server: &TestMember) -> ElectionClient<Channel> {
 }
 
 fn candidate(lease: i64, value: &str) -> CampaignRequest {
-    CampaignRequest { name: "e".into(), lease, value: value.to_owned().into() }
+    CampaignRequest {
+        name: "e".into(),
+        lease,
+        value: value.to_owned().into(),
+    }
 }
 
 async fn campaign(server: &TestMember, lease: i64, value: &str) -> Result<LeaderKey, Status> {
-    let CampaignResponse { leader, .. } = client(server).campaign(candidate(lease, value)).await?.into_inner();
+    let CampaignResponse { leader, .. } = client(server)
+        .campaign(candidate(lease, value))
+        .await?
+        .into_inner();
     Ok(leader.unwrap())
 }
 
 async fn proclaim(server: &TestMember, leader: &LeaderKey, value: &str) -> Result<i64, Status> {
-    let request = ProclaimRequest { leader: Some(leader.clone()), value: value.to_owned().into() };
-    client(server).proclaim(request).await.map(|response| revision(response.into_inner().header))
+    let request = ProclaimRequest {
+        leader: Some(leader.clone()),
+        value: value.to_owned().into(),
+    };
+    client(server)
+        .proclaim(request)
+        .await
+        .map(|response| revision(response.into_inner().header))
 }
 
 async fn resign(server: &TestMember, leader: &LeaderKey) {
-    client(server).resign(ResignRequest { leader: Some(leader.clone()) }).await.unwrap();
+    client(server)
+        .resign(ResignRequest {
+            leader: Some(leader.clone()),
+        })
+        .await
+        .unwrap();
 }
 
 async fn leader(server: &TestMember) -> Result<String, Status> {
-    client(server).leader(LeaderRequest { name: "e".into() }).await.map(|response| value(&response.into_inner()))
+    client(server)
+        .leader(LeaderRequest { name: "e".into() })
+        .await
+        .map(|response| value(&response.into_inner()))
 }
 
 fn value(response: &LeaderResponse) -> String {
@@ -45,7 +67,11 @@ fn value(response: &LeaderResponse) -> String {
 }
 
 async fn observe(server: &TestMember) -> Streaming<LeaderResponse> {
-    client(server).observe(LeaderRequest { name: "e".into() }).await.unwrap().into_inner()
+    client(server)
+        .observe(LeaderRequest { name: "e".into() })
+        .await
+        .unwrap()
+        .into_inner()
 }
 
 async fn observed(leaders: &mut Streaming<LeaderResponse>) -> String {
@@ -65,22 +91,41 @@ async fn candidates_lead_one_after_another() {
     let server = start().await;
     unknown(leader(&server).await, "election: no leader");
     let first = campaign(&server, 1, "one").await.unwrap();
-    let key = LeaderKey { name: "e".into(), key: "e/1".into(), rev: server.revision(), lease: 1 };
+    let key = LeaderKey {
+        name: "e".into(),
+        key: "e/1".into(),
+        rev: server.revision(),
+        lease: 1,
+    };
     assert_eq!(first, key);
     let second = tokio::spawn({
         let mut client = client(&server);
-        async move { client.campaign(candidate(2, "two")).await.unwrap().into_inner().leader.unwrap() }
+        async move {
+            client
+                .campaign(candidate(2, "two"))
+                .await
+                .unwrap()
+                .into_inner()
+                .leader
+                .unwrap()
+        }
     });
     until(|| queue(&server, "e").len() == 2).await;
     assert_eq!(leader(&server).await.unwrap(), "one");
-    assert_eq!(proclaim(&server, &first, "uno").await.unwrap(), server.revision());
+    assert_eq!(
+        proclaim(&server, &first, "uno").await.unwrap(),
+        server.revision()
+    );
     assert_eq!(leader(&server).await.unwrap(), "uno");
     settle().await;
     assert!(!second.is_finished());
     resign(&server, &first).await;
     let second = second.await.unwrap();
     assert_eq!(leader(&server).await.unwrap(), "two");
-    unknown(proclaim(&server, &first, "late").await, "election: not leader");
+    unknown(
+        proclaim(&server, &first, "late").await,
+        "election: not leader",
+    );
     // Not an error, as in etcd, and without an effect on the new leader.
     resign(&server, &first).await;
     assert_eq!(queue(&server, "e"), [text(&second.key)]);
@@ -101,8 +146,12 @@ async fn a_second_campaign_with_the_same_lease_changes_the_value() {
 async fn a_proclamation_without_a_lease_keeps_that_of_the_leader() {
     let server = start().await;
     let leader = campaign(&server, 1, "one").await.unwrap();
-    proclaim(&server, &LeaderKey { lease: 0, ..leader }, "uno").await.unwrap();
-    let [pair] = &pairs(&server, "e")[..] else { panic!("one candidate") };
+    proclaim(&server, &LeaderKey { lease: 0, ..leader }, "uno")
+        .await
+        .unwrap();
+    let [pair] = &pairs(&server, "e")[..] else {
+        panic!("one candidate")
+    };
     assert_eq!((pair.lease, &pair.value[..]), (1, &b"uno"[..]));
     server.stop().await;
 }
@@ -110,9 +159,18 @@ async fn a_proclamation_without_a_lease_keeps_that_of_the_leader() {
 #[tokio::test(start_paused = true)]
 async fn refusals_have_the_texts_of_etcd() {
     let server = start().await;
-    unknown(campaign(&server, 99, "x").await, EtcdError::LeaseNotFound.text());
-    unknown(client(&server).proclaim(ProclaimRequest::default()).await, MISSING);
-    unknown(client(&server).resign(ResignRequest::default()).await, MISSING);
+    unknown(
+        campaign(&server, 99, "x").await,
+        EtcdError::LeaseNotFound.text(),
+    );
+    unknown(
+        client(&server).proclaim(ProclaimRequest::default()).await,
+        MISSING,
+    );
+    unknown(
+        client(&server).resign(ResignRequest::default()).await,
+        MISSING,
+    );
     campaign(&server, 1, "one").await.unwrap();
     let waiting = tokio::spawn({
         let mut client = client(&server);
@@ -133,8 +191,12 @@ async fn observers_see_every_leader_and_proclamation_in_order() {
     settle().await;
     let mut expected = Vec::new();
     for round in 0..20 {
-        let leader = campaign(&server, 1 + round % 3, &format!("{round}")).await.unwrap();
-        proclaim(&server, &leader, &format!("{round}, busy")).await.unwrap();
+        let leader = campaign(&server, 1 + round % 3, &format!("{round}"))
+            .await
+            .unwrap();
+        proclaim(&server, &leader, &format!("{round}, busy"))
+            .await
+            .unwrap();
         resign(&server, &leader).await;
         expected.extend([format!("{round}"), format!("{round}, busy")]);
     }
@@ -183,7 +245,10 @@ async fn observers_see_a_candidate_that_has_waited() {
     proclaim(&server, &first, "uno").await.unwrap();
     resign(&server, &first).await;
     second.await.unwrap().unwrap();
-    assert_eq!([observed(&mut leaders).await, observed(&mut leaders).await], ["uno", "two"]);
+    assert_eq!(
+        [observed(&mut leaders).await, observed(&mut leaders).await],
+        ["uno", "two"]
+    );
     server.stop().await;
 }
 
@@ -196,13 +261,19 @@ async fn observers_continue_after_a_compaction() {
     for n in 0..10 {
         server.put("other", format!("{n}")).await;
     }
-    let request = CompactionRequest { revision: server.revision(), physical: true };
+    let request = CompactionRequest {
+        revision: server.revision(),
+        physical: true,
+    };
     server.kv().compact(request).await.unwrap();
     proclaim(&server, &first, "uno").await.unwrap();
     assert_eq!(observed(&mut leaders).await, "uno");
     resign(&server, &first).await;
     settle().await;
-    let request = CompactionRequest { revision: server.put("other", "x").await, physical: true };
+    let request = CompactionRequest {
+        revision: server.put("other", "x").await,
+        physical: true,
+    };
     server.kv().compact(request).await.unwrap();
     campaign(&server, 2, "two").await.unwrap();
     assert_eq!(observed(&mut leaders).await, "two");

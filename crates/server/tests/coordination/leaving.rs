@@ -36,10 +36,19 @@ async fn a_client_that_disconnects_leaves_the_queue() {
 #[tokio::test(start_paused = true)]
 async fn a_caller_whose_deadline_expires_leaves_the_queue() {
     let server = held().await;
-    let mut request = Request::new(LockRequest { name: "l".into(), lease: 2 });
+    let mut request = Request::new(LockRequest {
+        name: "l".into(),
+        lease: 2,
+    });
     request.set_timeout(Duration::from_secs(5));
-    let refused = LockClient::new(server.channel()).lock(request).await.unwrap_err();
-    assert!(matches!(refused.code(), Code::DeadlineExceeded | Code::Cancelled), "{refused}");
+    let refused = LockClient::new(server.channel())
+        .lock(request)
+        .await
+        .unwrap_err();
+    assert!(
+        matches!(refused.code(), Code::DeadlineExceeded | Code::Cancelled),
+        "{refused}"
+    );
     until(|| queue(&server, "l") == ["l/1"]).await;
     server.stop().await;
 }

@@ -16,11 +16,26 @@ async fn a_lock_is_a_key_with_the_id_of_its_lease() {
     for (lease, key) in [(0x7f, "l/7f"), (-0x7f, "m/-7f"), (1, "/1"), (2, "a/b/2")] {
         server.grant(lease, 60).await;
         let name = key.rsplit_once('/').unwrap().0;
-        let request = LockRequest { name: name.to_owned().into(), lease };
-        let response = LockClient::new(server.channel()).lock(request).await.unwrap().into_inner();
-        assert_eq!((&response.key[..], revision(response.header)), (key.as_bytes(), server.revision()));
-        let [pair] = &pairs(&server, name)[..] else { panic!("{key} is alone") };
-        assert_eq!((pair.lease, &pair.value[..], pair.version), (lease, &b""[..], 1));
+        let request = LockRequest {
+            name: name.to_owned().into(),
+            lease,
+        };
+        let response = LockClient::new(server.channel())
+            .lock(request)
+            .await
+            .unwrap()
+            .into_inner();
+        assert_eq!(
+            (&response.key[..], revision(response.header)),
+            (key.as_bytes(), server.revision())
+        );
+        let [pair] = &pairs(&server, name)[..] else {
+            panic!("{key} is alone")
+        };
+        assert_eq!(
+            (pair.lease, &pair.value[..], pair.version),
+            (lease, &b""[..], 1)
+        );
     }
     server.stop().await;
 }
@@ -45,7 +60,14 @@ async fn callers_hold_a_lock_one_after_another() {
     let first = lock(server.channel(), "l", 1).await.unwrap();
     let second = wait_for_lock(&server, "l", 2).await;
     // Clients without this service write the same keys themselves.
-    server.kv().put(PutRequest { lease: 3, ..put("l/3", "") }).await.unwrap();
+    server
+        .kv()
+        .put(PutRequest {
+            lease: 3,
+            ..put("l/3", "")
+        })
+        .await
+        .unwrap();
     let fourth = wait_for_lock(&server, "l", 4).await;
     assert_eq!(queue(&server, "l"), ["l/1", "l/2", "l/3", "l/4"]);
     settle().await;
@@ -108,8 +130,17 @@ async fn a_caller_without_a_lease_gets_one_of_a_minute() {
     let key = waiting.await.unwrap().unwrap();
     let id = i64::from_str_radix(key.strip_prefix("l/").unwrap(), 16).unwrap();
     let request = LeaseTimeToLiveRequest { id, keys: false };
-    let lease = server.lease().lease_time_to_live(request).await.unwrap().into_inner();
-    assert_eq!((lease.granted_ttl, lease.ttl >= 59), (60, true), "{lease:?}");
+    let lease = server
+        .lease()
+        .lease_time_to_live(request)
+        .await
+        .unwrap()
+        .into_inner();
+    assert_eq!(
+        (lease.granted_ttl, lease.ttl >= 59),
+        (60, true),
+        "{lease:?}"
+    );
     // The lease is not renewed from now on.
     tokio::time::sleep(Duration::from_secs(62)).await;
     assert!(queue(&server, "l").is_empty());
@@ -119,11 +150,22 @@ async fn a_caller_without_a_lease_gets_one_of_a_minute() {
 #[tokio::test(start_paused = true)]
 async fn refusals_have_the_texts_of_etcd() {
     let server = TestMember::start(&[]).await;
-    unknown(lock(server.channel(), "l", 99).await, EtcdError::LeaseNotFound.text());
+    unknown(
+        lock(server.channel(), "l", 99).await,
+        EtcdError::LeaseNotFound.text(),
+    );
     let mut client = LockClient::new(server.channel());
-    unknown(client.unlock(UnlockRequest::default()).await, EtcdError::EmptyKey.text());
+    unknown(
+        client.unlock(UnlockRequest::default()).await,
+        EtcdError::EmptyKey.text(),
+    );
     // Not an error, as in etcd.
-    client.unlock(UnlockRequest { key: "missing".into() }).await.unwrap();
+    client
+        .unlock(UnlockRequest {
+            key: "missing".into(),
+        })
+        .await
+        .unwrap();
     assert_eq!(server.revision(), 1);
     server.stop().await;
 }
@@ -146,7 +188,9 @@ async fn a_release_wakes_only_the_next_of_a_thousand_callers() {
     assert_eq!(queue(&server, "l").len(), CALLERS as usize);
     let sent = async || {
         let metrics = server.http("/metrics").await;
-        let line = metrics.lines().find_map(|line| line.strip_prefix("etcd_debugging_mvcc_events_total "));
+        let line = metrics
+            .lines()
+            .find_map(|line| line.strip_prefix("etcd_debugging_mvcc_events_total "));
         line.unwrap().trim().parse::<i64>().unwrap()
     };
     let before = sent().await;

@@ -25,8 +25,14 @@ fn text(bytes: &[u8]) -> String {
 
 /// Calls Lock on a connection of its own.
 async fn lock(channel: Channel, name: &str, lease: i64) -> Result<String, Status> {
-    let request = LockRequest { name: name.to_owned().into(), lease };
-    LockClient::new(channel).lock(request).await.map(|response| text(&response.into_inner().key))
+    let request = LockRequest {
+        name: name.to_owned().into(),
+        lease,
+    };
+    LockClient::new(channel)
+        .lock(request)
+        .await
+        .map(|response| text(&response.into_inner().key))
 }
 
 /// Calls Lock, and returns when the caller has joined the queue.
@@ -42,20 +48,37 @@ async fn wait_for_lock(server: &TestMember, name: &str, lease: i64) -> Waiting {
 }
 
 async fn unlock(server: &TestMember, key: &str) {
-    LockClient::new(server.channel()).unlock(UnlockRequest { key: key.to_owned().into() }).await.unwrap();
+    LockClient::new(server.channel())
+        .unlock(UnlockRequest {
+            key: key.to_owned().into(),
+        })
+        .await
+        .unwrap();
 }
 
 async fn revoke(server: &TestMember, id: i64) {
-    server.lease().lease_revoke(LeaseRevokeRequest { id }).await.unwrap();
+    server
+        .lease()
+        .lease_revoke(LeaseRevokeRequest { id })
+        .await
+        .unwrap();
 }
 
 /// Returns the keys of a queue, the oldest first.
 fn queue(server: &TestMember, name: &str) -> Vec<String> {
-    pairs(server, name).iter().map(|pair| text(&pair.key)).collect()
+    pairs(server, name)
+        .iter()
+        .map(|pair| text(&pair.key))
+        .collect()
 }
 
 fn pairs(server: &TestMember, name: &str) -> Vec<KeyValue> {
-    let mut pairs = server.node.view().range(&crate::harness::prefixed(&format!("{name}/"))).unwrap().kvs;
+    let mut pairs = server
+        .node
+        .view()
+        .range(&crate::harness::prefixed(&format!("{name}/")))
+        .unwrap()
+        .kvs;
     pairs.sort_by_key(|pair| pair.create_revision);
     pairs
 }

@@ -37,11 +37,19 @@ fn cells(method: &Method) -> [&'static str; 7] {
         _ => "small",
     };
     let has_large_responses = service == "KV" && method.name != "Compact";
-    let writes =
-        method.audit == Audit::Always && !["Snapshot", "Defragment", "MoveLeader", "Downgrade"].contains(&method.name);
+    let writes = method.audit == Audit::Always
+        && !["Snapshot", "Defragment", "MoveLeader", "Downgrade"].contains(&method.name);
     [
-        if method.kind.client_streams() { "stream" } else { "message" },
-        if has_large_responses { "response" } else { "buffer" },
+        if method.kind.client_streams() {
+            "stream"
+        } else {
+            "message"
+        },
+        if has_large_responses {
+            "response"
+        } else {
+            "buffer"
+        },
         if writes { "turns" } else { "–" },
         read_work,
         match method.audit {
@@ -52,9 +60,11 @@ fn cells(method: &Method) -> [&'static str; 7] {
         },
         "client",
         match method.relay {
-            Handling::Local | Handling::Administration | Handling::Range | Handling::Watch | Handling::MemberList => {
-                "local"
-            }
+            Handling::Local
+            | Handling::Administration
+            | Handling::Range
+            | Handling::Watch
+            | Handling::MemberList => "local",
             Handling::Refused => "refused",
             Handling::Alarm => "refused if it writes",
             Handling::Transaction => "forwarded if it writes",
@@ -82,7 +92,9 @@ fn table() -> String {
             None => rows.push((cells, vec![name])),
         }
     }
-    let rows = rows.iter().map(|(cells, names)| format!("| {} | {} |\n", names.join(", "), cells.join(" | ")));
+    let rows = rows
+        .iter()
+        .map(|(cells, names)| format!("| {} | {} |\n", names.join(", "), cells.join(" | ")));
     format!("{HEAD}{}{OTHERS}", rows.collect::<String>())
 }
 
@@ -90,6 +102,12 @@ fn table() -> String {
 fn the_reference_of_endpoints_is_current() {
     let path = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../docs/design/security.md");
     let text = std::fs::read_to_string(&path).unwrap();
-    let (before, after) = (text.split_once(BEGIN).unwrap().0, text.split_once(END).unwrap().1);
-    stentor_harness::assert_current(&path, &format!("{before}{BEGIN}\n{}\n{END}{after}", table()));
+    let (before, after) = (
+        text.split_once(BEGIN).unwrap().0,
+        text.split_once(END).unwrap().1,
+    );
+    stentor_harness::assert_current(
+        &path,
+        &format!("{before}{BEGIN}\n{}\n{END}{after}", table()),
+    );
 }

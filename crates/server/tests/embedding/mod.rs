@@ -28,7 +28,11 @@ async fn start(builder: ServerBuilder) -> Server {
 }
 
 async fn value(client: &Client, key: &'static str) -> Option<String> {
-    client.get(key).await.unwrap().map(|pair| pair.value_str().unwrap().to_owned())
+    client
+        .get(key)
+        .await
+        .unwrap()
+        .map(|pair| pair.value_str().unwrap().to_owned())
 }
 
 /// Returns a socket for other members, and its address.
@@ -48,54 +52,107 @@ async fn data_and_the_audit_log_are_written_and_port_0_is_announced() {
     let folder = tempfile::tempdir().unwrap();
     let audit = folder.path().join("audit");
     let builder = || Server::builder().data_dir(folder.path().join("data"));
-    let server = start(builder().listen("127.0.0.1:0").flags([format!("--audit-log={}", audit.display())])).await;
+    let server = start(
+        builder()
+            .listen("127.0.0.1:0")
+            .flags([format!("--audit-log={}", audit.display())]),
+    )
+    .await;
     let client = Client::connect(server.client_urls()).await.unwrap();
     client.put("by-socket", "1").await.unwrap();
     server.client().put("in-process", "2").await.unwrap();
-    assert_eq!(builder().start().await.unwrap_err().kind(), ErrorKind::InUse);
-    let announced = async { while client.member_list().await.unwrap()[0].client_urls != server.client_urls() {} };
+    assert_eq!(
+        builder().start().await.unwrap_err().kind(),
+        ErrorKind::InUse
+    );
+    let announced = async {
+        while client.member_list().await.unwrap()[0].client_urls != server.client_urls() {}
+    };
     timeout(TIMEOUT, announced).await.unwrap();
     server.shutdown().await.unwrap();
 
     let audit = fs::read_to_string(audit).unwrap();
-    assert!(audit.contains("by-socket") && audit.contains("in-process"), "{audit}");
-    assert_eq!(value(&start(builder()).await.client(), "in-process").await.unwrap(), "2");
+    assert!(
+        audit.contains("by-socket") && audit.contains("in-process"),
+        "{audit}"
+    );
+    assert_eq!(
+        value(&start(builder()).await.client(), "in-process")
+            .await
+            .unwrap(),
+        "2"
+    );
 }
 
 #[tokio::test]
 async fn a_server_can_be_stopped_while_it_opens_a_large_store() {
     let disks = Disks::new();
-    let spawn = |environment| Server::builder().spawn_task(disks.clone(), Default::default(), environment).unwrap();
-    let environment = Environment { workers: Workers::Tasks, ..Environment::system() };
+    let spawn = |environment| {
+        Server::builder()
+            .spawn_task(disks.clone(), Default::default(), environment)
+            .unwrap()
+    };
+    let environment = Environment {
+        workers: Workers::Tasks,
+        ..Environment::system()
+    };
     let server = spawn(environment.clone());
     server.ready().await.unwrap();
     for _ in 0..6 {
-        server.client().put("large", vec![7; 1_000_000]).await.unwrap();
+        server
+            .client()
+            .put("large", vec![7; 1_000_000])
+            .await
+            .unwrap();
     }
     server.node().unwrap().store().flush().unwrap();
     server.shutdown().await.unwrap();
 
     // Its task first runs after it was told to stop. Only a member with an open store needs random numbers.
     let random = Arc::new(|| -> u64 { panic!("the store was opened") });
-    spawn(Environment { random, ..environment }).shutdown().await.unwrap();
+    spawn(Environment {
+        random,
+        ..environment
+    })
+    .shutdown()
+    .await
+    .unwrap();
 }
 
 #[tokio::test]
 async fn the_directory_of_a_store_is_refused_and_left_unchanged() {
     let folder = tempfile::tempdir().unwrap();
-    start(Server::builder().data_dir(folder.path())).await.shutdown().await.unwrap();
+    start(Server::builder().data_dir(folder.path()))
+        .await
+        .shutdown()
+        .await
+        .unwrap();
     // It has the same files as a directory of `stentor-watch`.
     let store = folder.path().join("store");
-    let names = || fs::read_dir(&store).unwrap().map(|entry| entry.unwrap().file_name()).collect::<BTreeSet<_>>();
+    let names = || {
+        fs::read_dir(&store)
+            .unwrap()
+            .map(|entry| entry.unwrap().file_name())
+            .collect::<BTreeSet<_>>()
+    };
     let before = names();
-    let error = Server::builder().data_dir(&store).start().await.unwrap_err();
+    let error = Server::builder()
+        .data_dir(&store)
+        .start()
+        .await
+        .unwrap_err();
     assert_eq!(error.kind(), ErrorKind::Settings, "{error}");
     assert_eq!(names(), before);
 }
 
 #[tokio::test]
 async fn an_invalid_source_is_reported_once() {
-    let error = Server::builder().in_memory().relay(["ftp://127.0.0.1:1"]).start().await.unwrap_err();
+    let error = Server::builder()
+        .in_memory()
+        .relay(["ftp://127.0.0.1:1"])
+        .start()
+        .await
+        .unwrap_err();
     assert!(error.to_string().contains("ftp://127.0.0.1:1"), "{error}");
     assert!(std::error::Error::source(&error).is_none(), "{error}");
 }
@@ -104,8 +161,12 @@ async fn an_invalid_source_is_reported_once() {
 async fn sockets_need_certificates_and_all_clients_need_a_login() {
     let folder = tempfile::tempdir().unwrap();
     let authority = Authority::new();
-    let (ca, own) =
-        (authority.write(folder.path(), "ca"), authority.sign("own", &["127.0.0.1"]).write(folder.path(), "own"));
+    let (ca, own) = (
+        authority.write(folder.path(), "ca"),
+        authority
+            .sign("own", &["127.0.0.1"])
+            .write(folder.path(), "own"),
+    );
     let builder = || {
         Server::builder().in_memory().flags([
             format!("--cert-file={}", own.certificate.display()),
@@ -115,31 +176,79 @@ async fn sockets_need_certificates_and_all_clients_need_a_login() {
             "--bcrypt-cost=4".to_owned(),
         ])
     };
-    assert_eq!(builder().listen("127.0.0.1:0").spawn().unwrap_err().kind(), ErrorKind::Settings);
+    assert_eq!(
+        builder().listen("127.0.0.1:0").spawn().unwrap_err().kind(),
+        ErrorKind::Settings
+    );
     let server = start(builder().listen("https://127.0.0.1:0")).await;
     let urls = server.client_urls();
-    let briefly = |builder: client::ClientBuilder| builder.call_timeout(Duration::from_millis(300)).connect();
-    briefly(Client::builder([urls[0].replace("https", "http")])).await.unwrap_err();
-    briefly(Client::builder(&urls).tls(Tls::new().ca_file(&ca))).await.unwrap_err();
-    let tls = Tls::new().ca_file(&ca).identity_files(&own.certificate, &own.key);
-    Client::builder(&urls).tls(tls).connect().await.unwrap().put("k", "v").await.unwrap();
+    let briefly =
+        |builder: client::ClientBuilder| builder.call_timeout(Duration::from_millis(300)).connect();
+    briefly(Client::builder([urls[0].replace("https", "http")]))
+        .await
+        .unwrap_err();
+    briefly(Client::builder(&urls).tls(Tls::new().ca_file(&ca)))
+        .await
+        .unwrap_err();
+    let tls = Tls::new()
+        .ca_file(&ca)
+        .identity_files(&own.certificate, &own.key);
+    Client::builder(&urls)
+        .tls(tls)
+        .connect()
+        .await
+        .unwrap()
+        .put("k", "v")
+        .await
+        .unwrap();
 
     let anonymous = server.client();
     anonymous.user_add("root", "secret").await.unwrap();
     anonymous.user_grant_role("root", "root").await.unwrap();
     anonymous.auth_enable().await.unwrap();
     anonymous.get("k").await.unwrap_err();
-    assert_eq!(value(&server.client_builder().credentials("root", "secret").build().unwrap(), "k").await.unwrap(), "v");
+    assert_eq!(
+        value(
+            &server
+                .client_builder()
+                .credentials("root", "secret")
+                .build()
+                .unwrap(),
+            "k"
+        )
+        .await
+        .unwrap(),
+        "v"
+    );
     server.shutdown().await.unwrap();
 }
 
 #[tokio::test]
 async fn a_setting_without_effect_is_refused_unless_warnings_are_allowed() {
-    let builder = || Server::builder().in_memory().flags(["--log-level", "debug"]);
+    let builder = || {
+        Server::builder()
+            .in_memory()
+            .flags(["--log-level", "debug"])
+    };
     let refused = builder().spawn().unwrap_err();
-    assert!(refused.kind() == ErrorKind::Settings && refused.to_string().contains("--log-level"), "{refused}");
-    start(builder().allow_warnings()).await.shutdown().await.unwrap();
-    assert_eq!(Server::builder().in_memory().data_dir("").spawn().unwrap_err().kind(), ErrorKind::Settings);
+    assert!(
+        refused.kind() == ErrorKind::Settings && refused.to_string().contains("--log-level"),
+        "{refused}"
+    );
+    start(builder().allow_warnings())
+        .await
+        .shutdown()
+        .await
+        .unwrap();
+    assert_eq!(
+        Server::builder()
+            .in_memory()
+            .data_dir("")
+            .spawn()
+            .unwrap_err()
+            .kind(),
+        ErrorKind::Settings
+    );
 }
 
 #[tokio::test]
@@ -150,8 +259,14 @@ async fn damage_reaches_the_program() {
     fs::remove_dir_all(folder.path().join("store")).unwrap();
     let server = builder().spawn().unwrap();
     let error = server.stopped().await.unwrap_err();
-    assert!(error.kind() == ErrorKind::Damaged && error.to_string().contains("stentor salvage"), "{error}");
-    assert_eq!(server.shutdown().await.unwrap_err().kind(), ErrorKind::Damaged);
+    assert!(
+        error.kind() == ErrorKind::Damaged && error.to_string().contains("stentor salvage"),
+        "{error}"
+    );
+    assert_eq!(
+        server.shutdown().await.unwrap_err().kind(),
+        ErrorKind::Damaged
+    );
 }
 
 #[tokio::test]
@@ -159,17 +274,38 @@ async fn members_in_memory_join_get_their_data_back_and_leave() {
     let [(a, a_address), (b, b_address), (c, c_address)] = [(); 3].map(|()| peer_socket());
     let members = [("a", a_address), ("b", b_address), ("c", c_address)];
     let builder = |name: &str, count: usize| {
-        let builder = Server::builder().in_memory().name(name).initial_cluster(members[..count].to_vec());
+        let builder = Server::builder()
+            .in_memory()
+            .name(name)
+            .initial_cluster(members[..count].to_vec());
         // Otherwise the members must have been connected for five seconds before each change.
-        builder.flags(QUICK_ELECTIONS).flags(["--strict-reconfig-check=false"]).allow_warnings()
+        builder
+            .flags(QUICK_ELECTIONS)
+            .flags(["--strict-reconfig-check=false"])
+            .allow_warnings()
     };
-    let (a, _b) = tokio::join!(start(builder("a", 2).peer_listener(a)), start(builder("b", 2).peer_listener(b)));
+    let (a, _b) = tokio::join!(
+        start(builder("a", 2).peer_listener(a)),
+        start(builder("b", 2).peer_listener(b))
+    );
     let client = a.client();
     client.put("k", "v").await.unwrap();
-    let id = client.member_add([format!("http://{}", members[2].1)]).await.unwrap().member.id;
+    let id = client
+        .member_add([format!("http://{}", members[2].1)])
+        .await
+        .unwrap()
+        .member
+        .id;
     let c = start(builder("c", 3).peer_listener(c).join_existing()).await;
-    let has_started =
-        async { while client.member_list().await.unwrap().iter().any(|one| one.client_urls.is_empty()) {} };
+    let has_started = async {
+        while client
+            .member_list()
+            .await
+            .unwrap()
+            .iter()
+            .any(|one| one.client_urls.is_empty())
+        {}
+    };
     timeout(TIMEOUT, has_started).await.unwrap();
     c.shutdown().await.unwrap();
 
@@ -186,41 +322,75 @@ async fn members_in_memory_join_get_their_data_back_and_leave() {
 fn nothing_is_left_however_a_server_ends() {
     const FOLDER: &str = "STENTOR_TEST_EMBEDDING_FOLDER";
     if let Some(folder) = std::env::var_os(FOLDER) {
-        let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
+        let runtime = tokio::runtime::Builder::new_current_thread()
+            .enable_all()
+            .build()
+            .unwrap();
         return runtime.block_on(end_in_all_ways(Path::new(&folder)));
     }
     let folder = tempfile::tempdir().unwrap();
     let ended = Command::new(std::env::current_exe().unwrap())
-        .args(["embedding::nothing_is_left_however_a_server_ends", "--exact", "--nocapture"])
+        .args([
+            "embedding::nothing_is_left_however_a_server_ends",
+            "--exact",
+            "--nocapture",
+        ])
         .env(FOLDER, folder.path())
         // The server would refuse this if it read its environment.
         .env("ETCD_MAX_TXN_OPS", "many")
         .output()
         .unwrap();
-    assert!(ended.status.success(), "{}", String::from_utf8_lossy(&ended.stderr));
+    assert!(
+        ended.status.success(),
+        "{}",
+        String::from_utf8_lossy(&ended.stderr)
+    );
     assert!(folder.path().join("data").exists());
 }
 
 async fn end_in_all_ways(folder: &Path) {
     // RocksDB's threads and their descriptors outlive the stores.
-    start(Server::builder().data_dir(folder.join("first"))).await.shutdown().await.unwrap();
+    start(Server::builder().data_dir(folder.join("first")))
+        .await
+        .shutdown()
+        .await
+        .unwrap();
     let before = resources();
     let settings = process_settings();
     let is_clean = async |step: &str| {
         assert_eq!(resources(), before, "{step}");
         // The kernel lists a thread for a moment after it was joined. The test and `main` have one each.
-        let others = || threads().into_iter().filter(|name| !name.starts_with("rocksdb")).collect::<Vec<_>>();
+        let others = || {
+            threads()
+                .into_iter()
+                .filter(|name| !name.starts_with("rocksdb"))
+                .collect::<Vec<_>>()
+        };
         let have_ended = timeout(TIMEOUT / 2, until(|| others().len() <= 2)).await;
         assert!(have_ended.is_ok(), "{step}: {:?}", others());
     };
     let audit = format!("--audit-log={}", folder.join("audit").display());
-    let builder = || Server::builder().data_dir(folder.join("data")).flags([&audit, "--history-retention=1h"]);
+    let builder = || {
+        Server::builder()
+            .data_dir(folder.join("data"))
+            .flags([&audit, "--history-retention=1h"])
+    };
 
     let server = start(builder().listen("127.0.0.1:0")).await;
-    let relay = start(Server::builder().data_dir(folder.join("relay")).relay(server.client_urls())).await;
+    let relay = start(
+        Server::builder()
+            .data_dir(folder.join("relay"))
+            .relay(server.client_urls()),
+    )
+    .await;
     let client = server.client();
     let address = server.client_urls()[0].replace("http://", "");
-    let mut events = relay.client().watch(KeyRange::prefix("k")).await.unwrap().into_events();
+    let mut events = relay
+        .client()
+        .watch(KeyRange::prefix("k"))
+        .await
+        .unwrap()
+        .into_events();
     client.put("k", "1").await.unwrap();
     events.next().await.unwrap().unwrap();
     assert_eq!(process_settings(), settings);
@@ -228,7 +398,11 @@ async fn end_in_all_ways(folder: &Path) {
     server.shutdown().await.unwrap();
     TcpStream::connect(address).unwrap_err();
     is_clean("shutdown").await;
-    client.with_call_timeout(Duration::from_millis(50)).get("k").await.unwrap_err();
+    client
+        .with_call_timeout(Duration::from_millis(50))
+        .get("k")
+        .await
+        .unwrap_err();
 
     let server = start(builder()).await;
     server.client().put("k", "2").await.unwrap();
@@ -237,35 +411,55 @@ async fn end_in_all_ways(folder: &Path) {
 
     drop(builder().start().now_or_never());
     is_clean("a cancelled start").await;
-    assert_eq!(value(&start(builder()).await.client(), "k").await.unwrap(), "2");
+    assert_eq!(
+        value(&start(builder()).await.client(), "k").await.unwrap(),
+        "2"
+    );
 
     let (listener, address) = peer_socket();
-    let waiting = Server::builder().data_dir(folder.join("waiting")).peer_listener(listener);
-    let waiting = waiting.initial_cluster([("default", &*address), ("absent", "127.0.0.1:1")]).spawn().unwrap();
+    let waiting = Server::builder()
+        .data_dir(folder.join("waiting"))
+        .peer_listener(listener);
+    let waiting = waiting
+        .initial_cluster([("default", &*address), ("absent", "127.0.0.1:1")])
+        .spawn()
+        .unwrap();
     until(|| waiting.node().is_some()).await;
     assert!(waiting.ready().now_or_never().is_none());
     waiting.shutdown().await.unwrap();
     is_clean("waiting for a majority").await;
 
-    Server::builder().data_dir(folder.join("audit")).start().await.unwrap_err();
+    Server::builder()
+        .data_dir(folder.join("audit"))
+        .start()
+        .await
+        .unwrap_err();
     is_clean("a failed start").await;
 }
 
 fn threads() -> Vec<String> {
     let tasks = fs::read_dir("/proc/self/task").unwrap().flatten();
-    tasks.filter_map(|task| fs::read_to_string(task.path().join("comm")).ok()).collect()
+    tasks
+        .filter_map(|task| fs::read_to_string(task.path().join("comm")).ok())
+        .collect()
 }
 
 /// Returns what the descriptors of this process refer to.
 fn resources() -> BTreeSet<String> {
-    let targets = fs::read_dir("/proc/self/fd").unwrap().flatten().filter_map(|fd| fs::read_link(fd.path()).ok());
+    let targets = fs::read_dir("/proc/self/fd")
+        .unwrap()
+        .flatten()
+        .filter_map(|fd| fs::read_link(fd.path()).ok());
     targets.map(|target| target.display().to_string()).collect()
 }
 
 /// Returns the umask and the limits of this process.
 fn process_settings() -> String {
     let status = fs::read_to_string("/proc/self/status").unwrap();
-    status.lines().filter(|line| line.starts_with("Umask")).collect::<String>()
+    status
+        .lines()
+        .filter(|line| line.starts_with("Umask"))
+        .collect::<String>()
         + &fs::read_to_string("/proc/self/limits").unwrap()
 }
 
@@ -277,26 +471,50 @@ async fn data_is_private_in_directories_that_are_not() {
         fs::create_dir(directory).unwrap();
         fs::set_permissions(directory, fs::Permissions::from_mode(0o755)).unwrap();
     }
-    let flags = [&format!("--wal-dir={}", wal.display()), "--history-retention=1h"];
+    let flags = [
+        &format!("--wal-dir={}", wal.display()),
+        "--history-retention=1h",
+    ];
     let server = start(Server::builder().data_dir(&data).flags(flags)).await;
     server.client().put("k", "secret").await.unwrap();
     until(|| data.join("history").exists()).await;
     let files = fs::read_dir(&wal).unwrap().map(|file| file.unwrap().path());
-    let segments: Vec<_> = files.filter(|file| file.extension() == Some("log".as_ref())).collect();
+    let segments: Vec<_> = files
+        .filter(|file| file.extension() == Some("log".as_ref()))
+        .collect();
     assert!(!segments.is_empty());
-    for path in segments.into_iter().chain([data.join("store"), data.join("history")]) {
-        assert_eq!(fs::metadata(&path).unwrap().permissions().mode() & 0o077, 0, "{}", path.display());
+    for path in segments
+        .into_iter()
+        .chain([data.join("store"), data.join("history")])
+    {
+        assert_eq!(
+            fs::metadata(&path).unwrap().permissions().mode() & 0o077,
+            0,
+            "{}",
+            path.display()
+        );
     }
     server.shutdown().await.unwrap();
 }
 
 #[tokio::test]
 async fn connections_stay_within_the_share_of_file_descriptors() {
-    let server = start(Server::builder().in_memory().listen("127.0.0.1:0").max_open_files(400)).await;
-    let metrics = client::raw::Client::connect_with(Client::builder(server.client_urls())).await.unwrap();
+    let server = start(
+        Server::builder()
+            .in_memory()
+            .listen("127.0.0.1:0")
+            .max_open_files(400),
+    )
+    .await;
+    let metrics = client::raw::Client::connect_with(Client::builder(server.client_urls()))
+        .await
+        .unwrap();
     let metrics = String::from_utf8(metrics.metrics().await.unwrap().to_vec()).unwrap();
     // The rest is reserved for files, members and metrics.
-    assert!(metrics.contains("stentor_connection_limit{from=\"clients\"} 70\n"), "{metrics}");
+    assert!(
+        metrics.contains("stentor_connection_limit{from=\"clients\"} 70\n"),
+        "{metrics}"
+    );
     server.shutdown().await.unwrap();
 }
 
@@ -306,8 +524,15 @@ async fn a_relay_without_its_source_says_so() {
     let relay = start(Server::builder().in_memory().relay(server.client_urls())).await;
     server.shutdown().await.unwrap();
     let client = relay.client().with_call_timeout(Duration::from_millis(500));
-    let explained =
-        async { while !client.get("k").await.unwrap_err().to_string().contains("can't reach its source") {} };
+    let explained = async {
+        while !client
+            .get("k")
+            .await
+            .unwrap_err()
+            .to_string()
+            .contains("can't reach its source")
+        {}
+    };
     timeout(TIMEOUT, explained).await.unwrap();
     relay.shutdown().await.unwrap();
 }

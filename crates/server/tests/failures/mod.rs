@@ -5,7 +5,9 @@ use std::time::Duration;
 
 use stentor_mvcc::engine::memory::Fault;
 use stentor_proto::EtcdError;
-use stentor_proto::etcdserverpb::{AlarmRequest, CompactionRequest, DeleteRangeRequest, HashKvRequest, StatusRequest};
+use stentor_proto::etcdserverpb::{
+    AlarmRequest, CompactionRequest, DeleteRangeRequest, HashKvRequest, StatusRequest,
+};
 use tokio::time::timeout;
 use tonic::Code;
 
@@ -67,36 +69,82 @@ async fn after_a_disk_failure_reads_continue_and_a_restart_keeps_acknowledged_wr
         failing.fail(&server);
         let mut kv = server.kv();
         let first = kv.put(put("k00", "lost")).await.unwrap_err();
-        assert!(server.http("/metrics").await.contains("stentor_disk_unwritable 1"), "{failing:?}");
+        assert!(
+            server
+                .http("/metrics")
+                .await
+                .contains("stentor_disk_unwritable 1"),
+            "{failing:?}"
+        );
         let code = first.code();
-        assert!(matches!(code, Code::Internal | Code::ResourceExhausted), "{failing:?}: {first:?}");
-        assert!(first.message().contains("then restart"), "{failing:?}: {first:?}");
+        assert!(
+            matches!(code, Code::Internal | Code::ResourceExhausted),
+            "{failing:?}: {first:?}"
+        );
+        assert!(
+            first.message().contains("then restart"),
+            "{failing:?}: {first:?}"
+        );
 
         // Subsequent writes are rejected with an error that says what to do.
         for _ in 0..3 {
             let later = kv.put(put("later", "lost")).await.unwrap_err();
-            assert!(later.message().contains("restart"), "{failing:?}: {later:?}");
+            assert!(
+                later.message().contains("restart"),
+                "{failing:?}: {later:?}"
+            );
         }
-        kv.delete_range(DeleteRangeRequest { key: "k01".into(), ..Default::default() }).await.unwrap_err();
-        kv.compact(CompactionRequest { revision: 5, physical: false }).await.unwrap_err();
-        let physical = kv.compact(CompactionRequest { revision: 5, physical: true });
-        timeout(TIMEOUT, physical).await.expect("a physical one returns too").unwrap_err();
+        kv.delete_range(DeleteRangeRequest {
+            key: "k01".into(),
+            ..Default::default()
+        })
+        .await
+        .unwrap_err();
+        kv.compact(CompactionRequest {
+            revision: 5,
+            physical: false,
+        })
+        .await
+        .unwrap_err();
+        let physical = kv.compact(CompactionRequest {
+            revision: 5,
+            physical: true,
+        });
+        timeout(TIMEOUT, physical)
+            .await
+            .expect("a physical one returns too")
+            .unwrap_err();
 
         // Reads return the previous state, with a matching revision.
         let list = kv.range(prefixed("k")).await.unwrap().into_inner();
         assert_eq!((list.count, list.header.unwrap().revision), (20, 21));
         assert_eq!(list.kvs[0].value, "v");
         server.maintenance().status(StatusRequest {}).await.unwrap();
-        server.maintenance().hash_kv(HashKvRequest { revision: 0 }).await.unwrap();
-        server.maintenance().alarm(AlarmRequest::default()).await.unwrap();
+        server
+            .maintenance()
+            .hash_kv(HashKvRequest { revision: 0 })
+            .await
+            .unwrap();
+        server
+            .maintenance()
+            .alarm(AlarmRequest::default())
+            .await
+            .unwrap();
 
         let server = server.crash().await;
         // Unacknowledged writes are either complete or missing, and no later ones exist.
         let list = server.list("k").await;
         let kept = list.kvs[0].value == "lost";
-        assert!(failing.fate() == Fate::Unknown || (failing.fate() == Fate::Kept) == kept, "{failing:?}: {kept}");
+        assert!(
+            failing.fate() == Fate::Unknown || (failing.fate() == Fate::Kept) == kept,
+            "{failing:?}: {kept}"
+        );
         let now = 21 + i64::from(kept);
-        assert_eq!((list.count, list.header.unwrap().revision), (20, now), "{failing:?}");
+        assert_eq!(
+            (list.count, list.header.unwrap().revision),
+            (20, now),
+            "{failing:?}"
+        );
         assert!(list.kvs[1..].iter().all(|pair| pair.value == "v"));
         assert_eq!(server.put("k00", "again").await, now + 1);
     }
@@ -111,16 +159,32 @@ async fn disk_failures_affect_health_but_not_liveness() {
         server.kv().put(put("k", "")).await.unwrap_err();
         let ready = server.http("/readyz").await;
         assert!(ready.starts_with("HTTP/1.1 503"), "{ready}");
-        assert!(ready.contains("[-]linearizable_read failed: ") && ready.contains("restart"), "{ready}");
+        assert!(
+            ready.contains("[-]linearizable_read failed: ") && ready.contains("restart"),
+            "{ready}"
+        );
         let health = server.http("/health").await;
-        assert!(health.starts_with("HTTP/1.1 503") && health.contains("restart"), "{health}");
+        assert!(
+            health.starts_with("HTTP/1.1 503") && health.contains("restart"),
+            "{health}"
+        );
         assert!(server.http("/livez").await.ends_with("\r\n\r\nok\n"));
-        assert!(server.http("/readyz/serializable_read").await.ends_with("\r\n\r\nok\n"));
+        assert!(
+            server
+                .http("/readyz/serializable_read")
+                .await
+                .ends_with("\r\n\r\nok\n")
+        );
         // A second attempt doesn't clear the failure.
         server.kv().put(put("k", "")).await.unwrap_err();
         assert!(server.http("/health").await.starts_with("HTTP/1.1 503"));
         let server = server.crash().await;
-        assert!(server.http("/health").await.ends_with(r#"{"health":"true","reason":""}"#));
+        assert!(
+            server
+                .http("/health")
+                .await
+                .ends_with(r#"{"health":"true","reason":""}"#)
+        );
     }
 }
 
@@ -152,23 +216,48 @@ async fn writes_resume_after_a_full_disk_is_freed() {
         // New writes are rejected immediately, and reads continue.
         let begun = tokio::time::Instant::now();
         let refused = server.kv().put(put("kc", "refused")).await.unwrap_err();
-        assert_eq!(refused.code(), Code::ResourceExhausted, "{part:?}: {refused:?}");
-        assert!(begun.elapsed() < Duration::from_millis(100), "{part:?}: {:?}", begun.elapsed());
+        assert_eq!(
+            refused.code(),
+            Code::ResourceExhausted,
+            "{part:?}: {refused:?}"
+        );
+        assert!(
+            begun.elapsed() < Duration::from_millis(100),
+            "{part:?}: {:?}",
+            begun.elapsed()
+        );
         assert_eq!(server.list("ka").await.count, 1);
         assert!(server.http("/livez").await.starts_with("HTTP/1.1 200"));
 
         part.set_full(&server, false);
-        waiting.await.unwrap().unwrap_or_else(|error| panic!("{part:?}: {error:?}"));
+        waiting
+            .await
+            .unwrap()
+            .unwrap_or_else(|error| panic!("{part:?}: {error:?}"));
         until_ready(&server, true).await;
-        assert_eq!((server.put("kc", "after").await, server.list("k").await.count), (4, 3), "{part:?}");
+        assert_eq!(
+            (
+                server.put("kc", "after").await,
+                server.list("k").await.count
+            ),
+            (4, 3),
+            "{part:?}"
+        );
         let server = server.crash().await;
-        assert_eq!((server.revision(), server.list("k").await.count), (4, 3), "{part:?}");
+        assert_eq!(
+            (server.revision(), server.list("k").await.count),
+            (4, 3),
+            "{part:?}"
+        );
     }
 }
 
 #[tokio::test(start_paused = true)]
 async fn liveness_fails_after_a_minute_without_writes() {
-    for (flags, stays) in [(&[][..], false), (&["--read-only-after-disk-failure"][..], true)] {
+    for (flags, stays) in [
+        (&[][..], false),
+        (&["--read-only-after-disk-failure"][..], true),
+    ] {
         for part in [Part::Log, Part::Store] {
             let server = TestMember::start(flags).await;
             part.set_full(&server, true);
@@ -177,7 +266,11 @@ async fn liveness_fails_after_a_minute_without_writes() {
             assert!(server.http("/livez").await.starts_with("HTTP/1.1 200"));
             tokio::time::sleep(Duration::from_secs(60)).await;
             let alive = server.http("/livez").await;
-            assert_eq!(alive.starts_with("HTTP/1.1 200"), stays, "{part:?}: {alive}");
+            assert_eq!(
+                alive.starts_with("HTTP/1.1 200"),
+                stays,
+                "{part:?}: {alive}"
+            );
             part.set_full(&server, false);
             until_ready(&server, true).await;
             assert!(server.http("/livez").await.starts_with("HTTP/1.1 200"));
@@ -198,7 +291,11 @@ async fn a_member_without_disk_space_stops_in_time() {
         until_ready(&server, false).await;
         let begun = tokio::time::Instant::now();
         server.stop().await;
-        assert!(begun.elapsed() < Duration::from_secs(2), "{part:?}: {:?}", begun.elapsed());
+        assert!(
+            begun.elapsed() < Duration::from_secs(2),
+            "{part:?}: {:?}",
+            begun.elapsed()
+        );
         waiting.await.unwrap().unwrap_err();
     }
 }
@@ -222,7 +319,9 @@ async fn every_write_of_a_failed_batch_returns_an_error() {
         let mut kv = kv.clone();
         async move { kv.put(put(&format!("{n}"), "")).await }
     });
-    let responses = timeout(TIMEOUT, futures::future::join_all(writes)).await.unwrap();
+    let responses = timeout(TIMEOUT, futures::future::join_all(writes))
+        .await
+        .unwrap();
     assert!(responses.iter().all(Result::is_err));
     let server = server.crash().await;
     assert_eq!(server.revision(), 2);
@@ -237,12 +336,32 @@ async fn a_failing_physical_compaction_returns_an_error() {
     }
     let now = server.revision();
     let mut kv = server.kv();
-    let physical = tokio::spawn(async move { kv.compact(CompactionRequest { revision: now, physical: true }).await });
-    crate::harness::until(|| server.node.view().compacted().is_some_and(|r| r.get() == now)).await;
+    let physical = tokio::spawn(async move {
+        kv.compact(CompactionRequest {
+            revision: now,
+            physical: true,
+        })
+        .await
+    });
+    crate::harness::until(|| {
+        server
+            .node
+            .view()
+            .compacted()
+            .is_some_and(|r| r.get() == now)
+    })
+    .await;
     server.disk().fail_next_write(Fault::Io);
-    let told = timeout(Duration::from_secs(60), physical).await.expect("waits for ever").unwrap().unwrap_err();
+    let told = timeout(Duration::from_secs(60), physical)
+        .await
+        .expect("waits for ever")
+        .unwrap()
+        .unwrap_err();
     assert!(told.message().contains("restart"), "{told:?}");
     let server = server.crash().await;
-    assert_eq!(server.kv().range(get("k")).await.unwrap().into_inner().kvs[0].value, "199");
+    assert_eq!(
+        server.kv().range(get("k")).await.unwrap().into_inner().kvs[0].value,
+        "199"
+    );
     crate::harness::until(|| server.node.store().compaction_finished().get() == now).await;
 }

@@ -18,32 +18,64 @@ pub(super) struct Response {
 
 impl Response {
     /// Sends a request and waits for the headers of its response.
-    pub(super) async fn to(server: &TestMember, request: &str, headers: &[(&str, &str)], body: &str) -> Response {
+    pub(super) async fn to(
+        server: &TestMember,
+        request: &str,
+        headers: &[(&str, &str)],
+        body: &str,
+    ) -> Response {
         let mut pipe = server.pipe();
-        let host = headers.iter().all(|(name, _)| *name != "Host").then_some(&("Host", "x"));
-        let headers: String = headers.iter().chain(host).map(|(name, value)| format!("{name}: {value}\r\n")).collect();
+        let host = headers
+            .iter()
+            .all(|(name, _)| *name != "Host")
+            .then_some(&("Host", "x"));
+        let headers: String = headers
+            .iter()
+            .chain(host)
+            .map(|(name, value)| format!("{name}: {value}\r\n"))
+            .collect();
         let length = body.len();
         let text = format!("{request} HTTP/1.1\r\n{headers}Content-Length: {length}\r\n\r\n{body}");
         // The server refuses a large body before it has received all of it.
         let _ = pipe.write_all(text.as_bytes()).await;
-        let mut response = Response { status: 0, headers: BTreeMap::new(), pipe, received: Vec::new() };
+        let mut response = Response {
+            status: 0,
+            headers: BTreeMap::new(),
+            pipe,
+            received: Vec::new(),
+        };
         let head = response.until(b"\r\n\r\n").await;
         let mut lines = head.split("\r\n");
-        response.status = lines.next().unwrap().split(' ').nth(1).unwrap().parse().unwrap();
+        response.status = lines
+            .next()
+            .unwrap()
+            .split(' ')
+            .nth(1)
+            .unwrap()
+            .parse()
+            .unwrap();
         let headers = lines.filter_map(|line| line.split_once(": "));
-        response.headers = headers.map(|(name, value)| (name.to_ascii_lowercase(), value.to_owned())).collect();
+        response.headers = headers
+            .map(|(name, value)| (name.to_ascii_lowercase(), value.to_owned()))
+            .collect();
         response
     }
 
     async fn more(&mut self) {
-        let read = timeout(TIMEOUT, self.pipe.read_buf(&mut self.received)).await.expect("no response");
+        let read = timeout(TIMEOUT, self.pipe.read_buf(&mut self.received))
+            .await
+            .expect("no response");
         assert_ne!(read.unwrap(), 0, "the connection was closed");
     }
 
     /// Takes everything before `end`, and `end`.
     async fn until(&mut self, end: &[u8]) -> String {
         loop {
-            if let Some(at) = self.received.windows(end.len()).position(|bytes| bytes == end) {
+            if let Some(at) = self
+                .received
+                .windows(end.len())
+                .position(|bytes| bytes == end)
+            {
                 let taken: Vec<u8> = self.received.drain(..at + end.len()).collect();
                 return String::from_utf8(taken[..at].to_vec()).unwrap();
             }
@@ -60,7 +92,10 @@ impl Response {
 
     /// Waits for the next chunk, which is empty at the end.
     pub(super) async fn chunk(&mut self) -> String {
-        assert_eq!(self.headers.get("transfer-encoding").map(String::as_str), Some("chunked"));
+        assert_eq!(
+            self.headers.get("transfer-encoding").map(String::as_str),
+            Some("chunked")
+        );
         let length = usize::from_str_radix(&self.until(b"\r\n").await, 16).unwrap();
         let chunk = self.exactly(length + 2).await;
         chunk[..length].to_owned()

@@ -15,7 +15,8 @@ const KEYS: usize = 24;
 const VALUE_BYTES: usize = 60_000;
 
 /// Watches the keys from "k" to "l" with their previous values, from the revision that has deleted them.
-const WATCH: &str = r#"{"create_request":{"key":"aw==","range_end":"bA==","prev_kv":true,"start_revision":26}}"#;
+const WATCH: &str =
+    r#"{"create_request":{"key":"aw==","range_end":"bA==","prev_kv":true,"start_revision":26}}"#;
 
 /// Waits until all tasks are idle, since only then does a paused clock advance.
 async fn settle() {
@@ -24,24 +25,44 @@ async fn settle() {
 
 async fn metric(server: &TestMember, name: &str) -> usize {
     let metrics = server.http("/metrics").await;
-    metrics.lines().find_map(|line| line.strip_prefix(name)?.trim().parse().ok()).unwrap()
+    metrics
+        .lines()
+        .find_map(|line| line.strip_prefix(name)?.trim().parse().ok())
+        .unwrap()
 }
 
 /// Starts a member with a budget of about 10 MB, and values that are together larger than a request may be.
 async fn filled() -> TestMember {
     let server = TestMember::start(&["--max-request-bytes=100000", "--memory-bytes=24MiB"]).await;
     for number in 0..KEYS {
-        server.put(&format!("k{number}"), "v".repeat(VALUE_BYTES)).await;
+        server
+            .put(&format!("k{number}"), "v".repeat(VALUE_BYTES))
+            .await;
     }
     server
 }
 
 async fn delete_all(server: &TestMember) {
-    assert_eq!(post(server, "/v3/kv/deleterange", r#"{"key":"aw==","range_end":"bA=="}"#).await.0, 200);
+    assert_eq!(
+        post(
+            server,
+            "/v3/kv/deleterange",
+            r#"{"key":"aw==","range_end":"bA=="}"#
+        )
+        .await
+        .0,
+        200
+    );
 }
 
 fn count(json: &str, pointer: &str) -> usize {
-    serde_json::from_str::<Value>(json).unwrap().pointer(pointer).unwrap().as_array().unwrap().len()
+    serde_json::from_str::<Value>(json)
+        .unwrap()
+        .pointer(pointer)
+        .unwrap()
+        .as_array()
+        .unwrap()
+        .len()
 }
 
 #[tokio::test(start_paused = true)]
@@ -55,7 +76,10 @@ async fn stalled_watchers_hold_only_a_part_of_a_large_revision() {
         settle().await;
     }
     let held = metric(&server, "stentor_unsent_response_bytes").await;
-    assert!((CLIENTS * VALUE_BYTES..CLIENTS * KEYS * VALUE_BYTES / 2).contains(&held), "{held}");
+    assert!(
+        (CLIENTS * VALUE_BYTES..CLIENTS * KEYS * VALUE_BYTES / 2).contains(&held),
+        "{held}"
+    );
     // While there was plenty of memory, the revision was kept in one chunk.
     for (mut watch, is_whole) in [(watches.remove(0), true), (watches.pop().unwrap(), false)] {
         assert!(watch.chunk().await.contains("created"));
@@ -72,21 +96,39 @@ async fn stalled_watchers_hold_only_a_part_of_a_large_revision() {
 async fn a_large_revision_passes_through_a_websocket_in_pieces() {
     let server = filled().await;
     delete_all(&server).await;
-    let (mut socket, _) = client_async("ws://localhost/v3/watch", server.pipe()).await.unwrap();
-    socket.send(Message::text(format!("{WATCH}{}", " ".repeat(300_000)))).await.unwrap();
+    let (mut socket, _) = client_async("ws://localhost/v3/watch", server.pipe())
+        .await
+        .unwrap();
+    socket
+        .send(Message::text(format!("{WATCH}{}", " ".repeat(300_000))))
+        .await
+        .unwrap();
     settle().await;
     let held = metric(&server, "stentor_unsent_response_bytes").await;
     assert!((VALUE_BYTES..8 * VALUE_BYTES).contains(&held), "{held}");
-    assert!(metric(&server, "stentor_unfinished_request_bytes").await > 300_000, "the buffer for requests has grown");
+    assert!(
+        metric(&server, "stentor_unfinished_request_bytes").await > 300_000,
+        "the buffer for requests has grown"
+    );
     socket.next().await.unwrap().unwrap();
-    assert_eq!(count(socket.next().await.unwrap().unwrap().to_text().unwrap(), "/result/events"), KEYS);
+    assert_eq!(
+        count(
+            socket.next().await.unwrap().unwrap().to_text().unwrap(),
+            "/result/events"
+        ),
+        KEYS
+    );
 }
 
 #[tokio::test(start_paused = true)]
 async fn a_large_revision_is_one_server_sent_event_or_one_poll() {
     let server = TestMember::start(&[]).await;
-    let puts =
-        (0..KEYS).map(|n| format!(r#"{{"request_put":{{"key":"aw{n:02}","value":"{}"}}}}"#, "dnZ2".repeat(5000)));
+    let puts = (0..KEYS).map(|n| {
+        format!(
+            r#"{{"request_put":{{"key":"aw{n:02}","value":"{}"}}}}"#,
+            "dnZ2".repeat(5000)
+        )
+    });
     let txn = format!(r#"{{"success":[{}]}}"#, puts.collect::<Vec<_>>().join(","));
     assert_eq!(post(&server, "/v3/kv/txn", &txn).await.0, 200);
     let mut events = Response::to(&server, "GET /watch?prefix=k&rev=2", &[], "").await;
@@ -95,7 +137,10 @@ async fn a_large_revision_is_one_server_sent_event_or_one_poll() {
     while !event.ends_with("\n\n") {
         event += &events.chunk().await;
     }
-    assert_eq!(count(event.strip_prefix("id: 2\ndata: ").unwrap(), "/changes"), KEYS);
+    assert_eq!(
+        count(event.strip_prefix("id: 2\ndata: ").unwrap(), "/changes"),
+        KEYS
+    );
     let mut poll = Response::to(&server, "GET /watch?prefix=k&rev=2&wait=true", &[], "").await;
     assert_eq!(count(&poll.body().await, "/changes"), KEYS);
 }
@@ -106,8 +151,14 @@ async fn the_response_of_a_transaction_keeps_its_share_until_it_is_read() {
     let txn = r#"{"success":[{"request_range":{"key":"aw==","range_end":"bA=="}}]}"#;
     let mut response = Response::to(&server, "POST /v3/kv/txn", &[], txn).await;
     settle().await;
-    assert!(server.node.reads.admission().in_flight_bytes() > 0, "the whole response was converted");
-    assert_eq!(count(&response.body().await, "/responses/0/response_range/kvs"), KEYS);
+    assert!(
+        server.node.reads.admission().in_flight_bytes() > 0,
+        "the whole response was converted"
+    );
+    assert_eq!(
+        count(&response.body().await, "/responses/0/response_range/kvs"),
+        KEYS
+    );
 }
 
 #[tokio::test(start_paused = true)]
@@ -131,7 +182,8 @@ async fn unfinished_bodies_do_not_keep_others_from_writing() {
     let mut pipes = Vec::new();
     for _ in 0..64 {
         let mut pipe = server.pipe();
-        let head = b"POST /v3/kv/put HTTP/1.1\r\nHost: localhost\r\nContent-Length: 4194305\r\n\r\n";
+        let head =
+            b"POST /v3/kv/put HTTP/1.1\r\nHost: localhost\r\nContent-Length: 4194305\r\n\r\n";
         pipe.write_all(head).await.unwrap();
         // The server may let it wait.
         let _ = tokio::time::timeout(Duration::from_millis(1), pipe.write_all(&spaces)).await;

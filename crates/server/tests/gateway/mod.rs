@@ -14,16 +14,23 @@ use http::{Response, post};
 
 /// Replaces the ids of cluster and member.
 fn without_ids(json: &str) -> String {
-    let Some(start) = json.find("\"cluster_id\"") else { return json.to_owned() };
+    let Some(start) = json.find("\"cluster_id\"") else {
+        return json.to_owned();
+    };
     let (before, ids) = json.split_at(start);
     // IDs are a name and a number in quotes.
-    let end = ids.match_indices('"').nth(7).map_or(ids.len(), |(at, _)| at + 1);
+    let end = ids
+        .match_indices('"')
+        .nth(7)
+        .map_or(ids.len(), |(at, _)| at + 1);
     format!("{before}IDS{}", without_ids(&ids[end..]))
 }
 
 /// Returns whether etcd's response is a JSON syntax error, because the wording differs.
 fn is_malformed(response: &str) -> bool {
-    ["\"proto: ", "\"invalid character ", "\"unexpected EOF"].iter().any(|text| response.contains(text))
+    ["\"proto: ", "\"invalid character ", "\"unexpected EOF"]
+        .iter()
+        .any(|text| response.contains(text))
 }
 
 /// Successful responses are the same byte for byte. Errors have the field `error` in addition, which clients of etcd 3.5
@@ -35,25 +42,45 @@ async fn responses_are_those_of_etcd() {
     let mut errors = 0;
     for case in include_str!("etcd-3.7.txt").split("\n\n").skip(1) {
         let (request, expected) = case.split_once('\n').unwrap();
-        let (path, body) = request.strip_prefix("POST ").unwrap().split_once(' ').unwrap();
+        let (path, body) = request
+            .strip_prefix("POST ")
+            .unwrap()
+            .split_once(' ')
+            .unwrap();
         let (status, response) = post(&server, path, body).await;
-        let lines: Vec<_> = expected.lines().map(|line| line.split_once(' ').unwrap()).collect();
+        let lines: Vec<_> = expected
+            .lines()
+            .map(|line| line.split_once(' ').unwrap())
+            .collect();
         assert_eq!(lines[0].0.parse(), Ok(status), "{request}\n{response}");
         if status == 200 {
             let expected: Vec<_> = lines.iter().map(|(_, line)| *line).collect();
-            assert_eq!(without_ids(response.trim_end()), expected.join("\n"), "{request}");
+            assert_eq!(
+                without_ids(response.trim_end()),
+                expected.join("\n"),
+                "{request}"
+            );
             responses += 1;
         } else {
-            let (expected, response): (Value, Value) =
-                (serde_json::from_str(lines[0].1).unwrap(), serde_json::from_str(&response).unwrap());
-            assert_eq!((&response["code"], &response["error"]), (&expected["code"], &response["message"]), "{request}");
+            let (expected, response): (Value, Value) = (
+                serde_json::from_str(lines[0].1).unwrap(),
+                serde_json::from_str(&response).unwrap(),
+            );
+            assert_eq!(
+                (&response["code"], &response["error"]),
+                (&expected["code"], &response["message"]),
+                "{request}"
+            );
             if !is_malformed(lines[0].1) {
                 assert_eq!(response["message"], expected["message"], "{request}");
             }
             errors += 1;
         }
     }
-    assert!(responses > 60 && errors > 40, "{responses} responses and {errors} errors");
+    assert!(
+        responses > 60 && errors > 40,
+        "{responses} responses and {errors} errors"
+    );
     server.stop().await;
 }
 
@@ -62,7 +89,9 @@ async fn history_and_introspection_are_served_as_json() {
     let server = TestMember::start(&[]).await;
     server.put("k", "old").await;
     server.put("k", "new").await;
-    let json = async |path, body| serde_json::from_str::<Value>(&post(&server, path, body).await.1).unwrap();
+    let json = async |path, body| {
+        serde_json::from_str::<Value>(&post(&server, path, body).await.1).unwrap()
+    };
     let old = json("/v3/history/range", r#"{"key":"aw==","at":{"revision":2}}"#).await;
     assert_eq!(old["versions"][0]["kv"]["value"], "b2xk", "{old}");
     let top = json("/v3/introspection/top", "{}").await;
@@ -74,17 +103,36 @@ async fn history_and_introspection_are_served_as_json() {
 async fn other_methods_and_paths_are_refused() {
     let server = TestMember::start(&[]).await;
     for (request, status, body) in [
-        ("GET /v3/kv/range", 501, r#"{"error":"Method Not Allowed", "code":12, "message":"Method Not Allowed"}"#),
-        ("PUT /v3/kv/range", 501, r#"{"error":"Method Not Allowed", "code":12, "message":"Method Not Allowed"}"#),
-        ("POST /v3/kv/nope", 404, r#"{"error":"Not Found", "code":5, "message":"Not Found"}"#),
+        (
+            "GET /v3/kv/range",
+            501,
+            r#"{"error":"Method Not Allowed", "code":12, "message":"Method Not Allowed"}"#,
+        ),
+        (
+            "PUT /v3/kv/range",
+            501,
+            r#"{"error":"Method Not Allowed", "code":12, "message":"Method Not Allowed"}"#,
+        ),
+        (
+            "POST /v3/kv/nope",
+            404,
+            r#"{"error":"Not Found", "code":5, "message":"Not Found"}"#,
+        ),
         ("POST /v3alpha/kv/range", 404, "404 page not found\n"),
         ("OPTIONS /v3/kv/range", 200, ""),
     ] {
         let mut response = Response::to(&server, request, &[], "").await;
-        assert_eq!((response.status, &response.body().await[..]), (status, body), "{request}");
+        assert_eq!(
+            (response.status, &response.body().await[..]),
+            (status, body),
+            "{request}"
+        );
     }
     let moved = Response::to(&server, "POST /v3//kv/range", &[], "{}").await;
-    assert_eq!((moved.status, &moved.headers["location"][..]), (307, "/v3/kv/range"));
+    assert_eq!(
+        (moved.status, &moved.headers["location"][..]),
+        (307, "/v3/kv/range")
+    );
     server.stop().await;
 }
 
@@ -92,7 +140,10 @@ async fn other_methods_and_paths_are_refused() {
 async fn the_gateway_can_be_disabled() {
     let server = TestMember::start(&["--enable-grpc-gateway=false"]).await;
     for path in ["/v3/kv/range", "/watch?key=a", "/ui/"] {
-        assert_eq!(post(&server, path, "{}").await, (404, "404 page not found\n".to_owned()));
+        assert_eq!(
+            post(&server, path, "{}").await,
+            (404, "404 page not found\n".to_owned())
+        );
     }
     server.stop().await;
 }
@@ -103,18 +154,36 @@ async fn calls_pass_the_interceptor_metrics_and_limits() {
     let server = TestMember::start(&["--max-request-bytes=1000"]).await;
     let too_large = format!(r#"{{"key":"YQ==","value":"{}"}}"#, "A".repeat(4000));
     let (status, body) = post(&server, "/v3/kv/put", &too_large).await;
-    assert!(status == 400 && body.contains("etcdserver: request is too large"), "{status} {body}");
+    assert!(
+        status == 400 && body.contains("etcdserver: request is too large"),
+        "{status} {body}"
+    );
     let far_too_large = format!(r#"{{"key":"YQ==","value":"{}"}}"#, "A".repeat(1_000_000));
     let (status, body) = post(&server, "/v3/kv/put", &far_too_large).await;
-    assert!(status == 429 && body.contains("grpc: received message larger than max (750"), "{status} {body}");
+    assert!(
+        status == 429 && body.contains("grpc: received message larger than max (750"),
+        "{status} {body}"
+    );
     let (status, body) = post(&server, "/v3/kv/put", &" ".repeat(5_000_000)).await;
-    assert!(status == 429 && body.contains("the body is larger than"), "{status} {body}");
-    let version = [("Grpc-Metadata-Client-Api-Version", "3.7"), ("Grpc-Timeout", "5S")];
-    assert_eq!(Response::to(&server, "POST /v3/kv/range", &version, r#"{"key":"YQ=="}"#).await.status, 200);
+    assert!(
+        status == 429 && body.contains("the body is larger than"),
+        "{status} {body}"
+    );
+    let version = [
+        ("Grpc-Metadata-Client-Api-Version", "3.7"),
+        ("Grpc-Timeout", "5S"),
+    ];
+    assert_eq!(
+        Response::to(&server, "POST /v3/kv/range", &version, r#"{"key":"YQ=="}"#)
+            .await
+            .status,
+        200
+    );
     let metrics = server.http("/metrics").await;
     let handled = |method: &str, code: &str| {
-        let labels =
-            format!(r#"grpc_code="{code}",grpc_method="{method}",grpc_service="etcdserverpb.KV",grpc_type="unary""#);
+        let labels = format!(
+            r#"grpc_code="{code}",grpc_method="{method}",grpc_service="etcdserverpb.KV",grpc_type="unary""#
+        );
         metrics.contains(&format!("grpc_server_handled_total{{{labels}}} 1\n"))
     };
     assert!(handled("Put", "InvalidArgument") && handled("Put", "ResourceExhausted"));
@@ -128,13 +197,32 @@ async fn large_responses_are_complete() {
     let server = TestMember::start(&[]).await;
     let value = "v".repeat(300_000);
     for number in 0..10 {
-        server.kv().put(put(&format!("k{number}"), value.clone())).await.unwrap();
+        server
+            .kv()
+            .put(put(&format!("k{number}"), value.clone()))
+            .await
+            .unwrap();
     }
-    let mut response = Response::to(&server, "POST /v3/kv/range", &[], r#"{"key":"aw==","range_end":"bA=="}"#).await;
+    let mut response = Response::to(
+        &server,
+        "POST /v3/kv/range",
+        &[],
+        r#"{"key":"aw==","range_end":"bA=="}"#,
+    )
+    .await;
     assert_eq!(response.headers["transfer-encoding"], "chunked");
     let body: Value = serde_json::from_str(&response.body().await).unwrap();
-    assert_eq!((&body["count"], body["kvs"].as_array().unwrap().len()), (&"10".into(), 10));
+    assert_eq!(
+        (&body["count"], body["kvs"].as_array().unwrap().len()),
+        (&"10".into(), 10)
+    );
     let encoded = "dnZ2".repeat(100_000);
-    assert!(body["kvs"].as_array().unwrap().iter().all(|pair| pair["value"] == encoded.as_str()));
+    assert!(
+        body["kvs"]
+            .as_array()
+            .unwrap()
+            .iter()
+            .all(|pair| pair["value"] == encoded.as_str())
+    );
     server.stop().await;
 }

@@ -37,7 +37,10 @@ async fn each_object_is_one_chunk() {
     for revision in 2..5 {
         server.put("a", "1").await;
         let chunk = watch.chunk().await;
-        assert!(chunk.ends_with("}]}}\n") && chunk.contains(&format!(r#""mod_revision":"{revision}""#)), "{chunk}");
+        assert!(
+            chunk.ends_with("}]}}\n") && chunk.contains(&format!(r#""mod_revision":"{revision}""#)),
+            "{chunk}"
+        );
     }
     // Large objects are not split.
     server.put("a", "1".repeat(1_000_000)).await;
@@ -61,7 +64,9 @@ async fn a_client_that_leaves_ends_its_watch() {
 async fn a_client_that_stops_polling_ends_its_watch() {
     let server = TestMember::start(&[]).await;
     let mut pipe = server.pipe();
-    pipe.write_all(b"GET /watch?key=a&wait=true HTTP/1.1\r\nHost: x\r\n\r\n").await.unwrap();
+    pipe.write_all(b"GET /watch?key=a&wait=true HTTP/1.1\r\nHost: x\r\n\r\n")
+        .await
+        .unwrap();
     until_watchers(&server, 1).await;
     drop(pipe);
     until_watchers(&server, 0).await;
@@ -71,7 +76,13 @@ async fn a_client_that_stops_polling_ends_its_watch() {
 #[tokio::test(start_paused = true)]
 async fn a_deadline_ends_a_stream_with_an_error() {
     let server = TestMember::start(&[]).await;
-    let mut watch = Response::to(&server, "POST /v3/watch", &[("Grpc-Timeout", "1S")], WATCH_A).await;
+    let mut watch = Response::to(
+        &server,
+        "POST /v3/watch",
+        &[("Grpc-Timeout", "1S")],
+        WATCH_A,
+    )
+    .await;
     watch.chunk().await;
     // Patroni reads `grpc_code` and `http_code`, which etcd sent until 3.6.
     let error = r#"{"error":{"code":4,"message":"context deadline exceeded","grpc_code":4,"http_code":504,"http_status":"Gateway Timeout"}}"#;
@@ -82,20 +93,35 @@ async fn a_deadline_ends_a_stream_with_an_error() {
 #[tokio::test(start_paused = true)]
 async fn malformed_requests_get_a_response() {
     let server = TestMember::start(&[]).await;
-    for (path, body) in [("/v3/watch", r#"{"create_request":{"key":5}}"#), ("/v3/lease/keepalive", "{")] {
+    for (path, body) in [
+        ("/v3/watch", r#"{"create_request":{"key":5}}"#),
+        ("/v3/lease/keepalive", "{"),
+    ] {
         let (status, body) = post(&server, path, body).await;
-        assert!(status == 400 && body.contains(r#""code":3"#), "{status} {body}");
+        assert!(
+            status == 400 && body.contains(r#""code":3"#),
+            "{status} {body}"
+        );
     }
     server.stop().await;
 }
 
-async fn websocket(server: &TestMember, path: &str, protocols: &str) -> WebSocketStream<DuplexStream> {
+async fn websocket(
+    server: &TestMember,
+    path: &str,
+    protocols: &str,
+) -> WebSocketStream<DuplexStream> {
     let mut request = format!("ws://x{path}").into_client_request().unwrap();
     if !protocols.is_empty() {
-        request.headers_mut().insert("sec-websocket-protocol", protocols.parse().unwrap());
+        request
+            .headers_mut()
+            .insert("sec-websocket-protocol", protocols.parse().unwrap());
     }
     let (socket, response) = client_async(request, server.pipe()).await.unwrap();
-    assert_eq!(response.headers().contains_key("sec-websocket-protocol"), !protocols.is_empty());
+    assert_eq!(
+        response.headers().contains_key("sec-websocket-protocol"),
+        !protocols.is_empty()
+    );
     socket
 }
 
@@ -109,8 +135,9 @@ async fn websockets_carry_requests_and_responses() {
     let mut socket = websocket(&server, "/v3/watch", "Bearer, token").await;
     for (id, watch_id) in ["", r#""watch_id":"1","#].iter().enumerate() {
         socket.send(Message::text(WATCH_A)).await.unwrap();
-        let created =
-            format!(r#"{{"result":{{"header":{{IDS,"revision":"1","raft_term":"2"}},{watch_id}"created":true}}}}"#);
+        let created = format!(
+            r#"{{"result":{{"header":{{IDS,"revision":"1","raft_term":"2"}},{watch_id}"created":true}}}}"#
+        );
         assert_eq!(text(&mut socket).await, created, "{id}");
     }
     server.put("a", "1").await;
@@ -118,7 +145,11 @@ async fn websockets_carry_requests_and_responses() {
     until_watchers(&server, 2).await;
     socket.close(None).await.unwrap();
     // The event of the second watcher comes first.
-    let last = socket.by_ref().map(Result::unwrap).fold(None, async |_, message| Some(message)).await;
+    let last = socket
+        .by_ref()
+        .map(Result::unwrap)
+        .fold(None, async |_, message| Some(message))
+        .await;
     assert!(matches!(last, Some(Message::Close(_))), "{last:?}");
     until_watchers(&server, 0).await;
     server.stop().await;
@@ -127,12 +158,24 @@ async fn websockets_carry_requests_and_responses() {
 #[tokio::test(start_paused = true)]
 async fn websockets_close_after_an_error() {
     let server = TestMember::start(&[]).await;
-    for (path, request, code) in [("/v3/nope", "{}", 5), ("/v3/kv/range", "{}", 12), ("/v3/watch", "{", 3)] {
+    for (path, request, code) in [
+        ("/v3/nope", "{}", 5),
+        ("/v3/kv/range", "{}", 12),
+        ("/v3/watch", "{", 3),
+    ] {
         let mut socket = websocket(&server, path, "").await;
         // The server may have closed the connection already.
         let _ = socket.send(Message::text(request)).await;
-        assert!(text(&mut socket).await.contains(&format!(r#""code":{code},"#)), "{path}");
-        assert!(matches!(socket.next().await, Some(Ok(Message::Close(_)))), "{path}");
+        assert!(
+            text(&mut socket)
+                .await
+                .contains(&format!(r#""code":{code},"#)),
+            "{path}"
+        );
+        assert!(
+            matches!(socket.next().await, Some(Ok(Message::Close(_)))),
+            "{path}"
+        );
     }
     server.stop().await;
 }
@@ -145,5 +188,9 @@ async fn websockets_end_with_the_server() {
     socket.send(Message::text(WATCH_A)).await.unwrap();
     text(&mut socket).await;
     server.stop().await;
-    assert!(text(&mut socket).await.contains("etcdserver: server stopped"));
+    assert!(
+        text(&mut socket)
+            .await
+            .contains("etcdserver: server stopped")
+    );
 }

@@ -15,9 +15,19 @@ use tonic::transport::Channel;
 
 /// Compacts the history, and waits until it is removed.
 pub(crate) async fn compact(channel: Channel, revision: i64) {
-    KvClient::new(channel).compact(CompactionRequest { revision, physical: true }).await.unwrap();
+    KvClient::new(channel)
+        .compact(CompactionRequest {
+            revision,
+            physical: true,
+        })
+        .await
+        .unwrap();
 }
 
 pub(crate) async fn status(channel: Channel) -> StatusResponse {
-    MaintenanceClient::new(channel).status(StatusRequest {}).await.unwrap().into_inner()
+    MaintenanceClient::new(channel)
+        .status(StatusRequest {})
+        .await
+        .unwrap()
+        .into_inner()
 }

@@ -32,12 +32,20 @@ struct Writer {
 impl Writer {
     /// Call this right before the members start, since their clocks start then.
     fn new() -> Writer {
-        Writer { started: Instant::now(), written: Vec::new() }
+        Writer {
+            started: Instant::now(),
+            written: Vec::new(),
+        }
     }
 
     async fn write(&mut self, channel: Channel, times: usize) {
         for _ in 0..times {
-            let header = KvClient::new(channel.clone()).put(put("k", "v")).await.unwrap().into_inner().header;
+            let header = KvClient::new(channel.clone())
+                .put(put("k", "v"))
+                .await
+                .unwrap()
+                .into_inner()
+                .header;
             sleep(PAUSE / 2).await;
             let unix_ms = 1_700_000_000_000 + self.started.elapsed().as_millis() as u64;
             self.written.push((unix_ms, header.unwrap().revision));
@@ -56,7 +64,9 @@ impl Writer {
         let mut unreliable = Vec::new();
         for (position, (unix_ms, revision)) in self.written.iter().enumerate() {
             match resolve(channel.clone(), At::UnixMs(*unix_ms)).await {
-                Stamp { unreliable: true, .. } => unreliable.push(position),
+                Stamp {
+                    unreliable: true, ..
+                } => unreliable.push(position),
                 found => assert_eq!(found.revision, *revision),
             }
         }
@@ -65,25 +75,53 @@ impl Writer {
 }
 
 async fn resolve(channel: Channel, at: At) -> Stamp {
-    let request = ResolveRequest { at: Some(Moment { at: Some(at) }) };
-    HistoryClient::new(channel).resolve(request).await.unwrap().into_inner().at.unwrap()
+    let request = ResolveRequest {
+        at: Some(Moment { at: Some(at) }),
+    };
+    HistoryClient::new(channel)
+        .resolve(request)
+        .await
+        .unwrap()
+        .into_inner()
+        .at
+        .unwrap()
 }
 
 async fn start_alone(flags: &[&str]) -> (TestMember, Arc<AtomicI64>) {
     let offset = Arc::new(AtomicI64::new(0));
-    (Setup::new(flags).with_clock_offset(offset.clone()).start().await, offset)
+    (
+        Setup::new(flags)
+            .with_clock_offset(offset.clone())
+            .start()
+            .await,
+        offset,
+    )
 }
 
 #[tokio::test(start_paused = true)]
 async fn one_wrong_clock_of_three_has_no_effect() {
-    for (leads, offset_ms) in [(false, HOUR_MS), (false, -HOUR_MS), (true, HOUR_MS), (true, -HOUR_MS)] {
+    for (leads, offset_ms) in [
+        (false, HOUR_MS),
+        (false, -HOUR_MS),
+        (true, HOUR_MS),
+        (true, -HOUR_MS),
+    ] {
         let mut writer = Writer::new();
         let mut cluster = TestCluster::start(3, &[]).await;
         let leader = cluster.until_leader(&[1, 2, 3]).await;
-        let wrong = if leads { leader } else { cluster.others(leader)[0] };
+        let wrong = if leads {
+            leader
+        } else {
+            cluster.others(leader)[0]
+        };
         cluster.set_clock_offset(wrong, offset_ms);
         writer.write_to_all(&cluster).await;
-        assert_eq!(cluster.metric(wrong, "stentor_clock_offset_seconds").map(f64::round), Some(offset_ms as f64 / 1e3));
+        assert_eq!(
+            cluster
+                .metric(wrong, "stentor_clock_offset_seconds")
+                .map(f64::round),
+            Some(offset_ms as f64 / 1e3)
+        );
 
         // The member writes before it has compared its clock.
         cluster.stop(wrong).await;
@@ -104,7 +142,11 @@ async fn one_wrong_clock_of_three_has_no_effect() {
         }
         writer.write_to_all(&cluster).await;
         for member in 1..=3 {
-            assert_eq!(writer.unreliable(cluster.channel(member)).await, [0; 0], "{leads} {offset_ms}");
+            assert_eq!(
+                writer.unreliable(cluster.channel(member)).await,
+                [0; 0],
+                "{leads} {offset_ms}"
+            );
         }
     }
 }
@@ -139,11 +181,19 @@ async fn a_single_clock_spoils_at_most_the_time_in_which_it_is_wrong() {
             offset.store(offset_ms, Ordering::Relaxed);
             writer.write(server.channel(), writes).await;
         }
-        assert_eq!(writer.unreliable(server.channel()).await, [0; 0], "a short error has no effect");
+        assert_eq!(
+            writer.unreliable(server.channel()).await,
+            [0; 0],
+            "a short error has no effect"
+        );
 
         offset.store(offset_ms, Ordering::Relaxed);
         writer.write(server.channel(), 50).await;
-        assert!(resolve(server.channel(), At::AgoMs(90_000)).await.unreliable);
+        assert!(
+            resolve(server.channel(), At::AgoMs(90_000))
+                .await
+                .unreliable
+        );
         offset.store(0, Ordering::Relaxed);
         writer.write(server.channel(), 40).await;
         let server = server.crash().await;
@@ -162,7 +212,11 @@ async fn times_never_decrease_after_a_start_with_a_clock_that_is_behind() {
     offset.store(-DAY_MS, Ordering::Relaxed);
     let server = server.restart().await;
     let second = server.put("k", "v").await;
-    let time_of = async |revision| resolve(server.channel(), At::Revision(revision)).await.unix_ms;
+    let time_of = async |revision| {
+        resolve(server.channel(), At::Revision(revision))
+            .await
+            .unix_ms
+    };
     assert!(time_of(first).await <= time_of(second).await);
     assert!(resolve(server.channel(), At::AgoMs(0)).await.unreliable);
     server.stop().await;
@@ -179,8 +233,15 @@ async fn a_clock_that_is_ahead_does_not_expire_retained_history() {
             server = server.restart().await;
         }
         sleep(Duration::from_secs(120)).await;
-        let second = Some(Moment { at: Some(At::Revision(2)) });
-        assert_eq!(value_at(server.channel(), "/app/config", second).await.unwrap(), "good");
+        let second = Some(Moment {
+            at: Some(At::Revision(2)),
+        });
+        assert_eq!(
+            value_at(server.channel(), "/app/config", second)
+                .await
+                .unwrap(),
+            "good"
+        );
     }
     server.stop().await;
 }

@@ -14,12 +14,17 @@ use stentor_proto::etcdserverpb::request_op::Request;
 use stentor_proto::etcdserverpb::{Compare, DeleteRangeRequest, RequestOp, TxnRequest};
 
 fn op(request: Request) -> RequestOp {
-    RequestOp { request: Some(request) }
+    RequestOp {
+        request: Some(request),
+    }
 }
 
 /// Creates a transaction without compares.
 fn always(success: Vec<Request>) -> TxnRequest {
-    TxnRequest { success: success.into_iter().map(op).collect(), ..TxnRequest::default() }
+    TxnRequest {
+        success: success.into_iter().map(op).collect(),
+        ..TxnRequest::default()
+    }
 }
 
 /// Creates a compare that succeeds if the key has this version; 0 stands for a missing key.
@@ -34,5 +39,8 @@ fn version_is(key: &str, version: i64) -> Compare {
 }
 
 fn delete(key: &str) -> DeleteRangeRequest {
-    DeleteRangeRequest { key: key.to_owned().into(), ..DeleteRangeRequest::default() }
+    DeleteRangeRequest {
+        key: key.to_owned().into(),
+        ..DeleteRangeRequest::default()
+    }
 }

@@ -27,9 +27,14 @@ impl Observer for Hold {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn writes_beyond_the_queue_wait_for_their_turn() {
     const WRITES: usize = 12_000;
-    let server = Setup::new(&["--election-timeout=50000", "--memory-bytes=768MiB"]).on_threads().start().await;
+    let server = Setup::new(&["--election-timeout=50000", "--memory-bytes=768MiB"])
+        .on_threads()
+        .start()
+        .await;
     let (open, opened) = blocking::channel();
-    let hold = Arc::new(Hold { open: Mutex::new(opened) });
+    let hold = Arc::new(Hold {
+        open: Mutex::new(opened),
+    });
     server.node.store().observe(&hold);
     let kv = server.kv();
     let write = |n: usize| {
@@ -38,8 +43,15 @@ async fn writes_beyond_the_queue_wait_for_their_turn() {
     };
     let writes = tokio::spawn(join_all((0..WRITES).map(write)));
     let have_arrived = |count: usize| {
-        let is_counter = |line: &&str| line.starts_with("grpc_server_msg_received_total") && line.contains("\"Put\"");
-        server.metrics.text().lines().filter(is_counter).any(|line| line.ends_with(&format!(" {count}")))
+        let is_counter = |line: &&str| {
+            line.starts_with("grpc_server_msg_received_total") && line.contains("\"Put\"")
+        };
+        server
+            .metrics
+            .text()
+            .lines()
+            .filter(is_counter)
+            .any(|line| line.ends_with(&format!(" {count}")))
     };
     until(|| have_arrived(WRITES)).await;
     // Reads don't queue.
@@ -49,17 +61,27 @@ async fn writes_beyond_the_queue_wait_for_their_turn() {
     until(|| have_arrived(WRITES + 1)).await;
     drop(open);
     let ahead = revision(other.await.unwrap().unwrap().into_inner().header);
-    assert!(ahead < WRITES as i64, "another client overtakes the waiting writes");
+    assert!(
+        ahead < WRITES as i64,
+        "another client overtakes the waiting writes"
+    );
     assert!(writes.await.unwrap().iter().all(Result::is_ok));
     assert_eq!(server.revision(), 2 + WRITES as i64);
-    assert!(server.metrics.text().contains("\netcd_server_proposals_pending 0\n"));
+    assert!(
+        server
+            .metrics
+            .text()
+            .contains("\netcd_server_proposals_pending 0\n")
+    );
 }
 
 #[tokio::test(start_paused = true)]
 async fn waiting_writes_time_out_together_without_a_quorum() {
     let cluster = TestCluster::start(3, &[]).await;
     let leader = cluster.until_leader(&[1, 2, 3]).await;
-    cluster.network.set_reachable(leader, &cluster.others(leader), false);
+    cluster
+        .network
+        .set_reachable(leader, &cluster.others(leader), false);
     let begun = tokio::time::Instant::now();
     let write = async |_| cluster.kv(leader).put(put("k", vec![0; 1_000_000])).await;
     for response in join_all((0..30).map(write)).await {

@@ -45,14 +45,25 @@ async fn expiry_is_on_time_and_one_revision_in_key_order() {
 #[tokio::test(start_paused = true)]
 async fn without_checkpoints_a_restart_extends_leases() {
     for crash in [false, true] {
-        let server = TestMember::start(&["--election-timeout=3000", "--feature-gates=LeaseCheckpoint=false"]).await;
+        let server = TestMember::start(&[
+            "--election-timeout=3000",
+            "--feature-gates=LeaseCheckpoint=false",
+        ])
+        .await;
         server.grant(1, 10).await;
         attach(&server, "k", 1).await;
         sleep_until(Instant::now() + Duration::from_secs(9)).await;
-        let server = if crash { server.crash().await } else { server.restart().await };
+        let server = if crash {
+            server.crash().await
+        } else {
+            server.restart().await
+        };
         let restarted = Instant::now();
         let status = time_to_live(&server, 1, true).await;
-        assert_eq!((status.granted_ttl, &status.keys[..]), (10, &["k".into()][..]));
+        assert_eq!(
+            (status.granted_ttl, &status.keys[..]),
+            (10, &["k".into()][..])
+        );
         assert!((12..=13).contains(&status.ttl), "{}", status.ttl);
         sleep_until(restarted + Duration::from_secs(13) - 2 * MILLISECOND).await;
         assert!(is_there(&server, "k").await);
@@ -91,15 +102,27 @@ async fn expiring_leases_do_not_block_puts() {
             let mut lease = server.lease();
             let mut kv = server.kv();
             async move {
-                lease.lease_grant(LeaseGrantRequest { id, ttl: 60 }).await.unwrap();
-                kv.put(PutRequest { lease: id, ..put(&format!("k{id}"), "") }).await.unwrap();
+                lease
+                    .lease_grant(LeaseGrantRequest { id, ttl: 60 })
+                    .await
+                    .unwrap();
+                kv.put(PutRequest {
+                    lease: id,
+                    ..put(&format!("k{id}"), "")
+                })
+                .await
+                .unwrap();
             }
         };
         join_all((chunk * 500 + 1..=(chunk + 1) * 500).map(one)).await;
     }
     let left = |server: &TestMember| server.node.view().leases().len() as i64;
     assert_eq!(left(&server), LEASES);
-    assert!(granted.elapsed() < Duration::from_secs(1), "a paused clock moved by {:?}", granted.elapsed());
+    assert!(
+        granted.elapsed() < Duration::from_secs(1),
+        "a paused clock moved by {:?}",
+        granted.elapsed()
+    );
     let mut kv = server.kv();
     sleep_until(granted + Duration::from_secs(60) - MILLISECOND).await;
     let mut puts = 0;
@@ -116,10 +139,16 @@ async fn expiring_leases_do_not_block_puts() {
         } else {
             amid += 1;
         }
-        assert!(granted.elapsed() < Duration::from_secs(62), "not ended in time");
+        assert!(
+            granted.elapsed() < Duration::from_secs(62),
+            "not ended in time"
+        );
     }
     assert!(worst <= BEFORE, "a put waited for {worst} revisions");
-    assert!(amid >= LEASES / BEFORE, "only {amid} puts were acknowledged while leases expired");
+    assert!(
+        amid >= LEASES / BEFORE,
+        "only {amid} puts were acknowledged while leases expired"
+    );
     assert_eq!(server.revision(), 1 + 2 * LEASES + puts);
     assert_eq!(server.list("k").await.count, 0);
 }
@@ -129,7 +158,10 @@ async fn expiring_leases_do_not_block_puts() {
 async fn lease_expiry_ignores_the_wall_clock() {
     const DAY_MS: i64 = 24 * 60 * 60 * 1000;
     let ahead = Arc::new(AtomicI64::new(DAY_MS));
-    let server = Setup::new(&[]).with_clock_offset(ahead.clone()).start().await;
+    let server = Setup::new(&[])
+        .with_clock_offset(ahead.clone())
+        .start()
+        .await;
     let begun = Instant::now();
     let id = server.grant(7, 10).await;
     sleep_until(begun + Duration::from_secs(4)).await;

@@ -20,17 +20,34 @@ async fn during_the_corrupt_alarm_leases_can_be_read_and_renewed_only() {
     let failed = server.kv().put(put("x", "")).await.unwrap_err();
     assert_eq!(failed.code(), Code::Internal, "{failed:?}");
 
-    let refused = server.lease().lease_grant(LeaseGrantRequest { id: 3, ttl: 10 }).await.unwrap_err();
-    assert!(refused.code() == Code::Internal && refused.message().contains("restart"), "{refused:?}");
-    let refused = server.lease().lease_revoke(LeaseRevokeRequest { id: 2 }).await.unwrap_err();
-    assert!(refused.code() == Code::Internal && refused.message().contains("restart"), "{refused:?}");
+    let refused = server
+        .lease()
+        .lease_grant(LeaseGrantRequest { id: 3, ttl: 10 })
+        .await
+        .unwrap_err();
+    assert!(
+        refused.code() == Code::Internal && refused.message().contains("restart"),
+        "{refused:?}"
+    );
+    let refused = server
+        .lease()
+        .lease_revoke(LeaseRevokeRequest { id: 2 })
+        .await
+        .unwrap_err();
+    assert!(
+        refused.code() == Code::Internal && refused.message().contains("restart"),
+        "{refused:?}"
+    );
     assert_eq!(leases(&server).await, [1, 2]);
     assert_eq!(KeepAlive::open(&server).await.renew(2).await, 100);
 
     // An expired lease remains with a remaining time of 0, and so does its key: the revocation is atomic.
     tokio::time::sleep(Duration::from_secs(20)).await;
     let status = time_to_live(&server, 1, true).await;
-    assert_eq!((status.ttl, status.granted_ttl, &status.keys[..]), (0, 10, &["k".into()][..]));
+    assert_eq!(
+        (status.ttl, status.granted_ttl, &status.keys[..]),
+        (0, 10, &["k".into()][..])
+    );
     assert!(is_there(&server, "k").await);
 
     let server = server.crash().await;
@@ -47,17 +64,36 @@ async fn leases_expire_after_the_corrupt_alarm_is_disarmed() {
     let server = TestMember::start(&[]).await;
     server.grant(1, 10).await;
     attach(&server, "k", 1).await;
-    let set =
-        |action: AlarmAction| AlarmRequest { action: action.into(), member_id: 7, alarm: AlarmType::Corrupt.into() };
-    server.maintenance().alarm(set(AlarmAction::Activate)).await.unwrap();
+    let set = |action: AlarmAction| AlarmRequest {
+        action: action.into(),
+        member_id: 7,
+        alarm: AlarmType::Corrupt.into(),
+    };
+    server
+        .maintenance()
+        .alarm(set(AlarmAction::Activate))
+        .await
+        .unwrap();
     tokio::time::sleep(Duration::from_secs(60)).await;
     assert_eq!(leases(&server).await, [1]);
     assert!(is_there(&server, "k").await);
     let metrics = server.http("/metrics").await;
-    assert!(metrics.contains(&format!("{EXPIRED} 0\n")), "a lease that could not be ended is not counted");
-    server.maintenance().alarm(set(AlarmAction::Deactivate)).await.unwrap();
+    assert!(
+        metrics.contains(&format!("{EXPIRED} 0\n")),
+        "a lease that could not be ended is not counted"
+    );
+    server
+        .maintenance()
+        .alarm(set(AlarmAction::Deactivate))
+        .await
+        .unwrap();
     tokio::time::sleep(Duration::from_secs(1)).await;
     assert!(leases(&server).await.is_empty());
     assert!(!is_there(&server, "k").await);
-    assert!(server.http("/metrics").await.contains(&format!("{EXPIRED} 1\n")));
+    assert!(
+        server
+            .http("/metrics")
+            .await
+            .contains(&format!("{EXPIRED} 1\n"))
+    );
 }

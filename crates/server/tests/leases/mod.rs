@@ -9,8 +9,9 @@ use std::time::Duration;
 
 use stentor_proto::EtcdError;
 use stentor_proto::etcdserverpb::{
-    DeleteRangeRequest, LeaseGrantRequest, LeaseKeepAliveRequest, LeaseKeepAliveResponse, LeaseLeasesRequest,
-    LeaseRevokeRequest, LeaseTimeToLiveRequest, LeaseTimeToLiveResponse, PutRequest,
+    DeleteRangeRequest, LeaseGrantRequest, LeaseKeepAliveRequest, LeaseKeepAliveResponse,
+    LeaseLeasesRequest, LeaseRevokeRequest, LeaseTimeToLiveRequest, LeaseTimeToLiveResponse,
+    PutRequest,
 };
 use tokio::sync::mpsc;
 use tokio::time::{Instant, sleep_until};
@@ -30,8 +31,16 @@ struct KeepAlive {
 impl KeepAlive {
     async fn open(server: &TestMember) -> KeepAlive {
         let (requests, sent) = mpsc::unbounded_channel();
-        let responses = server.lease().lease_keep_alive(UnboundedReceiverStream::new(sent)).await.unwrap().into_inner();
-        KeepAlive { requests, responses }
+        let responses = server
+            .lease()
+            .lease_keep_alive(UnboundedReceiverStream::new(sent))
+            .await
+            .unwrap()
+            .into_inner();
+        KeepAlive {
+            requests,
+            responses,
+        }
     }
 
     fn send(&self, id: i64) {
@@ -52,46 +61,88 @@ impl KeepAlive {
 }
 
 async fn time_to_live(server: &TestMember, id: i64, keys: bool) -> LeaseTimeToLiveResponse {
-    server.lease().lease_time_to_live(LeaseTimeToLiveRequest { id, keys }).await.unwrap().into_inner()
+    server
+        .lease()
+        .lease_time_to_live(LeaseTimeToLiveRequest { id, keys })
+        .await
+        .unwrap()
+        .into_inner()
 }
 
 async fn leases(server: &TestMember) -> Vec<i64> {
-    let response = server.lease().lease_leases(LeaseLeasesRequest {}).await.unwrap().into_inner();
+    let response = server
+        .lease()
+        .lease_leases(LeaseLeasesRequest {})
+        .await
+        .unwrap()
+        .into_inner();
     response.leases.iter().map(|lease| lease.id).collect()
 }
 
 /// Puts a key with a lease.
 async fn attach(server: &TestMember, key: &str, lease: i64) -> i64 {
-    let response = server.kv().put(PutRequest { lease, ..put(key, "v") }).await.unwrap();
+    let response = server
+        .kv()
+        .put(PutRequest {
+            lease,
+            ..put(key, "v")
+        })
+        .await
+        .unwrap();
     revision(response.into_inner().header)
 }
 
 async fn is_there(server: &TestMember, key: &str) -> bool {
-    server.kv().range(get(key)).await.unwrap().into_inner().count == 1
+    server
+        .kv()
+        .range(get(key))
+        .await
+        .unwrap()
+        .into_inner()
+        .count
+        == 1
 }
 
 #[tokio::test(start_paused = true)]
 async fn a_grant_accepts_an_id_and_raises_a_small_ttl() {
     let server = TestMember::start(&[]).await;
     let mut lease = server.lease();
-    for (id, ttl, granted) in
-        [(7, 0, 2), (-5, -1, 2), (i64::MIN, 1, 2), (i64::MAX, 3, 3), (8, 9_000_000_000, 9_000_000_000)]
-    {
-        let response = lease.lease_grant(LeaseGrantRequest { id, ttl }).await.unwrap().into_inner();
+    for (id, ttl, granted) in [
+        (7, 0, 2),
+        (-5, -1, 2),
+        (i64::MIN, 1, 2),
+        (i64::MAX, 3, 3),
+        (8, 9_000_000_000, 9_000_000_000),
+    ] {
+        let response = lease
+            .lease_grant(LeaseGrantRequest { id, ttl })
+            .await
+            .unwrap()
+            .into_inner();
         assert_eq!((response.id, response.ttl), (id, granted));
         assert_eq!(revision(response.header), 1, "a lease takes no revision");
         assert_eq!(response.error, "");
     }
     for _ in 0..10 {
-        let response = lease.lease_grant(LeaseGrantRequest { id: 0, ttl: 60 }).await.unwrap().into_inner();
+        let response = lease
+            .lease_grant(LeaseGrantRequest { id: 0, ttl: 60 })
+            .await
+            .unwrap()
+            .into_inner();
         assert!(response.id > 0, "{}", response.id);
     }
     let taken = LeaseGrantRequest { id: 7, ttl: 10 };
     refused(lease.lease_grant(taken).await, EtcdError::LeaseExist);
     // The TTL is checked before the id.
     for id in [0, 7, 9] {
-        let too_large = LeaseGrantRequest { id, ttl: 9_000_000_001 };
-        refused(lease.lease_grant(too_large).await, EtcdError::LeaseTTLTooLarge);
+        let too_large = LeaseGrantRequest {
+            id,
+            ttl: 9_000_000_001,
+        };
+        refused(
+            lease.lease_grant(too_large).await,
+            EtcdError::LeaseTTLTooLarge,
+        );
     }
     let all = leases(&server).await;
     assert_eq!(all.len(), 15);
@@ -101,8 +152,14 @@ async fn a_grant_accepts_an_id_and_raises_a_small_ttl() {
 #[tokio::test(start_paused = true)]
 async fn the_smallest_ttl_follows_the_election_timeout() {
     for (election, smallest) in [("271", 1), ("2000", 3), ("50000", 75)] {
-        let server = TestMember::start(&["--heartbeat-interval=29", "--election-timeout", election]).await;
-        let response = server.lease().lease_grant(LeaseGrantRequest { id: 1, ttl: 1 }).await.unwrap().into_inner();
+        let server =
+            TestMember::start(&["--heartbeat-interval=29", "--election-timeout", election]).await;
+        let response = server
+            .lease()
+            .lease_grant(LeaseGrantRequest { id: 1, ttl: 1 })
+            .await
+            .unwrap()
+            .into_inner();
         assert_eq!(response.ttl, smallest, "{election}");
     }
 }
@@ -118,7 +175,10 @@ async fn keep_alive_returns_the_full_ttl_or_zero() {
         sleep_until(start + round * Duration::from_secs(9)).await;
         stream.send(1);
         let response = stream.response().await;
-        assert_eq!((response.id, response.ttl, revision(response.header)), (1, 10, 2));
+        assert_eq!(
+            (response.id, response.ttl, revision(response.header)),
+            (1, 10, 2)
+        );
         let status = time_to_live(&server, 1, false).await;
         assert!((9..=10).contains(&status.ttl), "{}", status.ttl);
     }
@@ -144,7 +204,10 @@ async fn time_to_live_returns_whole_seconds_and_optional_keys() {
     }
     sleep_until(start + Duration::from_millis(2500)).await;
     let status = time_to_live(&server, 1, false).await;
-    assert_eq!((status.id, status.ttl, status.granted_ttl, status.keys.len()), (1, 7, 10, 0));
+    assert_eq!(
+        (status.id, status.ttl, status.granted_ttl, status.keys.len()),
+        (1, 7, 10, 0)
+    );
     assert_eq!(revision(status.header), 4);
     assert_eq!(time_to_live(&server, 1, true).await.keys, ["a", "b", "c"]);
     // A put attaches its key to another lease or to none. A delete detaches it.
@@ -153,30 +216,72 @@ async fn time_to_live_returns_whole_seconds_and_optional_keys() {
     attach(&server, "b", 0).await;
     assert_eq!(time_to_live(&server, 1, true).await.keys, ["c"]);
     assert_eq!(time_to_live(&server, 2, true).await.keys, ["a"]);
-    server.kv().delete_range(DeleteRangeRequest { key: "c".into(), ..Default::default() }).await.unwrap();
+    server
+        .kv()
+        .delete_range(DeleteRangeRequest {
+            key: "c".into(),
+            ..Default::default()
+        })
+        .await
+        .unwrap();
     let empty = time_to_live(&server, 1, true).await;
     assert_eq!((empty.ttl, empty.keys.len()), (7, 0));
     let missing = time_to_live(&server, 3, true).await;
-    assert_eq!((missing.id, missing.ttl, missing.granted_ttl, missing.keys.len()), (3, -1, 0, 0));
+    assert_eq!(
+        (
+            missing.id,
+            missing.ttl,
+            missing.granted_ttl,
+            missing.keys.len()
+        ),
+        (3, -1, 0, 0)
+    );
 }
 
 #[tokio::test(start_paused = true)]
 async fn a_revoke_deletes_the_keys_in_one_revision() {
     let server = TestMember::start(&[]).await;
     let mut lease = server.lease();
-    refused(lease.lease_revoke(LeaseRevokeRequest { id: 1 }).await, EtcdError::LeaseNotFound);
+    refused(
+        lease.lease_revoke(LeaseRevokeRequest { id: 1 }).await,
+        EtcdError::LeaseNotFound,
+    );
     server.grant(1, 10).await;
-    let response = lease.lease_revoke(LeaseRevokeRequest { id: 1 }).await.unwrap().into_inner();
-    assert_eq!(revision(response.header), 1, "without keys it takes no revision");
-    refused(lease.lease_revoke(LeaseRevokeRequest { id: 1 }).await, EtcdError::LeaseNotFound);
+    let response = lease
+        .lease_revoke(LeaseRevokeRequest { id: 1 })
+        .await
+        .unwrap()
+        .into_inner();
+    assert_eq!(
+        revision(response.header),
+        1,
+        "without keys it takes no revision"
+    );
+    refused(
+        lease.lease_revoke(LeaseRevokeRequest { id: 1 }).await,
+        EtcdError::LeaseNotFound,
+    );
     server.grant(1, 10).await;
     for key in ["y", "x", "z"] {
         attach(&server, key, 1).await;
     }
-    let response = lease.lease_revoke(LeaseRevokeRequest { id: 1 }).await.unwrap().into_inner();
+    let response = lease
+        .lease_revoke(LeaseRevokeRequest { id: 1 })
+        .await
+        .unwrap()
+        .into_inner();
     assert_eq!(revision(response.header), 5);
     assert_eq!(server.list("x").await.count, 0);
     assert_eq!(expiry::deletes_at(&server, 5), ["x", "y", "z"]);
-    refused(server.kv().put(PutRequest { lease: 1, ..put("x", "") }).await, EtcdError::LeaseNotFound);
+    refused(
+        server
+            .kv()
+            .put(PutRequest {
+                lease: 1,
+                ..put("x", "")
+            })
+            .await,
+        EtcdError::LeaseNotFound,
+    );
     assert_eq!(server.revision(), 5);
 }

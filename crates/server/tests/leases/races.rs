@@ -38,11 +38,18 @@ async fn a_keep_alive_after_the_revoke_fails() {
 
     let (reached, seen) = blocking::channel();
     let (open, opened) = blocking::channel();
-    let gate = Arc::new(Gate { reached, open: Mutex::new(opened) });
+    let gate = Arc::new(Gate {
+        reached,
+        open: Mutex::new(opened),
+    });
     server.node.store().observe(&gate);
     let mut lease = server.lease();
-    let revoke = tokio::spawn(async move { lease.lease_revoke(LeaseRevokeRequest { id: 1 }).await });
-    let revoked = tokio::task::spawn_blocking(move || seen.recv_timeout(TIMEOUT)).await.unwrap().unwrap();
+    let revoke =
+        tokio::spawn(async move { lease.lease_revoke(LeaseRevokeRequest { id: 1 }).await });
+    let revoked = tokio::task::spawn_blocking(move || seen.recv_timeout(TIMEOUT))
+        .await
+        .unwrap()
+        .unwrap();
     assert_eq!((revoked, server.revision()), (3, 3));
     assert!(!revoke.is_finished());
 
@@ -50,7 +57,10 @@ async fn a_keep_alive_after_the_revoke_fails() {
     let response = timeout(TIMEOUT, stream.response()).await.unwrap();
     assert_eq!((response.ttl, revision(response.header)), (0, 3));
     open.send(()).unwrap();
-    assert_eq!(revision(revoke.await.unwrap().unwrap().into_inner().header), 3);
+    assert_eq!(
+        revision(revoke.await.unwrap().unwrap().into_inner().header),
+        3
+    );
     assert_eq!(stream.renew(1).await, 0);
 }
 
@@ -74,7 +84,8 @@ async fn no_keep_alive_succeeds_at_or_after_the_revoke() {
         for _ in 0..ahead {
             stream.send(1);
         }
-        let revoke = tokio::spawn(async move { lease.lease_revoke(LeaseRevokeRequest { id: 1 }).await });
+        let revoke =
+            tokio::spawn(async move { lease.lease_revoke(LeaseRevokeRequest { id: 1 }).await });
         for _ in 0..100 {
             stream.send(1);
             tokio::task::yield_now().await;
@@ -85,7 +96,10 @@ async fn no_keep_alive_succeeds_at_or_after_the_revoke() {
             let response = stream.response().await;
             if response.ttl > 0 {
                 positive = 1;
-                assert!(revision(response.header) < revoked, "round {round}: renewed after its revoke");
+                assert!(
+                    revision(response.header) < revoked,
+                    "round {round}: renewed after its revoke"
+                );
             }
         }
         before += positive;
@@ -105,7 +119,9 @@ async fn an_expired_lease_cannot_be_renewed() {
     tokio::time::sleep(Duration::from_secs(11)).await;
     stream.send(1);
     assert!(
-        timeout(Duration::from_secs(3600), stream.response()).await.is_err(),
+        timeout(Duration::from_secs(3600), stream.response())
+            .await
+            .is_err(),
         "the keep-alive was acknowledged before the lease was revoked"
     );
     // The revocation was not written, so the lease has its full TTL again after a restart.

@@ -28,7 +28,10 @@ async fn life_with_restarts(
         }
         server = server.crash().await;
     }
-    assert_eq!(leases(&server).await.is_empty(), !is_there(&server, "k").await);
+    assert_eq!(
+        leases(&server).await.is_empty(),
+        !is_there(&server, "k").await
+    );
     granted.elapsed()
 }
 
@@ -38,7 +41,10 @@ async fn abandoned_leases_expire_despite_crashes() {
     let life = life_with_restarts(&[], 600, every, false, limit).await;
     assert!((600..=1_200).contains(&life.as_secs()), "{life:?}");
     let life = life_with_restarts(&[WITHOUT_CHECKPOINTS], 600, every, false, limit).await;
-    assert!(life >= limit, "expired after {life:?} even without checkpoints, so the test is ineffective");
+    assert!(
+        life >= limit,
+        "expired after {life:?} even without checkpoints, so the test is ineffective"
+    );
 }
 
 #[tokio::test(start_paused = true)]
@@ -47,7 +53,10 @@ async fn abandoned_leases_expire_despite_restarts() {
     let life = life_with_restarts(&[], 60, every, true, limit).await;
     assert!((60..=90).contains(&life.as_secs()), "{life:?}");
     let life = life_with_restarts(&[WITHOUT_CHECKPOINTS], 60, every, true, limit).await;
-    assert!(life >= limit, "expired after {life:?} even without checkpoints, so the test is ineffective");
+    assert!(
+        life >= limit,
+        "expired after {life:?} even without checkpoints, so the test is ineffective"
+    );
 }
 
 /// The remaining time must not be shorter than what the client was promised.

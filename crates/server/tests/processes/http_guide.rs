@@ -42,10 +42,17 @@ fn examples() -> Vec<(String, Vec<&'static str>)> {
 
 /// Runs a command until it has written the expected lines. Streams don't end by themselves.
 fn run(command: &str, expected: &[&str]) {
-    let mut shell = Command::new("bash").args(["-c", command]).stdout(Stdio::piped()).spawn().unwrap();
+    let mut shell = Command::new("bash")
+        .args(["-c", command])
+        .stdout(Stdio::piped())
+        .spawn()
+        .unwrap();
     let mut lines = BufReader::new(shell.stdout.take().unwrap()).lines();
     for expected in expected {
-        let line = lines.next().unwrap_or_else(|| panic!("{command} ended before {expected:?}")).unwrap();
+        let line = lines
+            .next()
+            .unwrap_or_else(|| panic!("{command} ended before {expected:?}"))
+            .unwrap();
         assert_eq!(without_ids(&line), without_ids(expected), "{command}");
     }
     // The command may have ended.
@@ -64,7 +71,9 @@ async fn the_examples_of_the_guide_work() {
     assert!(examples.len() > 10, "{} examples", examples.len());
     for (command, expected) in examples {
         let command = command.replace(ADDRESS, &address);
-        tokio::task::spawn_blocking(move || run(&command, &expected)).await.unwrap();
+        tokio::task::spawn_blocking(move || run(&command, &expected))
+            .await
+            .unwrap();
     }
     server.stop().await;
 }

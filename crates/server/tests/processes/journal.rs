@@ -22,15 +22,27 @@ fn member(url: &str, flags: &[&str]) -> Server {
 /// Runs `stentor journal`. Returns its output, which is an error if it has failed.
 fn journal(url: &str, args: &[&str]) -> Result<String, String> {
     let output = output(&[&["journal"], args, &["--journal", url]].concat());
-    if output.status.success() { Ok(to_text(&output.stdout)) } else { Err(to_text(&output.stderr)) }
+    if output.status.success() {
+        Ok(to_text(&output.stdout))
+    } else {
+        Err(to_text(&output.stderr))
+    }
 }
 
 /// Saves a snapshot of a server, and prepares a new directory with it.
 fn save_and_prepare(server: &Server) -> String {
-    let [file, directory] = ["backup", "prepared"].map(|name| server.path(name).to_str().unwrap().to_owned());
-    for args in [&["save", &file][..], &["restore", &file, "--data-dir", &directory]] {
+    let [file, directory] =
+        ["backup", "prepared"].map(|name| server.path(name).to_str().unwrap().to_owned());
+    for args in [
+        &["save", &file][..],
+        &["restore", &file, "--data-dir", &directory],
+    ] {
         let mut command = ctl_command(programs::stentorctl());
-        let output = command.args(["--endpoints", &server.endpoint(), "snapshot"]).args(args).output().unwrap();
+        let output = command
+            .args(["--endpoints", &server.endpoint(), "snapshot"])
+            .args(args)
+            .output()
+            .unwrap();
         assert!(output.status.success(), "{output:?}");
     }
     directory
@@ -40,14 +52,23 @@ fn save_and_prepare(server: &Server) -> String {
 async fn replace(server: &Server, old: Option<&str>, new: &str) -> i64 {
     let mut kv = kv(server).await;
     let found = kv.range(get("k")).await.unwrap().into_inner().kvs;
-    assert_eq!(found.first().map(|pair| to_text(&pair.value)).as_deref(), old);
+    assert_eq!(
+        found.first().map(|pair| to_text(&pair.value)).as_deref(),
+        old
+    );
     revision(kv.put(put("k", new)).await.unwrap().into_inner().header)
 }
 
 #[tokio::test]
 async fn a_member_waits_for_its_database_and_hides_its_password() {
     let url = format!("postgres://u:hunter2@127.0.0.1:{}/d", free_port());
-    let mut server = member(&url, &["--experimental-wait-cluster-ready-timeout=10ms", "--log-level=debug"]);
+    let mut server = member(
+        &url,
+        &[
+            "--experimental-wait-cluster-ready-timeout=10ms",
+            "--log-level=debug",
+        ],
+    );
     wait_for(&spawn_as_service(&mut server), "READY=1");
     server.wait_for_log("the database is unreachable").unwrap();
     assert!(http_get(server.port, "/livez").starts_with("HTTP/1.1 200"));
@@ -58,7 +79,9 @@ async fn a_member_waits_for_its_database_and_hides_its_password() {
     let checked = server.command().arg("--check-config").output().unwrap();
     let shown = to_text(&checked.stdout) + &to_text(&checked.stderr) + &server.log();
     assert!(
-        checked.status.success() && shown.contains("journal: postgres://u@") && !shown.contains("hunter2"),
+        checked.status.success()
+            && shown.contains("journal: postgres://u@")
+            && !shown.contains("hunter2"),
         "{shown}"
     );
 }
@@ -73,11 +96,29 @@ async fn a_store_moves_from_raft_to_postgresql_and_back() {
     let on_raft = replace(&raft, Some("raft"), "not in the snapshot").await;
     stop(&mut raft).await;
 
-    for (directory, advice) in [(raft.data_dir(), "remove --journal"), (prepared.clone().into(), "journal restore")] {
+    for (directory, advice) in [
+        (raft.data_dir(), "remove --journal"),
+        (prepared.clone().into(), "journal restore"),
+    ] {
         let mut wrong = member(&url, &["--data-dir", directory.to_str().unwrap()]);
-        assert!(refusal(&mut wrong).await.to_string().contains(advice), "{}", wrong.log());
+        assert!(
+            refusal(&mut wrong).await.to_string().contains(advice),
+            "{}",
+            wrong.log()
+        );
     }
-    let restore = |name: &str| journal(&url, &["restore", "--data-dir", &prepared, "--journal-cluster", name]);
+    let restore = |name: &str| {
+        journal(
+            &url,
+            &[
+                "restore",
+                "--data-dir",
+                &prepared,
+                "--journal-cluster",
+                name,
+            ],
+        )
+    };
     restore("moved").unwrap();
     assert!(restore("again").unwrap_err().contains("empty"));
 
@@ -88,12 +129,23 @@ async fn a_store_moves_from_raft_to_postgresql_and_back() {
     let on_journal = replace(&moved, Some("journal"), "restarted").await;
     raft.set_data_dir(save_and_prepare(&moved).into());
     stop(&mut moved).await;
-    assert!(restore("moved").unwrap_err().contains("already has a cluster"));
+    assert!(
+        restore("moved")
+            .unwrap_err()
+            .contains("already has a cluster")
+    );
     raft.restart().unwrap();
     assert!(replace(&raft, Some("restarted"), "back").await > on_journal);
 
     raft.set_data_dir(prepared.into());
-    assert!(refusal(&mut raft).await.to_string().contains("add --journal"), "{}", raft.log());
+    assert!(
+        refusal(&mut raft)
+            .await
+            .to_string()
+            .contains("add --journal"),
+        "{}",
+        raft.log()
+    );
 }
 
 #[tokio::test]
@@ -104,28 +156,52 @@ async fn clusters_are_deleted_one_by_one_and_restored_from_a_cache() {
     let mut server = member(&url, &[]);
     server.restart().unwrap();
     let before = replace(&server, None, "v").await;
-    let other = || stentor_server::Server::builder().journal(&url).in_memory().flags(["--journal-cluster=other"]);
+    let other = || {
+        stentor_server::Server::builder()
+            .journal(&url)
+            .in_memory()
+            .flags(["--journal-cluster=other"])
+    };
     assert!(other().create_journal().await.unwrap());
     let other = other().start().await.unwrap();
     assert!(other.client().get("k").await.unwrap().is_none());
 
-    let delete = |flags: &[&str]| journal(&url, &[&["delete", "--journal-cluster=other"], flags].concat());
+    let delete = |flags: &[&str]| {
+        journal(
+            &url,
+            &[&["delete", "--journal-cluster=other"], flags].concat(),
+        )
+    };
     assert!(delete(&["--force"]).unwrap_err().contains("are running"));
     other.shutdown().await.unwrap();
     assert!(delete(&[]).unwrap_err().contains("--force"));
     delete(&["--force"]).unwrap();
     let listed = journal(&url, &["list"]).unwrap();
-    assert!(listed.contains("default") && !listed.contains("other"), "{listed}");
+    assert!(
+        listed.contains("default") && !listed.contains("other"),
+        "{listed}"
+    );
 
     postgres.sql("DELETE FROM stentor_heads").unwrap();
     server.wait_for_log(WAITING).unwrap();
-    assert!(journal(&url, &["create"]).unwrap_err().contains("only parts"));
+    assert!(
+        journal(&url, &["create"])
+            .unwrap_err()
+            .contains("only parts")
+    );
     stop(&mut server).await;
     let cache = server.data_dir().to_str().unwrap().to_owned();
     journal(&url, &["delete", "--journal-cluster=default", "--force"]).unwrap();
     journal(&url, &["restore", "--data-dir", &cache]).unwrap();
     // The member can't know that this cluster has its data.
-    assert!(refusal(&mut server).await.to_string().contains("use an empty --data-dir"), "{}", server.log());
+    assert!(
+        refusal(&mut server)
+            .await
+            .to_string()
+            .contains("use an empty --data-dir"),
+        "{}",
+        server.log()
+    );
     server.set_data_dir(server.path("empty"));
     server.restart().unwrap();
     assert!(replace(&server, Some("v"), "w").await > before + 1);
@@ -140,8 +216,19 @@ async fn a_member_waits_until_one_of_several_commands_has_created_its_cluster() 
     server.wait_for_log("stentor journal create").unwrap();
 
     let create = || journal(&url, &["create"]).unwrap();
-    let outputs = std::thread::scope(|scope| [create; 3].map(|it| scope.spawn(it)).map(|it| it.join().unwrap()));
-    assert_eq!(outputs.iter().filter(|output| output.contains("Created")).count(), 1, "{outputs:?}");
+    let outputs = std::thread::scope(|scope| {
+        [create; 3]
+            .map(|it| scope.spawn(it))
+            .map(|it| it.join().unwrap())
+    });
+    assert_eq!(
+        outputs
+            .iter()
+            .filter(|output| output.contains("Created"))
+            .count(),
+        1,
+        "{outputs:?}"
+    );
     server.wait_for_log(READY).unwrap();
     replace(&server, None, "kept").await;
     assert!(create().contains("already exists"));
@@ -150,13 +237,18 @@ async fn a_member_waits_until_one_of_several_commands_has_created_its_cluster() 
 
 #[tokio::test]
 async fn members_wait_for_a_dump_to_be_restored() {
-    let Some(mut postgres) = postgres() else { return };
+    let Some(mut postgres) = postgres() else {
+        return;
+    };
     journal(&postgres.url(), &["create"]).unwrap();
     let mut old = member(&postgres.url(), &[]);
     old.restart().unwrap();
     let before = replace(&old, None, "dumped").await;
     old.kill();
-    postgres.primary().run("pg_dump", &["--format=custom", "--file=dump"]).unwrap();
+    postgres
+        .primary()
+        .run("pg_dump", &["--format=custom", "--file=dump"])
+        .unwrap();
     postgres.sql("DROP OWNED BY stentor").unwrap();
 
     // The member without a cache comes first, and nothing tells it that the cluster has existed.
@@ -176,14 +268,18 @@ async fn members_wait_for_a_dump_to_be_restored() {
 
 #[tokio::test]
 async fn the_default_cache_shows_a_loss_at_another_host_and_has_the_lost_write() {
-    let Some(programs) = programs::postgresql_or_skip() else { return };
+    let Some(programs) = programs::postgresql_or_skip() else {
+        return;
+    };
     let mut postgres = Postgres::start_with_standby(&programs, &[]).unwrap();
-    let [primary, standby] =
-        [postgres.primary().address(), postgres.standby().address()].map(|it| Postgres::url_of(&[it]));
+    let [primary, standby] = [postgres.primary().address(), postgres.standby().address()]
+        .map(|it| Postgres::url_of(&[it]));
     journal(&primary, &["create"]).unwrap();
     let mut server = member(&primary, &["--data-dir="]);
     let directory = server.path("").to_str().unwrap().to_owned();
-    server.wrapper = ["sh", "-c", r#"cd "$0" && exec "$@""#, &directory].map(String::from).into();
+    server.wrapper = ["sh", "-c", r#"cd "$0" && exec "$@""#, &directory]
+        .map(String::from)
+        .into();
     server.restart().unwrap();
     postgres.set_synchronous(false).unwrap();
     postgres.cut_replication().unwrap();
@@ -194,14 +290,28 @@ async fn the_default_cache_shows_a_loss_at_another_host_and_has_the_lost_write()
     postgres.set_synchronous(false).unwrap();
 
     server.set_variable("STENTOR_JOURNAL", Some(&standby));
-    assert!(refusal(&mut server).await.to_string().contains("lost acknowledged writes"), "{}", server.log());
-    let restore = ["restore", "--journal-cluster=recovered", "--data-dir", &format!("{directory}/default.etcd")];
+    assert!(
+        refusal(&mut server)
+            .await
+            .to_string()
+            .contains("lost acknowledged writes"),
+        "{}",
+        server.log()
+    );
+    let restore = [
+        "restore",
+        "--journal-cluster=recovered",
+        "--data-dir",
+        &format!("{directory}/default.etcd"),
+    ];
     assert!(journal(&standby, &restore).unwrap().contains("with 1 keys"));
 }
 
 #[tokio::test]
 async fn a_member_returns_from_a_copy_of_the_database_without_stopping_the_others() {
-    let (Some(mut postgres), Some(mut copy)) = (postgres(), postgres()) else { return };
+    let (Some(mut postgres), Some(mut copy)) = (postgres(), postgres()) else {
+        return;
+    };
     journal(&postgres.url(), &["create"]).unwrap();
     let mut staying = member(&postgres.url(), &[]);
     let mut rehearsing = member(&postgres.url(), &[]);
@@ -211,7 +321,9 @@ async fn a_member_returns_from_a_copy_of_the_database_without_stopping_the_other
     stop(&mut rehearsing).await;
     let dump = postgres.primary().run("pg_dump", &[]).unwrap();
     copy.primary().write_file("dump", &dump).unwrap();
-    copy.primary().run("psql", &["--set=ON_ERROR_STOP=1", "--file=data/dump"]).unwrap();
+    copy.primary()
+        .run("psql", &["--set=ON_ERROR_STOP=1", "--file=data/dump"])
+        .unwrap();
 
     rehearsing.set_variable("STENTOR_JOURNAL", Some(&copy.url()));
     rehearsing.restart().unwrap();
@@ -219,13 +331,18 @@ async fn a_member_returns_from_a_copy_of_the_database_without_stopping_the_other
     replace(&staying, Some("copied"), "meanwhile").await;
     rehearsing.set_variable("STENTOR_JOURNAL", Some(&postgres.url()));
     rehearsing.restart().unwrap();
-    assert_eq!(replace(&rehearsing, Some("meanwhile"), "back").await, before + 2);
+    assert_eq!(
+        replace(&rehearsing, Some("meanwhile"), "back").await,
+        before + 2
+    );
     assert_eq!(replace(&staying, Some("back"), "on").await, before + 3);
 }
 
 #[tokio::test]
 async fn a_running_member_continues_after_a_failover_that_has_dropped_only_bookkeeping() {
-    let Some(programs) = programs::postgresql_or_skip() else { return };
+    let Some(programs) = programs::postgresql_or_skip() else {
+        return;
+    };
     let mut postgres = Postgres::start_with_standby(&programs, &[]).unwrap();
     journal(&postgres.url(), &["create"]).unwrap();
     let mut first = member(&postgres.url(), &[]);

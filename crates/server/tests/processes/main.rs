@@ -1,7 +1,11 @@
 //! Tests of the binary, and tests that need other programs. They are slow, so `cargo xtask test` leaves them to CI.
 #![allow(clippy::unwrap_used, clippy::expect_used)]
 
-#[allow(dead_code, unused_imports, reason = "shared with the test program `main`")]
+#[allow(
+    dead_code,
+    unused_imports,
+    reason = "shared with the test program `main`"
+)]
 #[path = "../harness/mod.rs"]
 mod harness;
 
@@ -45,8 +49,10 @@ const STOP_ATTEMPTS: usize = 6;
 
 /// Returns the program under test. `cargo xtask release` sets the variable to the one that it has packed.
 fn stentor() -> &'static Path {
-    static PATH: LazyLock<Option<PathBuf>> = LazyLock::new(|| std::env::var_os("STENTOR_TEST_SERVER").map(Into::into));
-    PATH.as_deref().unwrap_or(Path::new(env!("CARGO_BIN_EXE_stentor")))
+    static PATH: LazyLock<Option<PathBuf>> =
+        LazyLock::new(|| std::env::var_os("STENTOR_TEST_SERVER").map(Into::into));
+    PATH.as_deref()
+        .unwrap_or(Path::new(env!("CARGO_BIN_EXE_stentor")))
 }
 
 /// Creates a server with the default name and peer URLs, without starting it.
@@ -65,15 +71,28 @@ fn start(flags: &[&str]) -> Server {
 
 /// Stops a server gracefully, and returns its log.
 async fn stop(server: &mut Server) -> Vec<Value> {
-    assert_eq!(server.stop().await.unwrap().code(), Some(0), "{}", server.log());
+    assert_eq!(
+        server.stop().await.unwrap().code(),
+        Some(0),
+        "{}",
+        server.log()
+    );
     log(server)
 }
 
 /// Starts a server that must refuse to run. Returns the only error in its log.
 async fn refusal(server: &mut Server) -> Value {
     server.spawn().unwrap();
-    assert_eq!(server.ended().await.unwrap().code(), Some(1), "{}", server.log());
-    let mut errors: Vec<_> = log(server).into_iter().filter(|line| line["level"] == "error").collect();
+    assert_eq!(
+        server.ended().await.unwrap().code(),
+        Some(1),
+        "{}",
+        server.log()
+    );
+    let mut errors: Vec<_> = log(server)
+        .into_iter()
+        .filter(|line| line["level"] == "error")
+        .collect();
     assert_eq!(errors.len(), 1, "{errors:?}");
     errors.remove(0)
 }
@@ -81,8 +100,14 @@ async fn refusal(server: &mut Server) -> Value {
 /// Parses the output of a server. Checks that it has only log lines, with the fields that log collectors expect.
 fn log(server: &Server) -> Vec<Value> {
     let parse = |line: &str| {
-        let value: Value = serde_json::from_str(line).unwrap_or_else(|error| panic!("{error}: {line}"));
-        assert!(["level", "ts", "caller", "msg"].iter().all(|name| value[name].is_string()), "{line}");
+        let value: Value =
+            serde_json::from_str(line).unwrap_or_else(|error| panic!("{error}: {line}"));
+        assert!(
+            ["level", "ts", "caller", "msg"]
+                .iter()
+                .all(|name| value[name].is_string()),
+            "{line}"
+        );
         value
     };
     server.log().lines().map(parse).collect()
@@ -102,11 +127,20 @@ async fn retry<T, E: Display>(mut call: impl AsyncFnMut() -> Result<T, E>) -> T 
 
 /// Runs a command that ends by itself, and returns its output.
 fn output(args: &[&str]) -> Output {
-    Command::new(stentor()).env_clear().envs(search_paths()).args(args).output().unwrap()
+    Command::new(stentor())
+        .env_clear()
+        .envs(search_paths())
+        .args(args)
+        .output()
+        .unwrap()
 }
 
 async fn channel(server: &Server) -> Channel {
-    Endpoint::try_from(server.endpoint()).unwrap().connect().await.unwrap()
+    Endpoint::try_from(server.endpoint())
+        .unwrap()
+        .connect()
+        .await
+        .unwrap()
 }
 
 async fn kv(server: &Server) -> KvClient<Channel> {
@@ -114,7 +148,10 @@ async fn kv(server: &Server) -> KvClient<Channel> {
 }
 
 fn http_get(port: u16, path: &str) -> String {
-    http(port, &format!("GET {path} HTTP/1.1\r\nHost: x\r\nConnection: close"))
+    http(
+        port,
+        &format!("GET {path} HTTP/1.1\r\nHost: x\r\nConnection: close"),
+    )
 }
 
 /// Returns the response to a request with these lines.

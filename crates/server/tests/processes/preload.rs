@@ -19,9 +19,14 @@ pub(super) fn add_to(servers: &mut [Server]) {
     if WORKS {
         let library = servers[0].path("preload.so");
         let source = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/processes/preload.c");
-        let built = Command::new("cc").args(["-shared", "-fPIC", source, "-ldl", "-o"]).arg(&library).status();
+        let built = Command::new("cc")
+            .args(["-shared", "-fPIC", source, "-ldl", "-o"])
+            .arg(&library)
+            .status();
         assert!(built.unwrap().success());
-        servers.iter_mut().for_each(|server| server.set_variable("LD_PRELOAD", library.to_str()));
+        servers
+            .iter_mut()
+            .for_each(|server| server.set_variable("LD_PRELOAD", library.to_str()));
     }
 }
 

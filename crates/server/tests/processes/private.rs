@@ -20,7 +20,10 @@ fn mode(path: &Path) -> u32 {
 /// Returns a path and everything below it.
 fn tree(path: &Path) -> Vec<PathBuf> {
     let entries = fs::read_dir(path).into_iter().flatten();
-    entries.flat_map(|entry| tree(&entry.unwrap().path())).chain([path.to_owned()]).collect()
+    entries
+        .flat_map(|entry| tree(&entry.unwrap().path()))
+        .chain([path.to_owned()])
+        .collect()
 }
 
 fn assert_private(path: &Path) {
@@ -47,15 +50,27 @@ async fn restored_and_new_files_are_private() {
     let data_dir = server.data_dir();
     fs::write(old.path("backup.part"), "of an interrupted attempt").unwrap();
     let [file, directory] = [&backup, &data_dir].map(|path| path.to_str().unwrap());
-    for arguments in [&["save", file][..], &["restore", file, "--data-dir", directory]] {
+    for arguments in [
+        &["save", file][..],
+        &["restore", file, "--data-dir", directory],
+    ] {
         let mut command = ctl_command(programs::stentorctl());
-        let output = command.args(["--endpoints", &old.endpoint(), "snapshot"]).args(arguments).output().unwrap();
+        let output = command
+            .args(["--endpoints", &old.endpoint(), "snapshot"])
+            .args(arguments)
+            .output()
+            .unwrap();
         assert!(output.status.success(), "{output:?}");
     }
-    assert_eq!([&backup, &data_dir, &data_dir.join("restore.snapshot")].map(|path| mode(path)), [0o600, 0o700, 0o600]);
+    assert_eq!(
+        [&backup, &data_dir, &data_dir.join("restore.snapshot")].map(|path| mode(path)),
+        [0o600, 0o700, 0o600]
+    );
 
     let socket = server.path("socket");
-    server.flags.push(format!("--listen-metrics-urls=unix://{}", socket.display()));
+    server
+        .flags
+        .push(format!("--listen-metrics-urls=unix://{}", socket.display()));
     server.restart().unwrap();
     kv(&server).await.put(put("k", "secret")).await.unwrap();
     assert_eq!(mode(&socket), 0o777, "the umask decides who may connect");
@@ -76,14 +91,30 @@ async fn copied_data_becomes_private_and_open_directories_are_reported() {
     let audit = server.path("audit");
     fs::create_dir(data_dir.join("damaged.earlier")).unwrap();
     fs::write(data_dir.join("unrelated"), "").unwrap();
-    for path in [&data_dir, &wal, &audit].into_iter().flat_map(|path| tree(path)) {
-        fs::set_permissions(&path, Permissions::from_mode(if path.is_dir() { 0o755 } else { 0o644 })).unwrap();
+    for path in [&data_dir, &wal, &audit]
+        .into_iter()
+        .flat_map(|path| tree(path))
+    {
+        fs::set_permissions(
+            &path,
+            Permissions::from_mode(if path.is_dir() { 0o755 } else { 0o644 }),
+        )
+        .unwrap();
     }
     server.restart().unwrap();
     stop(&mut server).await;
-    let modes = ["store", "history", "damaged.earlier", "unrelated", ""].map(|name| mode(&data_dir.join(name)));
+    let modes = ["store", "history", "damaged.earlier", "unrelated", ""]
+        .map(|name| mode(&data_dir.join(name)));
     assert_eq!(modes, [0o700, 0o700, 0o700, 0o644, 0o755]);
     let with_entries = |path: &PathBuf| path.is_file() && fs::metadata(path).unwrap().len() > 0;
-    tree(&wal).into_iter().filter(with_entries).for_each(|path| assert_private(&path));
-    assert_eq!((mode(&audit), server.logged(WARNING)), (0o640, 2), "{}", server.log());
+    tree(&wal)
+        .into_iter()
+        .filter(with_entries)
+        .for_each(|path| assert_private(&path));
+    assert_eq!(
+        (mode(&audit), server.logged(WARNING)),
+        (0o640, 2),
+        "{}",
+        server.log()
+    );
 }

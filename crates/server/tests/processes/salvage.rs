@@ -40,7 +40,12 @@ async fn killed(flags: &[&str]) -> Server {
 /// Stops a server, and copies its store for [`kill_before_flush`].
 async fn keep_store(server: &mut Server) {
     stop(server).await;
-    shell(&format!("cp -a {}/store {}", server.data_dir().display(), server.path("kept").display())).unwrap();
+    shell(&format!(
+        "cp -a {}/store {}",
+        server.data_dir().display(),
+        server.path("kept").display()
+    ))
+    .unwrap();
 }
 
 /// Kills a server, and undoes any flush since [`keep_store`].
@@ -53,7 +58,11 @@ fn kill_before_flush(server: &mut Server) {
 /// Flips a bit in the log's entry for the `n`th key.
 fn flip(log: &Path, n: i64) {
     let mut bytes = fs::read(log.join(SEGMENT)).unwrap();
-    let find = |text: String| bytes.windows(text.len()).position(|window| window == text.as_bytes());
+    let find = |text: String| {
+        bytes
+            .windows(text.len())
+            .position(|window| window == text.as_bytes())
+    };
     // A stamp may interrupt one of them.
     let at = find(value(n)).or_else(|| find(format!("k{n:03}"))).unwrap();
     bytes[at] ^= 1;
@@ -61,52 +70,97 @@ fn flip(log: &Path, n: i64) {
 }
 
 fn files(directory: &Path) -> BTreeMap<PathBuf, Vec<u8>> {
-    let paths = fs::read_dir(directory).unwrap().map(|entry| entry.unwrap().path());
-    let read =
-        |path: PathBuf| if path.is_dir() { files(&path) } else { [(path.clone(), fs::read(path).unwrap())].into() };
+    let paths = fs::read_dir(directory)
+        .unwrap()
+        .map(|entry| entry.unwrap().path());
+    let read = |path: PathBuf| {
+        if path.is_dir() {
+            files(&path)
+        } else {
+            [(path.clone(), fs::read(path).unwrap())].into()
+        }
+    };
     paths.flat_map(read).collect()
 }
 
 /// Runs a command in a shell that finds our programs. Returns its output, as an error if it has failed.
 fn shell(command: &str) -> Result<String, String> {
-    let programs = format!(r#"stentor() {{ '{}' "$@"; }}; stentorctl() {{ "$CTL" "$@"; }}"#, stentor().display());
+    let programs = format!(
+        r#"stentor() {{ '{}' "$@"; }}; stentorctl() {{ "$CTL" "$@"; }}"#,
+        stentor().display()
+    );
     let mut shell = Command::new("sh");
     shell.env_clear().envs(programs::search_paths());
     if command.contains("stentorctl") {
         shell.env("CTL", programs::stentorctl());
     }
-    let output = shell.args(["-ec", &format!("{programs}; {command}")]).output().unwrap();
+    let output = shell
+        .args(["-ec", &format!("{programs}; {command}")])
+        .output()
+        .unwrap();
     let text = String::from_utf8([output.stdout, output.stderr].concat()).unwrap();
-    if output.status.success() { Ok(text) } else { Err(text) }
+    if output.status.success() {
+        Ok(text)
+    } else {
+        Err(text)
+    }
 }
 
 fn salvage(server: &Server, flags: &str) -> Result<String, String> {
-    shell(&format!("stentor salvage --accept-auth-off --data-dir {} {flags}", server.data_dir().display()))
+    shell(&format!(
+        "stentor salvage --accept-auth-off --data-dir {} {flags}",
+        server.data_dir().display()
+    ))
 }
 
 /// Starts a damaged server, and runs the command that it names.
 async fn follow_advice(server: &mut Server) -> Result<String, String> {
     let refusal = refusal(server).await.to_string();
-    let command = refusal.split('`').find(|part| part.starts_with("stentor salvage"));
+    let command = refusal
+        .split('`')
+        .find(|part| part.starts_with("stentor salvage"));
     let command = command.unwrap_or_else(|| panic!("no advice: {refusal}"));
-    shell(command).or_else(|error| match error.split_once("run the command again with") {
-        Some((_, flag)) => shell(&format!("{command} {flag}")),
-        None => Err(error),
-    })
+    shell(command).or_else(
+        |error| match error.split_once("run the command again with") {
+            Some((_, flag)) => shell(&format!("{command} {flag}")),
+            None => Err(error),
+        },
+    )
 }
 
 /// Checks that exactly the first `keys` keys were saved, and that the server continues with them in a new lineage.
 async fn assert_saved(server: &mut Server, report: &str, keys: i64) {
     assert!(report.contains(&format!(", with {keys} keys.")), "{report}");
-    assert!(salvage_of(server).contains("is intact"), "a second run must do nothing");
+    assert!(
+        salvage_of(server).contains("is intact"),
+        "a second run must do nothing"
+    );
     for round in 0..2 {
         server.restart().unwrap();
         let mut kv = kv(server).await;
-        let all = kv.range(RangeRequest { range_end: "l".into(), ..get("k") }).await.unwrap().into_inner();
-        let values: Vec<_> = all.kvs.iter().map(|pair| String::from_utf8(pair.value.to_vec()).unwrap()).collect();
+        let all = kv
+            .range(RangeRequest {
+                range_end: "l".into(),
+                ..get("k")
+            })
+            .await
+            .unwrap()
+            .into_inner();
+        let values: Vec<_> = all
+            .kvs
+            .iter()
+            .map(|pair| String::from_utf8(pair.value.to_vec()).unwrap())
+            .collect();
         assert_eq!(values, (1..=keys + round).map(value).collect::<Vec<_>>());
         assert!(revision(all.header) > 1_000_000_000);
-        refused(kv.range(RangeRequest { revision: keys + 1, ..get("k") }).await, EtcdError::Compacted);
+        refused(
+            kv.range(RangeRequest {
+                revision: keys + 1,
+                ..get("k")
+            })
+            .await,
+            EtcdError::Compacted,
+        );
         fill(server, [keys + round + 1]).await;
     }
     server.kill();
@@ -129,9 +183,21 @@ async fn a_damaged_log_is_kept_aside_and_its_beginning_is_saved() {
         flip(&log, damaged);
         let segment = fs::read(log.join(SEGMENT)).unwrap();
         let report = follow_advice(&mut server).await.unwrap();
-        assert!(report.contains(&format!("up to revision {damaged},")) && report.contains("are lost"), "{report}");
-        assert_eq!(report.contains("Lost: 13 entries of the log"), damaged == 8, "{report}");
-        assert!(files(&server.data_dir()).values().any(|file| *file == segment), "the damaged file is gone");
+        assert!(
+            report.contains(&format!("up to revision {damaged},")) && report.contains("are lost"),
+            "{report}"
+        );
+        assert_eq!(
+            report.contains("Lost: 13 entries of the log"),
+            damaged == 8,
+            "{report}"
+        );
+        assert!(
+            files(&server.data_dir())
+                .values()
+                .any(|file| *file == segment),
+            "the damaged file is gone"
+        );
         assert_saved(&mut server, &report, damaged - 1).await;
     }
 }
@@ -146,7 +212,10 @@ async fn damage_before_the_position_of_the_store_loses_nothing() {
     fill(&server, 11..=KEYS).await;
     server.kill();
     let forgotten = salvage(&server, "").unwrap_err();
-    assert!(forgotten.contains(&format!("--wal-dir {}", wal.path().display())), "{forgotten}");
+    assert!(
+        forgotten.contains(&format!("--wal-dir {}", wal.path().display())),
+        "{forgotten}"
+    );
     flip(wal.path(), 5);
     let report = follow_advice(&mut server).await.unwrap();
     assert_saved(&mut server, &report, KEYS).await;
@@ -202,10 +271,25 @@ async fn a_backup_is_restored_if_nothing_can_be_saved() {
             fs::remove_dir_all(server.data_dir().join(name)).unwrap();
         }
         let advice = follow_advice(&mut server).await.unwrap_err();
-        let commands: Vec<_> = advice.lines().filter(|line| line.starts_with("  ")).collect();
-        shell(&commands.join("\n").replace("BACKUP", backup.to_str().unwrap())).expect(&advice);
+        let commands: Vec<_> = advice
+            .lines()
+            .filter(|line| line.starts_with("  "))
+            .collect();
+        shell(
+            &commands
+                .join("\n")
+                .replace("BACKUP", backup.to_str().unwrap()),
+        )
+        .expect(&advice);
         server.restart().unwrap();
-        let all = kv(&server).await.range(RangeRequest { range_end: "l".into(), ..get("k") }).await.unwrap();
+        let all = kv(&server)
+            .await
+            .range(RangeRequest {
+                range_end: "l".into(),
+                ..get("k")
+            })
+            .await
+            .unwrap();
         assert_eq!(all.into_inner().count, KEYS);
     }
 }
@@ -216,8 +300,18 @@ async fn a_restored_store_is_saved_without_its_manifest() {
     let mut server = start(&[]);
     fill(&server, 1..=KEYS).await;
     let (backup, restored) = (server.path("backup"), server.path("restored"));
-    shell(&format!("stentorctl --endpoints {} snapshot save {}", server.endpoint(), backup.display())).unwrap();
-    shell(&format!("stentorctl snapshot restore {} --data-dir {}", backup.display(), restored.display())).unwrap();
+    shell(&format!(
+        "stentorctl --endpoints {} snapshot save {}",
+        server.endpoint(),
+        backup.display()
+    ))
+    .unwrap();
+    shell(&format!(
+        "stentorctl snapshot restore {} --data-dir {}",
+        backup.display(),
+        restored.display()
+    ))
+    .unwrap();
     server.set_data_dir(restored.clone());
     server.restart().unwrap();
     stop(&mut server).await;
@@ -246,14 +340,22 @@ async fn an_interrupted_salvage_can_be_repeated() {
 async fn intact_running_and_missing_data_is_left_alone() {
     let mut server = start(&[]);
     fill(&server, 1..=KEYS).await;
-    assert!(salvage(&server, "--force").unwrap_err().contains("in use by another process"));
+    assert!(
+        salvage(&server, "--force")
+            .unwrap_err()
+            .contains("in use by another process")
+    );
     server.kill();
     let before = files(&server.data_dir());
     assert!(salvage(&server, "--force").unwrap().contains("is intact"));
     assert!(files(&server.data_dir()) == before);
 
     let typo = server.path("typo");
-    assert!(shell(&format!("stentor salvage --data-dir {}", typo.display())).unwrap_err().contains("check --data-dir"));
+    assert!(
+        shell(&format!("stentor salvage --data-dir {}", typo.display()))
+            .unwrap_err()
+            .contains("check --data-dir")
+    );
     assert!(!typo.exists());
 }
 
@@ -269,7 +371,10 @@ async fn a_member_of_a_cluster_is_salvaged_only_by_force() {
     flip(&server.data_dir().join("log"), KEYS);
     let before = files(&server.data_dir());
     let refusal = salvage(server, "").unwrap_err();
-    assert!(refusal.contains("it repairs itself") && refusal.contains("--force"), "{refusal}");
+    assert!(
+        refusal.contains("it repairs itself") && refusal.contains("--force"),
+        "{refusal}"
+    );
     assert!(files(&server.data_dir()) == before);
     let report = salvage(server, "--force").unwrap();
     assert_saved(server, &report, KEYS - 1).await;
@@ -277,11 +382,20 @@ async fn a_member_of_a_cluster_is_salvaged_only_by_force() {
 
 #[tokio::test]
 async fn the_access_that_results_from_a_loss_must_be_accepted() {
-    for (damaged, state, wrong_flag) in [(1, "be OFF", "--accept-auth-on"), (2, "be on", "--accept-auth-off")] {
+    for (damaged, state, wrong_flag) in [
+        (1, "be OFF", "--accept-auth-on"),
+        (2, "be on", "--accept-auth-off"),
+    ] {
         let mut server = start(&["--bcrypt-cost=4"]);
         keep_store(&mut server).await;
         server.restart().unwrap();
-        let ctl = |command: &str| shell(&format!("stentorctl --endpoints {} {command}", server.endpoint())).unwrap();
+        let ctl = |command: &str| {
+            shell(&format!(
+                "stentorctl --endpoints {} {command}",
+                server.endpoint()
+            ))
+            .unwrap()
+        };
         ctl("user add root:secret");
         fill(&server, [1]).await;
         ctl("auth enable");
@@ -290,9 +404,15 @@ async fn the_access_that_results_from_a_loss_must_be_accepted() {
         flip(&server.data_dir().join("log"), damaged);
         let before = files(&server.data_dir());
         for flag in ["", wrong_flag] {
-            let refusal =
-                shell(&format!("stentor salvage --data-dir {} {flag}", server.data_dir().display())).unwrap_err();
-            assert!(refusal.contains(state) && refusal.contains(r#"User "root""#), "{refusal}");
+            let refusal = shell(&format!(
+                "stentor salvage --data-dir {} {flag}",
+                server.data_dir().display()
+            ))
+            .unwrap_err();
+            assert!(
+                refusal.contains(state) && refusal.contains(r#"User "root""#),
+                "{refusal}"
+            );
             assert!(files(&server.data_dir()) == before);
         }
         assert!(follow_advice(&mut server).await.unwrap().contains(state));

@@ -68,7 +68,10 @@ async fn a_paused_leader_serves_no_stale_reads() {
         process.signal(Signal::STOP).unwrap();
         // The kernel stops all threads soon, but not immediately.
         let due = Instant::now() + TIMEOUT;
-        while timeout(Duration::from_millis(200), kv.range(get("k"))).await.is_ok() {
+        while timeout(Duration::from_millis(200), kv.range(get("k")))
+            .await
+            .is_ok()
+        {
             assert!(Instant::now() < due, "a stopped process responds");
         }
         let mut reader = kv.clone();
@@ -116,16 +119,28 @@ async fn defragmentation_during_a_store_transfer_loses_nothing() {
         let mut maintenance = MaintenanceClient::new(three.channel(lagging));
         let defragmenting = tokio::spawn(async move {
             loop {
-                maintenance.defragment(DefragmentRequest::default()).await.unwrap();
+                maintenance
+                    .defragment(DefragmentRequest::default())
+                    .await
+                    .unwrap();
             }
         });
         let newest = three.status(other).await.unwrap().raft_applied_index;
         let due = Instant::now() + TIMEOUT;
-        while !three.status(lagging).await.is_ok_and(|status| status.raft_applied_index >= newest) {
+        while !three
+            .status(lagging)
+            .await
+            .is_ok_and(|status| status.raft_applied_index >= newest)
+        {
             assert!(Instant::now() < due, "it does not catch up");
         }
         for n in 0..20 {
-            put_until_done(&mut three.kv(lagging), &format!("k-after-{rounds}-{n}"), "v").await;
+            put_until_done(
+                &mut three.kv(lagging),
+                &format!("k-after-{rounds}-{n}"),
+                "v",
+            )
+            .await;
         }
         assert!(!defragmenting.is_finished());
         defragmenting.abort();
@@ -147,11 +162,18 @@ async fn a_restarted_member_is_ready_after_catching_up() {
     let mut last = 0;
     three[away].kill();
     for n in 0..200 {
-        let put = kv.put(put(&format!("k{n}"), vec![b'v'; VALUE_BYTES])).await.unwrap();
+        let put = kv
+            .put(put(&format!("k{n}"), vec![b'v'; VALUE_BYTES]))
+            .await
+            .unwrap();
         last = revision(put.into_inner().header);
     }
     three[away].restart().unwrap();
-    let request = RangeRequest { serializable: true, count_only: true, ..prefixed("k") };
+    let request = RangeRequest {
+        serializable: true,
+        count_only: true,
+        ..prefixed("k")
+    };
     let found = three.kv(away).range(request).await.unwrap().into_inner();
     assert_eq!((revision(found.header), found.count), (last, 200));
 }
@@ -159,19 +181,39 @@ async fn a_restarted_member_is_ready_after_catching_up() {
 /// The data of the other members is requested before clients are served.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_member_with_different_data_is_repaired() {
-    let mut three = start_three(&["--snapshot-count=10", "--experimental-initial-corrupt-check"]);
+    let mut three = start_three(&[
+        "--snapshot-count=10",
+        "--experimental-initial-corrupt-check",
+    ]);
     let damaged = (three.leader(ALL).await.unwrap() + 1) % 3;
     for _ in 0..30 {
         put_until_done(&mut three.kv(damaged), "k", "v").await;
     }
     // Changes that are only in the log would be repaired by a restart.
-    MaintenanceClient::new(three.channel(damaged)).defragment(DefragmentRequest {}).await.unwrap();
+    MaintenanceClient::new(three.channel(damaged))
+        .defragment(DefragmentRequest {})
+        .await
+        .unwrap();
     stop(&mut three[damaged]).await;
     let store = three[damaged].data_dir().join("store");
-    assert!(corrupt(&RocksDbEngine::open(&store, &Options::replayed()).unwrap(), 2), "it is not on disk");
+    assert!(
+        corrupt(
+            &RocksDbEngine::open(&store, &Options::replayed()).unwrap(),
+            2
+        ),
+        "it is not on disk"
+    );
     three[damaged].restart().unwrap();
     assert!(three[damaged].logged("differs from that of the majority") > 0);
-    let first = three.kv(damaged).range(RangeRequest { revision: 2, ..get("k") }).await.unwrap().into_inner();
+    let first = three
+        .kv(damaged)
+        .range(RangeRequest {
+            revision: 2,
+            ..get("k")
+        })
+        .await
+        .unwrap()
+        .into_inner();
     assert_eq!(first.kvs[0].value, "v");
 }
 
@@ -180,6 +222,15 @@ async fn members_log_the_current_leader() {
     let three = start_three(&[]);
     let leader = three.leader(ALL).await.unwrap();
     for (number, member) in three.servers.iter().enumerate() {
-        until_logged(member, if number == leader { "became leader at term" } else { "following " }, 1).await;
+        until_logged(
+            member,
+            if number == leader {
+                "became leader at term"
+            } else {
+                "following "
+            },
+            1,
+        )
+        .await;
     }
 }

@@ -14,8 +14,8 @@ use stentor_proto::etcdserverpb::lease_client::LeaseClient;
 use stentor_proto::etcdserverpb::watch_client::WatchClient;
 use stentor_proto::etcdserverpb::watch_request::RequestUnion;
 use stentor_proto::etcdserverpb::{
-    LeaseGrantRequest, LeaseKeepAliveRequest, LeaseTimeToLiveRequest, MemberAddRequest, MemberPromoteRequest,
-    WatchCreateRequest, WatchRequest, WatchResponse,
+    LeaseGrantRequest, LeaseKeepAliveRequest, LeaseTimeToLiveRequest, MemberAddRequest,
+    MemberPromoteRequest, WatchCreateRequest, WatchRequest, WatchResponse,
 };
 use tokio::sync::mpsc;
 use tokio::task::JoinHandle;
@@ -39,7 +39,10 @@ impl Writer {
         let count = acknowledged.clone();
         let end = tokio::spawn(async move {
             for n in 1.. {
-                if let Err(status) = kv.put(put(&format!("w{name}/{n:08}"), format!("{n}"))).await {
+                if let Err(status) = kv
+                    .put(put(&format!("w{name}/{n:08}"), format!("{n}")))
+                    .await
+                {
                     return status;
                 }
                 count.store(n, Ordering::SeqCst);
@@ -67,9 +70,18 @@ impl Writer {
 async fn assert_none_lost(server: &Server, acknowledged: &[u64]) {
     let mut kv = kv(server).await;
     for (name, acknowledged) in acknowledged.iter().enumerate() {
-        let found = kv.range(prefixed(&format!("w{name}/"))).await.unwrap().into_inner().kvs;
+        let found = kv
+            .range(prefixed(&format!("w{name}/")))
+            .await
+            .unwrap()
+            .into_inner()
+            .kvs;
         let expected = *acknowledged..=acknowledged + 1;
-        assert!(expected.contains(&(found.len() as u64)), "writer {name}: {} of {expected:?}", found.len());
+        assert!(
+            expected.contains(&(found.len() as u64)),
+            "writer {name}: {} of {expected:?}",
+            found.len()
+        );
         for (n, pair) in found.iter().enumerate() {
             assert_eq!(pair.key, format!("w{name}/{:08}", n + 1));
         }
@@ -77,12 +89,28 @@ async fn assert_none_lost(server: &Server, acknowledged: &[u64]) {
 }
 
 /// Opens a watch of all keys. Also returns the sender for its requests.
-async fn open_watch(server: &Server) -> (mpsc::UnboundedSender<WatchRequest>, Streaming<WatchResponse>) {
+async fn open_watch(
+    server: &Server,
+) -> (
+    mpsc::UnboundedSender<WatchRequest>,
+    Streaming<WatchResponse>,
+) {
     let (send, requests) = mpsc::unbounded_channel();
-    let create = WatchCreateRequest { key: vec![0].into(), range_end: vec![0].into(), ..Default::default() };
-    send.send(WatchRequest { request_union: Some(RequestUnion::CreateRequest(create)) }).unwrap();
+    let create = WatchCreateRequest {
+        key: vec![0].into(),
+        range_end: vec![0].into(),
+        ..Default::default()
+    };
+    send.send(WatchRequest {
+        request_union: Some(RequestUnion::CreateRequest(create)),
+    })
+    .unwrap();
     let mut client = WatchClient::new(channel(server).await).max_decoding_message_size(usize::MAX);
-    let mut responses = client.watch(UnboundedReceiverStream::new(requests)).await.unwrap().into_inner();
+    let mut responses = client
+        .watch(UnboundedReceiverStream::new(requests))
+        .await
+        .unwrap()
+        .into_inner();
     assert!(responses.message().await.unwrap().unwrap().created);
     (send, responses)
 }
@@ -104,27 +132,43 @@ async fn watch(server: &Server) -> JoinHandle<Status> {
 
 async fn keep_alive(server: &Server) -> JoinHandle<Status> {
     let mut lease = LeaseClient::new(channel(server).await);
-    let id = lease.lease_grant(LeaseGrantRequest { id: 0, ttl: 60 }).await.unwrap().into_inner().id;
+    let id = lease
+        .lease_grant(LeaseGrantRequest { id: 0, ttl: 60 })
+        .await
+        .unwrap()
+        .into_inner()
+        .id;
     let (send, requests) = mpsc::unbounded_channel();
     send.send(LeaseKeepAliveRequest { id }).unwrap();
-    let mut responses = lease.lease_keep_alive(UnboundedReceiverStream::new(requests)).await.unwrap().into_inner();
+    let mut responses = lease
+        .lease_keep_alive(UnboundedReceiverStream::new(requests))
+        .await
+        .unwrap()
+        .into_inner();
     assert_eq!(responses.message().await.unwrap().unwrap().ttl, 60);
     tokio::spawn(async move {
         let _send = send;
-        responses.message().await.expect_err("a keep-alive stream that ended without an error")
+        responses
+            .message()
+            .await
+            .expect_err("a keep-alive stream that ended without an error")
     })
 }
 
 /// Starts a list and reads none of the response until the returned value is dropped.
 async fn stalled_list(port: u16) -> impl Sized {
-    let socket = tokio::net::TcpStream::connect(("127.0.0.1", port)).await.unwrap();
+    let socket = tokio::net::TcpStream::connect(("127.0.0.1", port))
+        .await
+        .unwrap();
     let (mut send, connection) = h2::client::handshake(socket).await.unwrap();
     let connection = tokio::spawn(async move { drop(connection.await) });
-    let head = http::Request::post("http://test/etcdserverpb.KV/Range").header("content-type", "application/grpc");
+    let head = http::Request::post("http://test/etcdserverpb.KV/Range")
+        .header("content-type", "application/grpc");
     let (response, mut body) = send.send_request(head.body(()).unwrap(), false).unwrap();
     let message = prefixed("large").encode_to_vec();
     let prefix = [&[0][..], &(message.len() as u32).to_be_bytes()].concat();
-    body.send_data(Bytes::from([prefix, message].concat()), true).unwrap();
+    body.send_data(Bytes::from([prefix, message].concat()), true)
+        .unwrap();
     (response.await.unwrap(), send, connection)
 }
 
@@ -145,7 +189,9 @@ async fn sigterm_while_busy() -> Result<(), String> {
     let mut server = start(&[]);
     let mut kv = kv(&server).await;
     for n in 0..20 {
-        kv.put(put(&format!("large{n}"), vec![b'v'; 1 << 20])).await.unwrap();
+        kv.put(put(&format!("large{n}"), vec![b'v'; 1 << 20]))
+            .await
+            .unwrap();
     }
     let mut streams = Vec::new();
     for _ in 0..5 {
@@ -171,7 +217,13 @@ async fn sigterm_while_busy() -> Result<(), String> {
         acknowledged.push(writer.acknowledged());
         let end = timeout(TIMEOUT, writer.end).await.unwrap().unwrap();
         // The write was refused or interrupted before it was acknowledged, but never reported a wrong success.
-        assert!(matches!(end.code(), Code::Unavailable | Code::Cancelled | Code::Unknown), "{end:?}");
+        assert!(
+            matches!(
+                end.code(),
+                Code::Unavailable | Code::Cancelled | Code::Unknown
+            ),
+            "{end:?}"
+        );
     }
     server.restart().unwrap();
     assert_none_lost(&server, &acknowledged).await;
@@ -179,7 +231,9 @@ async fn sigterm_while_busy() -> Result<(), String> {
         return Err(format!("it took {took:?}"));
     }
     let stopped = (Code::Unavailable, "etcdserver: server stopped".to_owned());
-    ends.into_iter().find(|end| *end != stopped).map_or(Ok(()), |end| Err(format!("a stream ended with {end:?}")))
+    ends.into_iter()
+        .find(|end| *end != stopped)
+        .map_or(Ok(()), |end| Err(format!("a stream ended with {end:?}")))
 }
 
 /// The shutdown ends all streams with a status, although they have ten thousand watchers.
@@ -196,7 +250,11 @@ async fn sigterm_stops_a_server_with_ten_thousand_watchers() {
 }
 
 /// Returns an error for a failure that a busy machine can cause, if the server had no time to end its streams.
-async fn sigterm_with_watchers(connections: usize, streams: usize, watchers: usize) -> Result<(), String> {
+async fn sigterm_with_watchers(
+    connections: usize,
+    streams: usize,
+    watchers: usize,
+) -> Result<(), String> {
     let mut server = start(&[]);
     let mut reading = Vec::new();
     for _ in 0..connections {
@@ -205,13 +263,31 @@ async fn sigterm_with_watchers(connections: usize, streams: usize, watchers: usi
             let (send, requests) = mpsc::unbounded_channel();
             for n in 0..watchers {
                 let key = format!("k{n}").into();
-                let create = WatchCreateRequest { key, progress_notify: n % 2 == 0, ..Default::default() };
-                send.send(WatchRequest { request_union: Some(RequestUnion::CreateRequest(create)) }).unwrap();
+                let create = WatchCreateRequest {
+                    key,
+                    progress_notify: n % 2 == 0,
+                    ..Default::default()
+                };
+                send.send(WatchRequest {
+                    request_union: Some(RequestUnion::CreateRequest(create)),
+                })
+                .unwrap();
             }
             let mut client = WatchClient::new(channel.clone());
-            let mut responses = client.watch(UnboundedReceiverStream::new(requests)).await.unwrap().into_inner();
+            let mut responses = client
+                .watch(UnboundedReceiverStream::new(requests))
+                .await
+                .unwrap()
+                .into_inner();
             for _ in 0..watchers {
-                assert!(timeout(TIMEOUT, responses.message()).await.unwrap().unwrap().unwrap().created);
+                assert!(
+                    timeout(TIMEOUT, responses.message())
+                        .await
+                        .unwrap()
+                        .unwrap()
+                        .unwrap()
+                        .created
+                );
             }
             reading.push(async move {
                 let _send = send;
@@ -237,7 +313,9 @@ async fn sigterm_with_watchers(connections: usize, streams: usize, watchers: usi
         return Err(format!("it took {took:?}"));
     }
     let stopped = (Code::Unavailable, "etcdserver: server stopped".to_owned());
-    ends.into_iter().find(|end| *end != stopped).map_or(Ok(()), |end| Err(format!("a stream ended with {end:?}")))
+    ends.into_iter()
+        .find(|end| *end != stopped)
+        .map_or(Ok(()), |end| Err(format!("a stream ended with {end:?}")))
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -264,11 +342,19 @@ async fn acknowledged_writes_survive_sigkill() {
 async fn sigterm_keeps_the_time_that_leases_have_left() {
     async fn seconds_left(server: &Server) -> i64 {
         let request = LeaseTimeToLiveRequest { id: 7, keys: false };
-        LeaseClient::new(channel(server).await).lease_time_to_live(request).await.unwrap().into_inner().ttl
+        LeaseClient::new(channel(server).await)
+            .lease_time_to_live(request)
+            .await
+            .unwrap()
+            .into_inner()
+            .ttl
     }
     let mut server = start(&[]);
     let grant = LeaseGrantRequest { id: 7, ttl: 1_000 };
-    LeaseClient::new(channel(&server).await).lease_grant(grant).await.unwrap();
+    LeaseClient::new(channel(&server).await)
+        .lease_grant(grant)
+        .await
+        .unwrap();
     let due = Instant::now() + TIMEOUT;
     while seconds_left(&server).await > 996 {
         assert!(Instant::now() < due, "the remaining time doesn't decrease");
@@ -292,11 +378,18 @@ async fn a_paused_process_resumes() {
         server.signal(Signal::STOP).unwrap();
         // The kernel stops all threads soon, but not immediately.
         let due = Instant::now() + TIMEOUT;
-        while timeout(Duration::from_millis(200), kv.range(get("w0/00000001"))).await.is_ok() {
+        while timeout(Duration::from_millis(200), kv.range(get("w0/00000001")))
+            .await
+            .is_ok()
+        {
             assert!(Instant::now() < due, "a stopped process responds");
         }
         server.signal(Signal::CONT).unwrap();
-        let read = timeout(TIMEOUT, kv.range(get("w0/00000001"))).await.unwrap().unwrap().into_inner();
+        let read = timeout(TIMEOUT, kv.range(get("w0/00000001")))
+            .await
+            .unwrap()
+            .unwrap()
+            .into_inner();
         assert_eq!(read.count, 1);
         writer.wait_for_writes(10).await;
     }
@@ -311,9 +404,29 @@ async fn a_paused_process_resumes() {
 async fn the_log_explains_why_a_learner_cannot_be_promoted() {
     let mut server = start(&[]);
     let mut members = ClusterClient::new(channel(&server).await);
-    let nobody = MemberAddRequest { peer_ur_ls: vec!["http://127.0.0.1:1".to_owned()], is_learner: true };
-    let id = members.member_add(nobody).await.unwrap().into_inner().member.unwrap().id;
-    refused(members.member_promote(MemberPromoteRequest { id }).await, EtcdError::LearnerNotReady);
-    server.wait_for_log("learner can't be promoted before it has caught up").unwrap();
-    assert_eq!(server.logged("\"matched\":0,\"committed\":"), 1, "{}", server.log());
+    let nobody = MemberAddRequest {
+        peer_ur_ls: vec!["http://127.0.0.1:1".to_owned()],
+        is_learner: true,
+    };
+    let id = members
+        .member_add(nobody)
+        .await
+        .unwrap()
+        .into_inner()
+        .member
+        .unwrap()
+        .id;
+    refused(
+        members.member_promote(MemberPromoteRequest { id }).await,
+        EtcdError::LearnerNotReady,
+    );
+    server
+        .wait_for_log("learner can't be promoted before it has caught up")
+        .unwrap();
+    assert_eq!(
+        server.logged("\"matched\":0,\"committed\":"),
+        1,
+        "{}",
+        server.log()
+    );
 }

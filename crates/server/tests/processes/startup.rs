@@ -7,7 +7,9 @@ use std::time::Instant;
 use rustix::process::{Pid, kill_process};
 use stentor_harness::process::{READY, Signal, free_port};
 
-use super::{STOP_ATTEMPTS, STOP_TIME, channel, http, http_get, output, refusal, start, stop, unstarted};
+use super::{
+    STOP_ATTEMPTS, STOP_TIME, channel, http, http_get, output, refusal, start, stop, unstarted,
+};
 
 #[tokio::test]
 async fn the_server_starts_serves_and_stops() {
@@ -20,7 +22,10 @@ async fn the_server_starts_serves_and_stops() {
     let mut round = 0;
     let mut quick = false;
     while round < 2 || !quick {
-        assert!(round < STOP_ATTEMPTS, "a stop takes more than {STOP_TIME:?}");
+        assert!(
+            round < STOP_ATTEMPTS,
+            "a stop takes more than {STOP_TIME:?}"
+        );
         // Later rounds immediately reuse the port and the flags.
         let begun = Instant::now();
         server.restart().unwrap();
@@ -37,7 +42,10 @@ async fn the_server_starts_serves_and_stops() {
         // On a busy machine, a stop may take as long as the start before it.
         quick |= begun.elapsed() < STOP_TIME.max(start_time);
         assert_eq!(log.iter().filter(|line| line["msg"] == READY).count(), 1);
-        assert!(log.iter().all(|line| line["level"] == "info"), "round {round}: {log:#?}");
+        assert!(
+            log.iter().all(|line| line["level"] == "info"),
+            "round {round}: {log:#?}"
+        );
         round += 1;
     }
 }
@@ -46,8 +54,19 @@ async fn the_server_starts_serves_and_stops() {
 async fn grpc_health_and_shutdown_of_streams() {
     let mut server = start(&[]);
     let mut health = tonic_health::pb::health_client::HealthClient::new(channel(&server).await);
-    let everything = tonic_health::pb::HealthCheckRequest { service: String::new() };
-    assert_eq!(health.check(everything.clone()).await.unwrap().into_inner().status, 1, "SERVING");
+    let everything = tonic_health::pb::HealthCheckRequest {
+        service: String::new(),
+    };
+    assert_eq!(
+        health
+            .check(everything.clone())
+            .await
+            .unwrap()
+            .into_inner()
+            .status,
+        1,
+        "SERVING"
+    );
     let mut stream = health.watch(everything).await.unwrap().into_inner();
     assert_eq!(stream.message().await.unwrap().unwrap().status, 1);
     let stopping = tokio::spawn(async move { stop(&mut server).await });
@@ -74,7 +93,12 @@ fn metrics_ports_accept_any_host_name() {
     let metrics_port = free_port();
     let metrics_url = format!("--listen-metrics-urls=http://127.0.0.1:{metrics_port}");
     let server = start(&["--host-whitelist=a.example", &metrics_url]);
-    let from = |port, host| http(port, &format!("GET /health HTTP/1.1\r\nHost: {host}\r\nConnection: close"));
+    let from = |port, host| {
+        http(
+            port,
+            &format!("GET /health HTTP/1.1\r\nHost: {host}\r\nConnection: close"),
+        )
+    };
     assert!(from(server.port, "a.example:2379").starts_with("HTTP/1.1 200"));
     assert!(from(server.port, "evil.example").starts_with("HTTP/1.1 421"));
     assert!(from(metrics_port, "evil.example").starts_with("HTTP/1.1 200"));
@@ -90,10 +114,18 @@ async fn http_can_have_a_separate_port() {
     assert!(http_get(http_port, "/version").contains("3.7."));
     assert!(http_get(server.port, "/health").starts_with("HTTP/1.1 404"));
     for (port, served) in [(server.port, true), (http_port, false)] {
-        let endpoint = tonic::transport::Endpoint::try_from(format!("http://127.0.0.1:{port}")).unwrap();
-        let mut health = tonic_health::pb::health_client::HealthClient::new(endpoint.connect().await.unwrap());
-        let everything = tonic_health::pb::HealthCheckRequest { service: String::new() };
-        assert_eq!(health.check(everything).await.is_ok(), served, "port {port}");
+        let endpoint =
+            tonic::transport::Endpoint::try_from(format!("http://127.0.0.1:{port}")).unwrap();
+        let mut health =
+            tonic_health::pb::health_client::HealthClient::new(endpoint.connect().await.unwrap());
+        let everything = tonic_health::pb::HealthCheckRequest {
+            service: String::new(),
+        };
+        assert_eq!(
+            health.check(everything).await.is_ok(),
+            served,
+            "port {port}"
+        );
     }
     stop(&mut server).await;
 }
@@ -103,7 +135,10 @@ async fn an_existing_cluster_needs_its_data() {
     let mut server = unstarted(&["--initial-cluster-state=existing"]);
     let error = refusal(&mut server).await.to_string();
     assert!(error.contains("can't join the cluster"), "{error}");
-    assert!(!server.data_dir().exists(), "the data directory must not be created");
+    assert!(
+        !server.data_dir().exists(),
+        "the data directory must not be created"
+    );
     // Existing data is used.
     for flags in [Vec::new(), server.flags.clone()] {
         server.flags = flags;
@@ -114,10 +149,16 @@ async fn an_existing_cluster_needs_its_data() {
 
 #[tokio::test]
 async fn a_quota_that_does_not_protect_the_machine_is_reported() {
-    for (quota, warnings) in [("--quota-backend-bytes=1MiB", 0), ("--quota-backend-bytes=9000000000000000000", 1)] {
+    for (quota, warnings) in [
+        ("--quota-backend-bytes=1MiB", 0),
+        ("--quota-backend-bytes=9000000000000000000", 1),
+    ] {
         let mut server = start(&[quota]);
         stop(&mut server).await;
-        assert_eq!(server.logged("the disk may be full before the quota"), warnings);
+        assert_eq!(
+            server.logged("the disk may be full before the quota"),
+            warnings
+        );
     }
 }
 
@@ -126,16 +167,33 @@ async fn flags_for_the_first_start_do_not_stop_a_member_with_data() {
     let mut server = start(&[]);
     stop(&mut server).await;
     for (flags, warning) in [
-        (&["--initial-cluster=default=http://a:1", "--initial-advertise-peer-urls=http://b:1"][..], "doesn't match"),
-        (&["--initial-cluster=old=http://localhost:2380,nonsense,b=https://b:1"], "doesn't match"),
+        (
+            &[
+                "--initial-cluster=default=http://a:1",
+                "--initial-advertise-peer-urls=http://b:1",
+            ][..],
+            "doesn't match",
+        ),
+        (
+            &["--initial-cluster=old=http://localhost:2380,nonsense,b=https://b:1"],
+            "doesn't match",
+        ),
         (&["--discovery-srv=example.org"], "not needed"),
-        (&["--initial-cluster=default=http://localhost:2380,b=http://127.0.0.1:1"], "RUNS ALONE"),
+        (
+            &["--initial-cluster=default=http://localhost:2380,b=http://127.0.0.1:1"],
+            "RUNS ALONE",
+        ),
     ] {
         server.flags = flags.iter().map(ToString::to_string).collect();
-        server.flags.push(format!("--listen-peer-urls=http://127.0.0.1:{}", free_port()));
+        server.flags.push(format!(
+            "--listen-peer-urls=http://127.0.0.1:{}",
+            free_port()
+        ));
         server.restart().unwrap();
         let log = stop(&mut server).await;
-        let warns = log.iter().any(|line| line["level"] == "warn" && line["msg"].to_string().contains(warning));
+        let warns = log
+            .iter()
+            .any(|line| line["level"] == "warn" && line["msg"].to_string().contains(warning));
         assert!(warns, "{flags:?}: {log:#?}");
     }
 }
@@ -166,7 +224,10 @@ async fn the_initial_cluster_may_have_a_name_for_the_advertised_address() {
 
 #[test]
 fn an_unknown_feature_gate_is_a_warning() {
-    assert_eq!(start(&["--feature-gates=OfTheFuture=true"]).logged("OfTheFuture has no effect"), 1);
+    assert_eq!(
+        start(&["--feature-gates=OfTheFuture=true"]).logged("OfTheFuture has no effect"),
+        1
+    );
 }
 
 /// Patroni does this for the hosts in the SRV record `_etcd-server._tcp`.
@@ -175,7 +236,8 @@ fn the_peer_port_lists_the_members() {
     let port = free_port();
     let server = start(&[&format!("--listen-peer-urls=http://127.0.0.1:{port}")]);
     let response = http_get(port, "/members");
-    let members: serde_json::Value = serde_json::from_str(response.split_once("\r\n\r\n").unwrap().1).unwrap();
+    let members: serde_json::Value =
+        serde_json::from_str(response.split_once("\r\n\r\n").unwrap().1).unwrap();
     assert_eq!(members[0]["clientURLs"][0], server.endpoint());
 }
 
@@ -186,8 +248,15 @@ fn members_of_etcd_are_told_that_they_cannot_be_peers() {
     // This is how a new member of Stentor asks.
     http(port, "GET /raft/probing HTTP/1.0");
     assert!(http_get(port, "/raft/probing").contains("can't be mixed"));
-    server.wait_for_log("a member of etcd tries to connect").unwrap();
-    assert_eq!(server.logged("a member of etcd tries to connect"), 1, "{}", server.log());
+    server
+        .wait_for_log("a member of etcd tries to connect")
+        .unwrap();
+    assert_eq!(
+        server.logged("a member of etcd tries to connect"),
+        1,
+        "{}",
+        server.log()
+    );
 }
 
 #[tokio::test]
@@ -205,7 +274,10 @@ async fn an_address_in_use_is_named() {
     let mut server = unstarted(&[]);
     server.port = taken.local_addr().unwrap().port();
     let error = refusal(&mut server).await.to_string();
-    assert!(error.contains(&format!("can't listen on {}", server.endpoint())), "{error}");
+    assert!(
+        error.contains(&format!("can't listen on {}", server.endpoint())),
+        "{error}"
+    );
 }
 
 #[test]
@@ -213,10 +285,19 @@ fn prints_help_version_and_errors_with_exit_status() {
     let version = output(&["--version"]);
     assert!(version.status.success() && version.stderr.is_empty());
     let text = String::from_utf8(version.stdout).unwrap();
-    let number = text.lines().next().unwrap().strip_prefix("etcd Version: 3.7.").unwrap();
+    let number = text
+        .lines()
+        .next()
+        .unwrap()
+        .strip_prefix("etcd Version: 3.7.")
+        .unwrap();
     number.parse::<u32>().unwrap();
 
-    for (args, code) in [(&["--nosuch=1"][..], 2), (&["--max-txn-ops", "many"], 2), (&["--cert-file=a"], 1)] {
+    for (args, code) in [
+        (&["--nosuch=1"][..], 2),
+        (&["--max-txn-ops", "many"], 2),
+        (&["--cert-file=a"], 1),
+    ] {
         let refused = output(args);
         assert_eq!(refused.status.code(), Some(code), "{args:?}");
         assert!(refused.stdout.is_empty());
@@ -230,7 +311,9 @@ fn a_closed_log_pipe_does_not_stop_the_server() {
     let server = unstarted(&["--log-level=debug"]);
     let mut child = server.command().stderr(Stdio::piped()).spawn().unwrap();
     // This closes the pipe.
-    let is_ready = BufReader::new(child.stderr.take().unwrap()).lines().any(|line| line.unwrap().contains(READY));
+    let is_ready = BufReader::new(child.stderr.take().unwrap())
+        .lines()
+        .any(|line| line.unwrap().contains(READY));
     let is_healthy = is_ready && (0..50).all(|_| http_get(server.port, "/health").contains("true"));
     kill_process(Pid::from_child(&child), Signal::TERM).unwrap();
     assert_eq!((is_healthy, child.wait().unwrap().code()), (true, Some(0)));
@@ -244,17 +327,31 @@ fn every_port_of_members_and_relays_refuses_foreign_web_pages() {
         let mut server = super::unstarted(&[]);
         server.source = is_relay.then(|| source.endpoint());
         let flags = ["client-http", "metrics", "peer"].iter().zip(ports);
-        server.flags.extend(flags.map(|(kind, port)| format!("--listen-{kind}-urls=http://127.0.0.1:{port}")));
+        server.flags.extend(
+            flags.map(|(kind, port)| format!("--listen-{kind}-urls=http://127.0.0.1:{port}")),
+        );
         server.restart().unwrap();
         // A relay has no peer port.
-        for port in ports.into_iter().take(if is_relay { 2 } else { 3 }).chain([server.port]) {
+        for port in ports
+            .into_iter()
+            .take(if is_relay { 2 } else { 3 })
+            .chain([server.port])
+        {
             for (headers, status) in [
                 ("Host: 127.0.0.1\r\nOrigin: http://evil.example", "403"),
                 ("Host: 127.0.0.1\r\nSec-Fetch-Site: cross-site", "403"),
                 ("Host: evil.example\r\nAccept-Language: en", "421"),
             ] {
-                let response = http(port, &format!("GET /metrics HTTP/1.1\r\n{headers}\r\nConnection: close"));
-                assert_eq!(response.split(' ').nth(1), Some(status), "{headers} at {port} of {:?}", server.flags);
+                let response = http(
+                    port,
+                    &format!("GET /metrics HTTP/1.1\r\n{headers}\r\nConnection: close"),
+                );
+                assert_eq!(
+                    response.split(' ').nth(1),
+                    Some(status),
+                    "{headers} at {port} of {:?}",
+                    server.flags
+                );
             }
         }
     }

@@ -25,7 +25,9 @@ pub(super) fn wait_for(socket: &UnixDatagram, state: &str) {
         // Watchdog pings keep arriving.
         assert!(Instant::now() < due, "no {state} in {seen:?}");
         let mut message = [0; 1024];
-        let size = socket.recv(&mut message).unwrap_or_else(|error| panic!("no {state} in {seen:?}: {error}"));
+        let size = socket
+            .recv(&mut message)
+            .unwrap_or_else(|error| panic!("no {state} in {seen:?}: {error}"));
         let text = String::from_utf8(message[..size].to_vec()).unwrap();
         if text.lines().any(|line| line == state) {
             return;
@@ -40,7 +42,10 @@ async fn systemd_is_notified_of_start_and_stop_and_receives_watchdog_pings() {
     server.set_variable("WATCHDOG_USEC", Some("100000"));
     let socket = spawn_as_service(&mut server);
     wait_for(&socket, "READY=1");
-    assert!(http_get(server.port, "/health").contains("true"), "clients are served by then");
+    assert!(
+        http_get(server.port, "/health").contains("true"),
+        "clients are served by then"
+    );
     for _ in 0..3 {
         wait_for(&socket, "WATCHDOG=1");
     }
@@ -53,7 +58,10 @@ async fn systemd_is_notified_of_start_and_stop_and_receives_watchdog_pings() {
 async fn systemd_does_not_wait_for_a_majority() {
     let mut server = unstarted(&["--experimental-wait-cluster-ready-timeout=1s"]);
     let own = Peer::alone("a", &free_url());
-    server.peer = Some(Peer { cluster: format!("{},b={}", own.cluster, free_url()), ..own });
+    server.peer = Some(Peer {
+        cluster: format!("{},b={}", own.cluster, free_url()),
+        ..own
+    });
     let socket = spawn_as_service(&mut server);
     wait_for(&socket, "EXTEND_TIMEOUT_USEC=30000000");
     wait_for(&socket, "READY=1");

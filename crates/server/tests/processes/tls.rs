@@ -38,11 +38,23 @@ impl Scene {
         let folder = tempfile::tempdir().unwrap();
         let authority = Authority::new();
         let ca = authority.write(folder.path(), "ca");
-        let files = authority.sign("server", &[HERE, "localhost"]).write(folder.path(), "server");
-        let server =
-            [format!("--cert-file={}", files.certificate.display()), format!("--key-file={}", files.key.display())];
-        let strict = [format!("--trusted-ca-file={}", ca.display()), "--client-cert-auth=true".to_owned()];
-        Scene { folder, authority, server, strict }
+        let files = authority
+            .sign("server", &[HERE, "localhost"])
+            .write(folder.path(), "server");
+        let server = [
+            format!("--cert-file={}", files.certificate.display()),
+            format!("--key-file={}", files.key.display()),
+        ];
+        let strict = [
+            format!("--trusted-ca-file={}", ca.display()),
+            "--client-cert-auth=true".to_owned(),
+        ];
+        Scene {
+            folder,
+            authority,
+            server,
+            strict,
+        }
     }
 
     fn client(&self) -> Identity {
@@ -51,10 +63,17 @@ impl Scene {
 }
 
 /// Sends an HTTP/1.1 request in TLS over any byte stream.
-fn ask(carrier: impl Read + Write, client: Arc<ClientConfig>, path: &str) -> std::io::Result<String> {
+fn ask(
+    carrier: impl Read + Write,
+    client: Arc<ClientConfig>,
+    path: &str,
+) -> std::io::Result<String> {
     let connection = ClientConnection::new(client, HERE.try_into().unwrap()).unwrap();
     let mut stream = StreamOwned::new(connection, carrier);
-    write!(stream, "GET {path} HTTP/1.1\r\nHost: x\r\nConnection: close\r\n\r\n")?;
+    write!(
+        stream,
+        "GET {path} HTTP/1.1\r\nHost: x\r\nConnection: close\r\n\r\n"
+    )?;
     let mut response = String::new();
     stream.read_to_string(&mut response)?;
     assert_eq!(stream.conn.alpn_protocol(), Some(&b"http/1.1"[..]));
@@ -71,7 +90,9 @@ pub(super) fn channel(port: u16, client: Arc<ClientConfig>) -> Channel {
         let client = Arc::clone(&client);
         async move {
             let stream = tokio::net::TcpStream::connect((HERE, port)).await?;
-            let stream = tokio_rustls::TlsConnector::from(client).connect(HERE.try_into().unwrap(), stream).await?;
+            let stream = tokio_rustls::TlsConnector::from(client)
+                .connect(HERE.try_into().unwrap(), stream)
+                .await?;
             assert_eq!(stream.get_ref().1.alpn_protocol(), Some(&b"h2"[..]));
             Ok::<_, std::io::Error>(hyper_util::rt::TokioIo::new(stream))
         }
@@ -89,7 +110,10 @@ async fn serves(port: u16, client: Arc<ClientConfig>) -> bool {
 
 /// Creates a server with these URLs for clients, without starting it.
 fn listening_on(urls: &str, flags: &[&[String]]) -> Server {
-    let mut server = unstarted(&[&format!("--listen-client-urls={urls}"), &format!("--advertise-client-urls={urls}")]);
+    let mut server = unstarted(&[
+        &format!("--listen-client-urls={urls}"),
+        &format!("--advertise-client-urls={urls}"),
+    ]);
     // The default quota would cause a warning on a small machine.
     server.flags.push("--quota-backend-bytes=128MiB".to_owned());
     server.flags.extend(flags.concat());
@@ -116,24 +140,45 @@ async fn every_endpoint_requires_tls_and_certificates() {
     let known = |alpn: &[u8]| client(&scene.authority.pem, Some(&identity), alpn);
     let unknown = |alpn: &[u8]| client(&scene.authority.pem, None, alpn);
     assert!(serves(port, known(b"h2")).await);
-    assert!(https(http_port, known(b"http/1.1"), "/health").unwrap().contains(r#"{"health":"true""#));
-    assert!(https(metrics_port, known(b"http/1.1"), "/metrics").unwrap().contains("\netcd_server_has_leader 1\n"));
-    assert!(https(metrics_port, known(b"http/1.1"), "/livez").unwrap().ends_with("ok\n"));
+    assert!(
+        https(http_port, known(b"http/1.1"), "/health")
+            .unwrap()
+            .contains(r#"{"health":"true""#)
+    );
+    assert!(
+        https(metrics_port, known(b"http/1.1"), "/metrics")
+            .unwrap()
+            .contains("\netcd_server_has_leader 1\n")
+    );
+    assert!(
+        https(metrics_port, known(b"http/1.1"), "/livez")
+            .unwrap()
+            .ends_with("ok\n")
+    );
     assert!(!serves(port, unknown(b"h2")).await);
     assert!(https(http_port, unknown(b"http/1.1"), "/health").is_err());
     assert!(https(metrics_port, unknown(b"http/1.1"), "/metrics").is_err());
     // An unencrypted client receives a TLS alert with the reason.
     let mut plain = TcpStream::connect((HERE, port)).unwrap();
-    plain.write_all(b"GET /health HTTP/1.1\r\nHost: x\r\n\r\n").unwrap();
+    plain
+        .write_all(b"GET /health HTTP/1.1\r\nHost: x\r\n\r\n")
+        .unwrap();
     let mut response = Vec::new();
     // The remaining data may cause a reset of the connection.
     let _ = plain.read_to_end(&mut response);
     assert!(!response.starts_with(b"HTTP"), "{response:?}");
     let log = stop(&mut server).await;
-    assert!(log.iter().all(|line| line["level"] == "info" || line["msg"] == FAILED), "{log:#?}");
+    assert!(
+        log.iter()
+            .all(|line| line["level"] == "info" || line["msg"] == FAILED),
+        "{log:#?}"
+    );
     // The gRPC client may have made several attempts.
     let failed: Vec<_> = log.iter().filter(|line| line["msg"] == FAILED).collect();
-    let without = failed.iter().filter(|line| line["error"].to_string().contains("no certificates")).count();
+    let without = failed
+        .iter()
+        .filter(|line| line["error"].to_string().contains("no certificates"))
+        .count();
     assert!(without >= 3 && failed.len() == without + 1, "{failed:#?}");
 }
 
@@ -142,7 +187,10 @@ async fn allowed_clients_are_enforced() {
     let scene = Scene::new();
     let [good, revoked, other] = ["good.example", "good.example", "bad.example"].map(|host| {
         let identity = scene.authority.sign("client", &[host]);
-        (client(&scene.authority.pem, Some(&identity), b"h2"), identity)
+        (
+            client(&scene.authority.pem, Some(&identity), b"h2"),
+            identity,
+        )
     });
     let crl = scene.folder.path().join("crl");
     std::fs::write(&crl, scene.authority.revoke(&[&revoked.1]).1).unwrap();
@@ -151,7 +199,10 @@ async fn allowed_clients_are_enforced() {
         "--client-cert-allowed-hostname=x.example,good.example".to_owned(),
     ];
     let port = free_port();
-    let mut server = start(&format!("https://{HERE}:{port}"), &[&scene.server, &scene.strict, &more]);
+    let mut server = start(
+        &format!("https://{HERE}:{port}"),
+        &[&scene.server, &scene.strict, &more],
+    );
     assert!(serves(port, good.0.clone()).await);
     assert!(!serves(port, revoked.0).await && !serves(port, other.0).await);
     // The list is replaced while the server is running.
@@ -159,7 +210,11 @@ async fn allowed_clients_are_enforced() {
     assert!(!serves(port, good.0).await);
     let log = stop(&mut server).await;
     for why in ["it was revoked", "none of its host names"] {
-        assert!(log.iter().any(|line| line["msg"] == FAILED && line["error"].to_string().contains(why)), "{log:#?}");
+        assert!(
+            log.iter()
+                .any(|line| line["msg"] == FAILED && line["error"].to_string().contains(why)),
+            "{log:#?}"
+        );
     }
 }
 
@@ -170,7 +225,10 @@ async fn revoked_certificates_are_refused_on_every_port() {
     let (good, revoked) = (scene.client(), scene.client());
     let [ca, crl] = ["ca.crt", "crl"].map(|name| scene.folder.path().join(name));
     std::fs::write(&crl, scene.authority.revoke(&[&revoked]).0).unwrap();
-    let peer = scene.authority.sign("peer", &[HERE]).write(scene.folder.path(), "peer");
+    let peer = scene
+        .authority
+        .sign("peer", &[HERE])
+        .write(scene.folder.path(), "peer");
     let [port, http_port, metrics_port, peer_port] = [(); 4].map(|()| free_port());
     let more = [
         format!("--client-crl-file={}", crl.display()),
@@ -189,13 +247,23 @@ async fn revoked_certificates_are_refused_on_every_port() {
     let with = |identity, alpn: &[u8]| client(&scene.authority.pem, Some(identity), alpn);
     assert!(serves(port, with(&good, b"h2")).await && !serves(port, with(&revoked, b"h2")).await);
     for port in [http_port, metrics_port] {
-        assert!(https(port, with(&good, b"http/1.1"), "/health").is_ok(), "{port}");
-        assert!(https(port, with(&revoked, b"http/1.1"), "/health").is_err(), "{port}");
+        assert!(
+            https(port, with(&good, b"http/1.1"), "/health").is_ok(),
+            "{port}"
+        );
+        assert!(
+            https(port, with(&revoked, b"http/1.1"), "/health").is_err(),
+            "{port}"
+        );
     }
-    assert!(serves_peers(peer_port, with(&good, b"h2")).await && !serves_peers(peer_port, with(&revoked, b"h2")).await);
+    assert!(
+        serves_peers(peer_port, with(&good, b"h2")).await
+            && !serves_peers(peer_port, with(&revoked, b"h2")).await
+    );
     let log = stop(&mut server).await;
-    let refused =
-        |line: &&serde_json::Value| line["msg"] == FAILED && line["error"].to_string().contains("it was revoked");
+    let refused = |line: &&serde_json::Value| {
+        line["msg"] == FAILED && line["error"].to_string().contains("it was revoked")
+    };
     assert!(log.iter().filter(refused).count() >= 4, "{log:#?}");
 }
 
@@ -203,12 +271,22 @@ async fn revoked_certificates_are_refused_on_every_port() {
 async fn serves_peers(port: u16, client: Arc<ClientConfig>) -> bool {
     let stream = tokio::net::TcpStream::connect((HERE, port)).await.unwrap();
     let connector = tokio_rustls::TlsConnector::from(client);
-    let Ok(stream) = connector.connect(HERE.try_into().unwrap(), stream).await else { return false };
-    let Ok((send, connection)) = h2::client::handshake(stream).await else { return false };
+    let Ok(stream) = connector.connect(HERE.try_into().unwrap(), stream).await else {
+        return false;
+    };
+    let Ok((send, connection)) = h2::client::handshake(stream).await else {
+        return false;
+    };
     let connection = tokio::spawn(connection);
-    let request = http::Request::post("https://x/stentor.peer.v1.Peer/Members").body(()).unwrap();
-    let Ok(mut send) = send.ready().await else { return false };
-    let Ok((response, _)) = send.send_request(request, true) else { return false };
+    let request = http::Request::post("https://x/stentor.peer.v1.Peer/Members")
+        .body(())
+        .unwrap();
+    let Ok(mut send) = send.ready().await else {
+        return false;
+    };
+    let Ok((response, _)) = send.send_request(request, true) else {
+        return false;
+    };
     let has_responded = response.await.is_ok();
     connection.abort();
     has_responded
@@ -219,7 +297,9 @@ async fn silent_clients_do_not_delay_others() {
     let scene = Scene::new();
     let port = free_port();
     let mut server = start(&format!("https://{HERE}:{port}"), &[&scene.server]);
-    let silent: Vec<_> = (0..50).map(|_| TcpStream::connect((HERE, port)).unwrap()).collect();
+    let silent: Vec<_> = (0..50)
+        .map(|_| TcpStream::connect((HERE, port)).unwrap())
+        .collect();
     assert!(serves(port, client(&scene.authority.pem, None, b"h2")).await);
     drop(silent);
     stop(&mut server).await;
@@ -240,7 +320,11 @@ async fn generated_certificates_are_reused() {
         assert!(serves(port, client(&made(), None, b"h2")).await);
         assert!(!serves(port, client(&Authority::new().pem, None, b"h2")).await);
         let log = stop(&mut server).await;
-        assert!(log.iter().all(|line| line["level"] == "info" || line["msg"] == FAILED), "{log:#?}");
+        assert!(
+            log.iter()
+                .all(|line| line["level"] == "info" || line["msg"] == FAILED),
+            "{log:#?}"
+        );
     }
     assert_eq!(seen[0], seen[1]);
 }
@@ -253,11 +337,20 @@ async fn plain_and_encrypted_ports_can_coexist() {
     let mut server = start(&urls, &[&scene.server, &scene.strict]);
     let identity = scene.client();
     assert!(http_get(port, "/health").contains("true"));
-    assert!(serves(secure_port, client(&scene.authority.pem, Some(&identity), b"h2")).await);
+    assert!(
+        serves(
+            secure_port,
+            client(&scene.authority.pem, Some(&identity), b"h2")
+        )
+        .await
+    );
     let log = stop(&mut server).await;
     let warned: Vec<_> = log.iter().filter(|line| line["level"] == "warn").collect();
     assert!(
-        warned.len() == 1 && warned[0].to_string().contains(&format!("http://{HERE}:{port} is neither")),
+        warned.len() == 1
+            && warned[0]
+                .to_string()
+                .contains(&format!("http://{HERE}:{port} is neither")),
         "{log:?}"
     );
 }
@@ -265,7 +358,10 @@ async fn plain_and_encrypted_ports_can_coexist() {
 #[tokio::test]
 async fn unix_sockets_work_with_and_without_tls() {
     let scene = Scene::new();
-    let (plain, secure) = (scene.folder.path().join("plain.sock"), scene.folder.path().join("secure.sock"));
+    let (plain, secure) = (
+        scene.folder.path().join("plain.sock"),
+        scene.folder.path().join("secure.sock"),
+    );
     let urls = format!("unix://{},unixs://{}", plain.display(), secure.display());
     let mut server = listening_on(&urls, &[&scene.server]);
     let hello = b"GET /health HTTP/1.1\r\nHost: x\r\nConnection: close\r\n\r\n";
@@ -291,7 +387,12 @@ async fn unix_sockets_work_with_and_without_tls() {
         }
     }
     std::fs::write(&plain, "not a socket").unwrap();
-    assert!(refusal(&mut server).await.to_string().contains("can't listen on unix://"));
+    assert!(
+        refusal(&mut server)
+            .await
+            .to_string()
+            .contains("can't listen on unix://")
+    );
     assert_eq!(std::fs::read_to_string(&plain).unwrap(), "not a socket");
 }
 
@@ -299,16 +400,32 @@ async fn unix_sockets_work_with_and_without_tls() {
 fn expiring(folder: &Path, days: u64) -> [String; 2] {
     let mut params = rcgen::CertificateParams::new([HERE.to_owned()]).unwrap();
     params.not_after = rcgen::date_time_ymd(1970, 1, 1) + Duration::from_secs(days * 24 * 60 * 60);
-    let files = Identity::self_signed(&params, &rcgen::KeyPair::generate().unwrap()).write(folder, "server");
-    [format!("--cert-file={}", files.certificate.display()), format!("--key-file={}", files.key.display())]
+    let files = Identity::self_signed(&params, &rcgen::KeyPair::generate().unwrap())
+        .write(folder, "server");
+    [
+        format!("--cert-file={}", files.certificate.display()),
+        format!("--key-file={}", files.key.display()),
+    ]
 }
 
 #[tokio::test]
 async fn expiring_certificates_are_logged() {
-    let today = SystemTime::now().duration_since(UNIX_EPOCH).unwrap().as_secs() / (24 * 60 * 60);
+    let today = SystemTime::now()
+        .duration_since(UNIX_EPOCH)
+        .unwrap()
+        .as_secs()
+        / (24 * 60 * 60);
     for (days, level, msg) in [
-        (today - 1, "error", "the certificate of this member has expired: replace it"),
-        (today + 20, "warn", "the certificate of this member expires soon: replace it"),
+        (
+            today - 1,
+            "error",
+            "the certificate of this member has expired: replace it",
+        ),
+        (
+            today + 20,
+            "warn",
+            "the certificate of this member expires soon: replace it",
+        ),
         (today + 40, "", ""),
     ] {
         let folder = tempfile::tempdir().unwrap();
@@ -321,7 +438,12 @@ async fn expiring_certificates_are_logged() {
         let log = stop(&mut server).await;
         let warned: Vec<_> = log.iter().filter(|line| line["level"] != "info").collect();
         assert_eq!(warned.len(), usize::from(!level.is_empty()), "{warned:#?}");
-        assert!(warned.iter().all(|line| line["level"] == level && line["msg"] == msg), "{warned:#?}");
+        assert!(
+            warned
+                .iter()
+                .all(|line| line["level"] == level && line["msg"] == msg),
+            "{warned:#?}"
+        );
     }
 }
 
@@ -332,24 +454,41 @@ async fn invalid_tls_files_prevent_the_start() {
     let url = format!("https://{HERE}:{port}");
     let other = scene.client().write(scene.folder.path(), "other");
     for (flag, says) in [
-        ("--cert-file=/no/such/file".to_owned(), "can't read /no/such/file"),
-        (format!("--key-file={}", other.key.display()), "it is not the key of"),
-        (format!("--trusted-ca-file={}", other.key.display()), "no certificate"),
+        (
+            "--cert-file=/no/such/file".to_owned(),
+            "can't read /no/such/file",
+        ),
+        (
+            format!("--key-file={}", other.key.display()),
+            "it is not the key of",
+        ),
+        (
+            format!("--trusted-ca-file={}", other.key.display()),
+            "no certificate",
+        ),
     ] {
-        let why = refusal(&mut listening_on(&url, &[&scene.server, &[flag]])).await.to_string();
+        let why = refusal(&mut listening_on(&url, &[&scene.server, &[flag]]))
+            .await
+            .to_string();
         assert!(why.contains(says), "{why}");
     }
     // Errors in the flags are reported before the log is set up.
     let refused = output(&["--listen-metrics-urls=https://127.0.0.1:1"]);
     assert_eq!(refused.status.code(), Some(1));
     let text = String::from_utf8(refused.stderr).unwrap();
-    assert!(text.lines().count() == 1 && text.contains("requires TLS"), "{text}");
+    assert!(
+        text.lines().count() == 1 && text.contains("requires TLS"),
+        "{text}"
+    );
 }
 
 #[tokio::test]
 async fn a_single_member_starts_without_a_peer_authority() {
     let scene = Scene::new();
-    let peer = scene.authority.sign("peer", &[HERE]).write(scene.folder.path(), "peer");
+    let peer = scene
+        .authority
+        .sign("peer", &[HERE])
+        .write(scene.folder.path(), "peer");
     let [port, peer_port] = [(); 2].map(|()| free_port());
     let more = [
         format!("--listen-peer-urls=https://{HERE}:{peer_port}"),
@@ -360,7 +499,10 @@ async fn a_single_member_starts_without_a_peer_authority() {
     let mut server = start(&format!("http://{HERE}:{port}"), &[&more]);
     let log = stop(&mut server).await;
     let warns = |line: &serde_json::Value| {
-        line["level"] == "warn" && line["error"].to_string().contains("set --peer-trusted-ca-file")
+        line["level"] == "warn"
+            && line["error"]
+                .to_string()
+                .contains("set --peer-trusted-ca-file")
     };
     assert!(log.iter().any(warns), "{log:#?}");
 }
@@ -372,12 +514,19 @@ async fn clients_without_a_certificate_do_not_stop_writes() {
     }
     let scene = Scene::new();
     let port = free_port();
-    let mut server = listening_on(&format!("https://{HERE}:{port}"), &[&scene.server, &scene.strict]);
+    let mut server = listening_on(
+        &format!("https://{HERE}:{port}"),
+        &[&scene.server, &scene.strict],
+    );
     prepare_with_shell(&mut server, FEW_FILES);
     server.restart().unwrap();
     let identity = scene.client();
     let known = || client(&scene.authority.pem, Some(&identity), b"h2");
-    let put = |key: String| PutRequest { key: key.into(), value: vec![7; 1 << 20].into(), ..PutRequest::default() };
+    let put = |key: String| PutRequest {
+        key: key.into(),
+        value: vec![7; 1 << 20].into(),
+        ..PutRequest::default()
+    };
     let mut before = KvClient::new(channel(port, known()));
     before.put(put("before".to_owned())).await.unwrap();
     // These clients begin a handshake and never complete it.
@@ -393,7 +542,12 @@ async fn clients_without_a_certificate_do_not_stop_writes() {
         before.put(put(n.to_string())).await.unwrap();
     }
     drop(strangers);
-    retry(async || KvClient::new(channel(port, known())).put(put("after".to_owned())).await).await;
+    retry(async || {
+        KvClient::new(channel(port, known()))
+            .put(put("after".to_owned()))
+            .await
+    })
+    .await;
     stop(&mut server).await;
 }
 
@@ -403,24 +557,50 @@ async fn one_port_can_serve_http_and_https() {
     let mut server = unstarted(&[]);
     let port = server.port;
     server.flags = [&scene.server[..], &scene.strict[..]].concat();
-    server.flags.push(format!("--listen-client-urls=http://{HERE}:{port},https://localhost:{port}"));
+    server.flags.push(format!(
+        "--listen-client-urls=http://{HERE}:{port},https://localhost:{port}"
+    ));
     server.flags.push("--host-whitelist=a.example".into());
     server.restart().unwrap();
     let _silent = TcpStream::connect((HERE, port)).unwrap();
     let known = |protocol: &[u8]| client(&scene.authority.pem, Some(&scene.client()), protocol);
     // The name of the host is checked only without TLS.
     assert!(http_get(port, "/health").starts_with("HTTP/1.1 421"));
-    assert!(https(port, known(b"http/1.1"), "/health").unwrap().starts_with("HTTP/1.1 200"));
+    assert!(
+        https(port, known(b"http/1.1"), "/health")
+            .unwrap()
+            .starts_with("HTTP/1.1 200")
+    );
     for channel in [super::channel(&server).await, channel(port, known(b"h2"))] {
-        KvClient::new(channel).put(PutRequest { key: "k".into(), ..PutRequest::default() }).await.unwrap();
+        KvClient::new(channel)
+            .put(PutRequest {
+                key: "k".into(),
+                ..PutRequest::default()
+            })
+            .await
+            .unwrap();
     }
 
-    let stranger = client(&scene.authority.pem, Some(&Authority::new().sign("stranger", &[])), b"http/1.1");
+    let stranger = client(
+        &scene.authority.pem,
+        Some(&Authority::new().sign("stranger", &[])),
+        b"http/1.1",
+    );
     https(port, stranger, "/health").unwrap_err();
     server.wait_for_log(FAILED).unwrap();
-    let failed = stop(&mut server).await.into_iter().find(|line| line["msg"] == FAILED).unwrap();
-    assert_eq!((&failed["level"], &failed["port"]), (&"warn".into(), &port.into()));
-    assert_eq!(failed["error"], "invalid peer certificate: it is not signed by a trusted CA");
+    let failed = stop(&mut server)
+        .await
+        .into_iter()
+        .find(|line| line["msg"] == FAILED)
+        .unwrap();
+    assert_eq!(
+        (&failed["level"], &failed["port"]),
+        (&"warn".into(), &port.into())
+    );
+    assert_eq!(
+        failed["error"],
+        "invalid peer certificate: it is not signed by a trusted CA"
+    );
 }
 
 #[test]
@@ -434,27 +614,62 @@ fn check_config_finds_problems_and_creates_nothing() {
         let directories = [("cert", path), ("data", &path.join("data"))]
             .map(|(flag, directory)| format!("--{flag}-dir={}", directory.display()));
         let cluster = "--initial-cluster=a=https://a:2380,b=https://b:2380";
-        let output = output(&["--check-config", cluster, &directories[0], &directories[1], flag]);
-        (output.status.code(), String::from_utf8([output.stdout, output.stderr].concat()).unwrap())
+        let output = output(&[
+            "--check-config",
+            cluster,
+            &directories[0],
+            &directories[1],
+            flag,
+        ]);
+        (
+            output.status.code(),
+            String::from_utf8([output.stdout, output.stderr].concat()).unwrap(),
+        )
     };
     let member = authority.sign("stentor-member", &["b"]);
     let plain = "--ui";
     let (status, text) = check(&member, plain);
-    assert!(status == Some(0) && text.starts_with("name: b\n") && text.ends_with("is valid.\n"), "{text}");
+    assert!(
+        status == Some(0) && text.starts_with("name: b\n") && text.ends_with("is valid.\n"),
+        "{text}"
+    );
     let mut mixed = authority.sign("stentor-member", &["b"]);
     mixed.key.clone_from(&member.key);
     for (identity, flag, problem) in [
         (&mixed, plain, "it is not the key of"),
-        (&Identity::self_signed_with_ca_flag(&["b"], 2020), plain, "expired at 2020"),
-        (&Authority::new().sign("stentor-member", &["b"]), plain, "not signed by a trusted CA"),
-        (&authority.sign("root", &["b"]), plain, "the common name \"root\" is not allowed"),
+        (
+            &Identity::self_signed_with_ca_flag(&["b"], 2020),
+            plain,
+            "expired at 2020",
+        ),
+        (
+            &Authority::new().sign("stentor-member", &["b"]),
+            plain,
+            "not signed by a trusted CA",
+        ),
+        (
+            &authority.sign("root", &["b"]),
+            plain,
+            "the common name \"root\" is not allowed",
+        ),
         (&authority.sign("root", &[]), plain, "not that of a client"),
-        (&member, "--listen-metrics-urls=http://127.0.0.1:2379", "can't use the same address"),
-        (&member, "--snapshot-dir=/dev/null/snapshots", "is not a directory"),
+        (
+            &member,
+            "--listen-metrics-urls=http://127.0.0.1:2379",
+            "can't use the same address",
+        ),
+        (
+            &member,
+            "--snapshot-dir=/dev/null/snapshots",
+            "is not a directory",
+        ),
         (&member, "--audit-log=/no/such/audit", "existing directory"),
     ] {
         let (status, text) = check(identity, flag);
-        assert!(status == Some(1) && text.contains(problem), "{problem}: {text}");
+        assert!(
+            status == Some(1) && text.contains(problem),
+            "{problem}: {text}"
+        );
     }
     assert!(!path.join("data").exists());
 }

@@ -6,8 +6,8 @@ use stentor_proto::EtcdError;
 use stentor_proto::etcdserverpb::alarm_request::AlarmAction;
 use stentor_proto::etcdserverpb::request_op::Request;
 use stentor_proto::etcdserverpb::{
-    AlarmMember, AlarmRequest, AlarmType, CompactionRequest, DeleteRangeRequest, LeaseGrantRequest, LeaseRevokeRequest,
-    PutRequest, RequestOp, TxnRequest,
+    AlarmMember, AlarmRequest, AlarmType, CompactionRequest, DeleteRangeRequest, LeaseGrantRequest,
+    LeaseRevokeRequest, PutRequest, RequestOp, TxnRequest,
 };
 use stentor_state::LEASE_BYTES;
 
@@ -17,7 +17,13 @@ use crate::harness::{TestMember, compact, prefixed, put, refused, status, until}
 const SMALL: &str = "--quota-backend-bytes=53248";
 
 async fn alarms(server: &TestMember) -> Vec<AlarmMember> {
-    server.maintenance().alarm(AlarmRequest::default()).await.unwrap().into_inner().alarms
+    server
+        .maintenance()
+        .alarm(AlarmRequest::default())
+        .await
+        .unwrap()
+        .into_inner()
+        .alarms
 }
 
 /// Puts pairs until the quota is reached. Returns how many fitted.
@@ -37,23 +43,44 @@ async fn reaching_the_quota_raises_a_persistent_alarm() {
     let server = TestMember::start(&[SMALL]).await;
     assert_eq!(status(server.channel()).await.db_size_quota, 53248);
     let fitted = fill(&server).await;
-    assert!((45..=52).contains(&fitted), "{fitted} pairs of a bit over 1,000 bytes");
+    assert!(
+        (45..=52).contains(&fitted),
+        "{fitted} pairs of a bit over 1,000 bytes"
+    );
     let member = status(server.channel()).await.leader;
-    let raised = vec![AlarmMember { member_id: member, alarm: AlarmType::Nospace.into() }];
+    let raised = vec![AlarmMember {
+        member_id: member,
+        alarm: AlarmType::Nospace.into(),
+    }];
     assert_eq!(alarms(&server).await, raised);
-    assert_eq!(status(server.channel()).await.errors, [format!("memberID:{member} alarm:NOSPACE")]);
+    assert_eq!(
+        status(server.channel()).await.errors,
+        [format!("memberID:{member} alarm:NOSPACE")]
+    );
     let health = server.http("/health").await;
-    assert!(health.starts_with("HTTP/1.1 503") && health.ends_with(r#"{"health":"false","reason":"ALARM NOSPACE"}"#));
-    assert!(server.http("/health?exclude=NOSPACE").await.ends_with(r#"{"health":"true","reason":""}"#));
+    assert!(
+        health.starts_with("HTTP/1.1 503")
+            && health.ends_with(r#"{"health":"false","reason":"ALARM NOSPACE"}"#)
+    );
+    assert!(
+        server
+            .http("/health?exclude=NOSPACE")
+            .await
+            .ends_with(r#"{"health":"true","reason":""}"#)
+    );
     // Health checks must pass with a full quota: the member needs no restart, and clients may still read.
     assert!(
-        server.http("/livez").await.ends_with("\r\n\r\nok\n") && server.http("/readyz").await.ends_with("\r\n\r\nok\n")
+        server.http("/livez").await.ends_with("\r\n\r\nok\n")
+            && server.http("/readyz").await.ends_with("\r\n\r\nok\n")
     );
 
     let server = server.crash().await;
     assert_eq!(alarms(&server).await, raised);
     assert_eq!(server.list("k").await.count, fitted as i64);
-    refused(server.kv().put(put("new", vec![b'v'; 1000])).await, EtcdError::NoSpace);
+    refused(
+        server.kv().put(put("new", vec![b'v'; 1000])).await,
+        EtcdError::NoSpace,
+    );
 }
 
 /// A client that grants leases without end takes memory on every member.
@@ -62,7 +89,11 @@ async fn leases_count_towards_the_quota() {
     let server = TestMember::start(&[SMALL]).await;
     let mut granted = 0;
     let refusal = loop {
-        match server.lease().lease_grant(LeaseGrantRequest { id: 0, ttl: 60 }).await {
+        match server
+            .lease()
+            .lease_grant(LeaseGrantRequest { id: 0, ttl: 60 })
+            .await
+        {
             Ok(_) => granted += 1,
             Err(refusal) => break refusal,
         }
@@ -71,11 +102,23 @@ async fn leases_count_towards_the_quota() {
     refused::<()>(Err(refusal), EtcdError::NoSpace);
     assert_eq!(granted, 53248 / LEASE_BYTES as i64 - 1);
     assert_eq!(alarms(&server).await.len(), 1);
-    refused(server.kv().put(put("k", vec![b'v'; 1000])).await, EtcdError::NoSpace);
+    refused(
+        server.kv().put(put("k", vec![b'v'; 1000])).await,
+        EtcdError::NoSpace,
+    );
 
     let server = server.crash().await;
-    assert_eq!(status(server.channel()).await.db_size_in_use, granted * LEASE_BYTES as i64);
-    refused(server.lease().lease_grant(LeaseGrantRequest { id: 0, ttl: 60 }).await, EtcdError::NoSpace);
+    assert_eq!(
+        status(server.channel()).await.db_size_in_use,
+        granted * LEASE_BYTES as i64
+    );
+    refused(
+        server
+            .lease()
+            .lease_grant(LeaseGrantRequest { id: 0, ttl: 60 })
+            .await,
+        EtcdError::NoSpace,
+    );
     tokio::time::sleep(Duration::from_secs(70)).await;
     until(|| server.node.view().all_alarms().next().is_none()).await;
     server.grant(1, 60).await;
@@ -88,7 +131,10 @@ async fn both_reported_sizes_match_the_quota_usage() {
     let server = TestMember::start(&[SMALL]).await;
     for round in 0..5 {
         let status = status(server.channel()).await;
-        assert!(status.db_size >= status.db_size_in_use && status.db_size_in_use > 0, "{status:?}");
+        assert!(
+            status.db_size >= status.db_size_in_use && status.db_size_in_use > 0,
+            "{status:?}"
+        );
         assert!(status.db_size <= 1 + round * 2200, "{status:?}");
         server.put("k", vec![b'v'; 1000]).await;
         server.put("k", vec![b'v'; 1000]).await;
@@ -101,36 +147,85 @@ async fn both_reported_sizes_match_the_quota_usage() {
 async fn the_space_alarm_blocks_writes_that_need_space() {
     let server = TestMember::start(&[SMALL]).await;
     let granted = server.grant(1, 3600).await;
-    server.kv().put(PutRequest { lease: granted, ..put("leased", "v") }).await.unwrap();
+    server
+        .kv()
+        .put(PutRequest {
+            lease: granted,
+            ..put("leased", "v")
+        })
+        .await
+        .unwrap();
     fill(&server).await;
     let mut kv = server.kv();
     refused(kv.put(put("tiny", "")).await, EtcdError::NoSpace);
-    refused(server.lease().lease_grant(LeaseGrantRequest { id: 2, ttl: 10 }).await, EtcdError::NoSpace);
+    refused(
+        server
+            .lease()
+            .lease_grant(LeaseGrantRequest { id: 2, ttl: 10 })
+            .await,
+        EtcdError::NoSpace,
+    );
     // The quota is checked before the request is validated.
     refused(kv.put(put("", vec![b'v'; 1000])).await, EtcdError::NoSpace);
 
-    let op = |request| RequestOp { request: Some(request) };
-    let one = |request| TxnRequest { success: vec![op(request)], ..TxnRequest::default() };
+    let op = |request| RequestOp {
+        request: Some(request),
+    };
+    let one = |request| TxnRequest {
+        success: vec![op(request)],
+        ..TxnRequest::default()
+    };
     // This is etcd 22139: puts in nested transactions were not counted.
     let new = || Request::RequestPut(put("new", vec![b'v'; 1000]));
     refused(kv.txn(one(new())).await, EtcdError::NoSpace);
-    refused(kv.txn(one(Request::RequestTxn(one(Request::RequestTxn(one(new())))))).await, EtcdError::NoSpace);
-    let in_failure = TxnRequest { failure: vec![op(new())], ..TxnRequest::default() };
-    refused(kv.txn(one(Request::RequestTxn(in_failure))).await, EtcdError::NoSpace);
+    refused(
+        kv.txn(one(Request::RequestTxn(one(Request::RequestTxn(one(
+            new(),
+        ))))))
+        .await,
+        EtcdError::NoSpace,
+    );
+    let in_failure = TxnRequest {
+        failure: vec![op(new())],
+        ..TxnRequest::default()
+    };
+    refused(
+        kv.txn(one(Request::RequestTxn(in_failure))).await,
+        EtcdError::NoSpace,
+    );
 
     // Small overwrites of existing keys may use the head room, also in a transaction. Large ones may not.
     kv.put(put("k0000", "small")).await.unwrap();
-    kv.txn(one(Request::RequestPut(put("k0001", "small")))).await.unwrap();
-    refused(kv.put(put("k0002", vec![b'v'; 2000])).await, EtcdError::NoSpace);
-    let mixed =
-        TxnRequest { success: vec![op(Request::RequestPut(put("k0003", "v"))), op(new())], ..TxnRequest::default() };
-    refused(kv.txn(mixed).await, EtcdError::NoSpace);
-    // Deletes, reads and revocations are always possible.
-    kv.delete_range(DeleteRangeRequest { key: "k0004".into(), ..DeleteRangeRequest::default() }).await.unwrap();
-    kv.txn(one(Request::RequestDeleteRange(DeleteRangeRequest { key: "k0005".into(), ..Default::default() })))
+    kv.txn(one(Request::RequestPut(put("k0001", "small"))))
         .await
         .unwrap();
-    server.lease().lease_revoke(LeaseRevokeRequest { id: granted }).await.unwrap();
+    refused(
+        kv.put(put("k0002", vec![b'v'; 2000])).await,
+        EtcdError::NoSpace,
+    );
+    let mixed = TxnRequest {
+        success: vec![op(Request::RequestPut(put("k0003", "v"))), op(new())],
+        ..TxnRequest::default()
+    };
+    refused(kv.txn(mixed).await, EtcdError::NoSpace);
+    // Deletes, reads and revocations are always possible.
+    kv.delete_range(DeleteRangeRequest {
+        key: "k0004".into(),
+        ..DeleteRangeRequest::default()
+    })
+    .await
+    .unwrap();
+    kv.txn(one(Request::RequestDeleteRange(DeleteRangeRequest {
+        key: "k0005".into(),
+        ..Default::default()
+    })))
+    .await
+    .unwrap();
+    server
+        .lease()
+        .lease_revoke(LeaseRevokeRequest { id: granted })
+        .await
+        .unwrap();
     assert_eq!(server.list("leased").await.count, 0);
 }
 
@@ -159,13 +254,25 @@ async fn the_space_alarm_is_disarmed_after_deletes_and_compaction() {
     for _ in 0..3 {
         fill(&server).await;
         for key in server.list("k").await.kvs.into_iter().map(|pair| pair.key) {
-            server.kv().delete_range(DeleteRangeRequest { key, ..Default::default() }).await.unwrap();
+            server
+                .kv()
+                .delete_range(DeleteRangeRequest {
+                    key,
+                    ..Default::default()
+                })
+                .await
+                .unwrap();
         }
         assert_eq!(alarms(&server).await.len(), 1, "deletes alone free nothing");
         compact(server.channel(), server.revision()).await;
         until(|| server.node.view().all_alarms().next().is_none()).await;
         assert_eq!(alarms(&server).await, []);
-        assert!(server.http("/health").await.ends_with(r#"{"health":"true","reason":""}"#));
+        assert!(
+            server
+                .http("/health")
+                .await
+                .ends_with(r#"{"health":"true","reason":""}"#)
+        );
         assert_eq!(server.list("k").await.count, 0);
     }
     server.put("again", vec![b'v'; 1000]).await;
@@ -179,7 +286,11 @@ async fn deleting_everything_in_one_revision_frees_the_quota() {
     for round in 0..3 {
         fill(&server).await;
         let all = prefixed("k");
-        let all = DeleteRangeRequest { key: all.key, range_end: all.range_end, prev_kv: false };
+        let all = DeleteRangeRequest {
+            key: all.key,
+            range_end: all.range_end,
+            prev_kv: false,
+        };
         server.kv().delete_range(all).await.unwrap();
         let deleted = server.revision();
         compact(server.channel(), deleted).await;
@@ -210,18 +321,44 @@ async fn deleting_everything_in_one_revision_frees_the_quota() {
 async fn the_space_alarm_remains_while_usage_is_high() {
     let server = TestMember::start(&[SMALL]).await;
     fill(&server).await;
-    server.kv().delete_range(DeleteRangeRequest { key: "k0000".into(), ..Default::default() }).await.unwrap();
+    server
+        .kv()
+        .delete_range(DeleteRangeRequest {
+            key: "k0000".into(),
+            ..Default::default()
+        })
+        .await
+        .unwrap();
     compact(server.channel(), server.revision()).await;
     assert_eq!(alarms(&server).await.len(), 1);
     refused(server.kv().put(put("tiny", "")).await, EtcdError::NoSpace);
-    let disarm =
-        AlarmRequest { action: AlarmAction::Deactivate.into(), alarm: AlarmType::Nospace.into(), member_id: 0 };
-    let disarm = AlarmRequest { member_id: status(server.channel()).await.leader, ..disarm };
-    assert_eq!(server.maintenance().alarm(disarm).await.unwrap().into_inner().alarms.len(), 1);
+    let disarm = AlarmRequest {
+        action: AlarmAction::Deactivate.into(),
+        alarm: AlarmType::Nospace.into(),
+        member_id: 0,
+    };
+    let disarm = AlarmRequest {
+        member_id: status(server.channel()).await.leader,
+        ..disarm
+    };
+    assert_eq!(
+        server
+            .maintenance()
+            .alarm(disarm)
+            .await
+            .unwrap()
+            .into_inner()
+            .alarms
+            .len(),
+        1
+    );
     assert_eq!(alarms(&server).await, []);
     server.put("tiny", "").await;
     // The alarm is raised again by a write that doesn't fit.
-    refused(server.kv().put(put("large", vec![b'v'; 10_000])).await, EtcdError::NoSpace);
+    refused(
+        server.kv().put(put("large", vec![b'v'; 10_000])).await,
+        EtcdError::NoSpace,
+    );
     assert_eq!(alarms(&server).await.len(), 1);
 }
 
@@ -229,7 +366,10 @@ async fn the_space_alarm_remains_while_usage_is_high() {
 #[tokio::test(start_paused = true)]
 async fn a_single_oversized_write_raises_no_alarm() {
     let server = TestMember::start(&[SMALL]).await;
-    refused(server.kv().put(put("large", vec![b'v'; 100_000])).await, EtcdError::NoSpace);
+    refused(
+        server.kv().put(put("large", vec![b'v'; 100_000])).await,
+        EtcdError::NoSpace,
+    );
     assert_eq!(alarms(&server).await, []);
     server.put("small", "v").await;
 }
@@ -250,25 +390,63 @@ async fn the_corrupt_alarm_blocks_every_write() {
     let server = TestMember::start(&[]).await;
     server.put("k", "v").await;
     let lease = server.grant(1, 3600).await;
-    let set =
-        |action: AlarmAction| AlarmRequest { action: action.into(), member_id: 0xc0, alarm: AlarmType::Corrupt.into() };
-    server.maintenance().alarm(set(AlarmAction::Activate)).await.unwrap();
+    let set = |action: AlarmAction| AlarmRequest {
+        action: action.into(),
+        member_id: 0xc0,
+        alarm: AlarmType::Corrupt.into(),
+    };
+    server
+        .maintenance()
+        .alarm(set(AlarmAction::Activate))
+        .await
+        .unwrap();
     let mut kv = server.kv();
-    let delete = DeleteRangeRequest { key: "k".into(), ..DeleteRangeRequest::default() };
-    let op = RequestOp { request: Some(Request::RequestDeleteRange(delete.clone())) };
-    let txn = TxnRequest { success: vec![op], ..TxnRequest::default() };
+    let delete = DeleteRangeRequest {
+        key: "k".into(),
+        ..DeleteRangeRequest::default()
+    };
+    let op = RequestOp {
+        request: Some(Request::RequestDeleteRange(delete.clone())),
+    };
+    let txn = TxnRequest {
+        success: vec![op],
+        ..TxnRequest::default()
+    };
     refused(kv.put(put("k", "w")).await, EtcdError::Corrupt);
     refused(kv.delete_range(delete).await, EtcdError::Corrupt);
     refused(kv.txn(txn).await, EtcdError::Corrupt);
-    refused(kv.compact(CompactionRequest { revision: 1, physical: false }).await, EtcdError::Corrupt);
-    refused(server.lease().lease_grant(LeaseGrantRequest { id: 2, ttl: 10 }).await, EtcdError::Corrupt);
-    refused(server.lease().lease_revoke(LeaseRevokeRequest { id: lease }).await, EtcdError::Corrupt);
+    refused(
+        kv.compact(CompactionRequest {
+            revision: 1,
+            physical: false,
+        })
+        .await,
+        EtcdError::Corrupt,
+    );
+    refused(
+        server
+            .lease()
+            .lease_grant(LeaseGrantRequest { id: 2, ttl: 10 })
+            .await,
+        EtcdError::Corrupt,
+    );
+    refused(
+        server
+            .lease()
+            .lease_revoke(LeaseRevokeRequest { id: lease })
+            .await,
+        EtcdError::Corrupt,
+    );
     assert_eq!(server.list("k").await.kvs[0].value, "v");
     let server = server.crash().await;
     refused(server.kv().put(put("k", "w")).await, EtcdError::Corrupt);
     let shown = "\netcd_debugging_server_alarms{server_id=\"c0\",alarm_type=\"CORRUPT\"} 1\n";
     assert!(server.http("/metrics").await.contains(shown));
-    server.maintenance().alarm(set(AlarmAction::Deactivate)).await.unwrap();
+    server
+        .maintenance()
+        .alarm(set(AlarmAction::Deactivate))
+        .await
+        .unwrap();
     assert_eq!(server.put("k", "w").await, 3);
     assert!(!server.http("/metrics").await.contains(shown));
 }

@@ -10,20 +10,40 @@ use crate::harness::{TestMember, get};
 #[tokio::test(start_paused = true)]
 async fn the_audit_log_of_a_relay_has_the_user_and_the_keys() {
     let log = tempfile::NamedTempFile::new().unwrap();
-    let flags = [&*format!("--audit-log={}", log.path().display()), "--audit-log-reads"];
+    let flags = [
+        &*format!("--audit-log={}", log.path().display()),
+        "--audit-log-reads",
+    ];
     let source = TestMember::start(&["--bcrypt-cost=4", CLUSTER, "--member-id=0xa1"]).await;
     set_up(source.channel()).await;
-    let pair = Pair::relay_with(source, "", &flags, |client| client.credentials("root", "root's")).await;
+    let pair = Pair::relay_with(source, "", &flags, |client| {
+        client.credentials("root", "root's")
+    })
+    .await;
     // The relay sees only the first login.
-    let (root, alice) = (log_in(pair.relay.channel(), "root").await, log_in(pair.source.channel(), "alice").await);
-    for (token, key) in [(&root, "a"), (&alice, "b"), (&alice, "x"), (&Token("wrong".to_owned()), "a")] {
-        let _ = KvClient::with_interceptor(pair.relay.channel(), token.clone()).range(get(key)).await;
+    let (root, alice) = (
+        log_in(pair.relay.channel(), "root").await,
+        log_in(pair.source.channel(), "alice").await,
+    );
+    for (token, key) in [
+        (&root, "a"),
+        (&alice, "b"),
+        (&alice, "x"),
+        (&Token("wrong".to_owned()), "a"),
+    ] {
+        let _ = KvClient::with_interceptor(pair.relay.channel(), token.clone())
+            .range(get(key))
+            .await;
     }
     pair.stop().await;
     let text = std::fs::read_to_string(log.path()).unwrap();
-    let records = text.lines().map(|line| serde_json::from_str::<Value>(line).unwrap());
+    let records = text
+        .lines()
+        .map(|line| serde_json::from_str::<Value>(line).unwrap());
     let reads = records.filter(|record| record["read"].is_array());
-    let reads: Value = reads.map(|read| json!([read["user"], read["read"][0]["key"], read["result"]])).collect();
+    let reads: Value = reads
+        .map(|read| json!([read["user"], read["read"][0]["key"], read["result"]]))
+        .collect();
     let want = json!([
         ["root", "a", "OK"],
         ["alice", "b", "OK"],

@@ -8,9 +8,9 @@ use stentor_proto::EtcdError;
 use stentor_proto::etcdserverpb::alarm_request::AlarmAction;
 use stentor_proto::etcdserverpb::cluster_client::ClusterClient;
 use stentor_proto::etcdserverpb::{
-    AlarmRequest, AlarmType, DowngradeRequest, LeaseKeepAliveRequest, LeaseRevokeRequest, MemberAddRequest,
-    MemberListRequest, MemberPromoteRequest, MemberRemoveRequest, MemberUpdateRequest, MoveLeaderRequest, PutRequest,
-    RangeRequest,
+    AlarmRequest, AlarmType, DowngradeRequest, LeaseKeepAliveRequest, LeaseRevokeRequest,
+    MemberAddRequest, MemberListRequest, MemberPromoteRequest, MemberRemoveRequest,
+    MemberUpdateRequest, MoveLeaderRequest, PutRequest, RangeRequest,
 };
 use stentor_proto::v3lockpb::LockRequest;
 use stentor_proto::v3lockpb::lock_client::LockClient;
@@ -28,7 +28,10 @@ async fn a_client_sees_its_own_writes() {
     for n in 0..20 {
         let written = kv.put(put("a", n.to_string())).await.unwrap().into_inner();
         assert_eq!(member(written.header), SOURCE);
-        assert_eq!(pair.read(serializable("a")).await, (Some(n.to_string()), RELAY));
+        assert_eq!(
+            pair.read(serializable("a")).await,
+            (Some(n.to_string()), RELAY)
+        );
     }
     // A write that the next read would miss is not acknowledged.
     pair.is_copying.send_replace(false);
@@ -39,7 +42,10 @@ async fn a_client_sees_its_own_writes() {
 async fn leases_and_errors_are_those_of_the_source() {
     let pair = Pair::start().await;
     pair.relay.grant(7, 60).await;
-    let attached = PutRequest { lease: 7, ..put("a", "1") };
+    let attached = PutRequest {
+        lease: 7,
+        ..put("a", "1")
+    };
     pair.relay.kv().put(attached).await.unwrap();
     let mut lease = pair.relay.lease();
     let renewals = tokio_stream::iter([7, 8].map(|id| LeaseKeepAliveRequest { id }));
@@ -47,10 +53,25 @@ async fn leases_and_errors_are_those_of_the_source() {
     for expected in [60, 0] {
         assert_eq!(renewed.message().await.unwrap().unwrap().ttl, expected);
     }
-    lease.lease_revoke(LeaseRevokeRequest { id: 7 }).await.unwrap();
+    lease
+        .lease_revoke(LeaseRevokeRequest { id: 7 })
+        .await
+        .unwrap();
     assert_eq!(pair.read(serializable("a")).await, (None, RELAY));
-    refused(lease.lease_revoke(LeaseRevokeRequest { id: 7 }).await, EtcdError::LeaseNotFound);
-    refused(pair.relay.kv().put(PutRequest { lease: 7, ..put("a", "1") }).await, EtcdError::LeaseNotFound);
+    refused(
+        lease.lease_revoke(LeaseRevokeRequest { id: 7 }).await,
+        EtcdError::LeaseNotFound,
+    );
+    refused(
+        pair.relay
+            .kv()
+            .put(PutRequest {
+                lease: 7,
+                ..put("a", "1")
+            })
+            .await,
+        EtcdError::LeaseNotFound,
+    );
     // The status is about the process that was asked.
     let status = status(pair.relay.channel()).await;
     assert_eq!(member(status.header), RELAY);
@@ -68,46 +89,126 @@ async fn no_call_changes_how_the_source_runs() {
         alarm: AlarmType::Nospace.into(),
     };
     for refusal in [
-        cluster.member_add(MemberAddRequest { peer_ur_ls: urls(), is_learner: false }).await.unwrap_err(),
-        cluster.member_update(MemberUpdateRequest { id: SOURCE, peer_ur_ls: urls() }).await.unwrap_err(),
-        cluster.member_remove(MemberRemoveRequest { id: SOURCE }).await.unwrap_err(),
-        cluster.member_promote(MemberPromoteRequest { id: SOURCE }).await.unwrap_err(),
-        maintenance.move_leader(MoveLeaderRequest { target_id: SOURCE }).await.unwrap_err(),
-        maintenance.downgrade(DowngradeRequest::default()).await.unwrap_err(),
-        maintenance.alarm(alarm(AlarmAction::Activate)).await.unwrap_err(),
-        maintenance.alarm(alarm(AlarmAction::Deactivate)).await.unwrap_err(),
+        cluster
+            .member_add(MemberAddRequest {
+                peer_ur_ls: urls(),
+                is_learner: false,
+            })
+            .await
+            .unwrap_err(),
+        cluster
+            .member_update(MemberUpdateRequest {
+                id: SOURCE,
+                peer_ur_ls: urls(),
+            })
+            .await
+            .unwrap_err(),
+        cluster
+            .member_remove(MemberRemoveRequest { id: SOURCE })
+            .await
+            .unwrap_err(),
+        cluster
+            .member_promote(MemberPromoteRequest { id: SOURCE })
+            .await
+            .unwrap_err(),
+        maintenance
+            .move_leader(MoveLeaderRequest { target_id: SOURCE })
+            .await
+            .unwrap_err(),
+        maintenance
+            .downgrade(DowngradeRequest::default())
+            .await
+            .unwrap_err(),
+        maintenance
+            .alarm(alarm(AlarmAction::Activate))
+            .await
+            .unwrap_err(),
+        maintenance
+            .alarm(alarm(AlarmAction::Deactivate))
+            .await
+            .unwrap_err(),
     ] {
-        assert!(refusal.code() == Code::FailedPrecondition && refusal.message().contains("source:1"), "{refusal}");
+        assert!(
+            refusal.code() == Code::FailedPrecondition && refusal.message().contains("source:1"),
+            "{refusal}"
+        );
     }
     pair.relay.put("a", "1").await;
-    pair.source.maintenance().alarm(alarm(AlarmAction::Activate)).await.unwrap();
-    assert_eq!(maintenance.alarm(alarm(AlarmAction::Get)).await.unwrap().into_inner().alarms.len(), 1);
+    pair.source
+        .maintenance()
+        .alarm(alarm(AlarmAction::Activate))
+        .await
+        .unwrap();
+    assert_eq!(
+        maintenance
+            .alarm(alarm(AlarmAction::Get))
+            .await
+            .unwrap()
+            .into_inner()
+            .alarms
+            .len(),
+        1
+    );
 }
 
 #[tokio::test(start_paused = true)]
 async fn the_member_list_keeps_clients_at_the_relay() {
     let source = Pair::source().await;
-    let pair = Pair::relay_with(source, "", &["--advertise-client-urls=http://relays:2379"], |client| client).await;
+    let pair = Pair::relay_with(
+        source,
+        "",
+        &["--advertise-client-urls=http://relays:2379"],
+        |client| client,
+    )
+    .await;
     pair.link.set(Mode::Down);
-    let list = ClusterClient::new(pair.relay.channel()).member_list(MemberListRequest { linearizable: true }).await;
-    let members = list.unwrap().into_inner().members.into_iter().map(|member| (member.id, member.client_ur_ls));
-    assert_eq!(Vec::from_iter(members), [(RELAY, vec!["http://relays:2379".to_owned()])]);
+    let list = ClusterClient::new(pair.relay.channel())
+        .member_list(MemberListRequest { linearizable: true })
+        .await;
+    let members = list
+        .unwrap()
+        .into_inner()
+        .members
+        .into_iter()
+        .map(|member| (member.id, member.client_ur_ls));
+    assert_eq!(
+        Vec::from_iter(members),
+        [(RELAY, vec!["http://relays:2379".to_owned()])]
+    );
 }
 
 #[tokio::test(start_paused = true)]
 async fn locks_are_held_at_the_source() {
     let pair = Pair::start().await;
     pair.relay.grant(7, 60).await;
-    let request = LockRequest { name: "lock".into(), lease: 7 };
-    let locked = LockClient::new(pair.relay.channel()).lock(request).await.unwrap().into_inner();
-    let holder = RangeRequest { key: locked.key, serializable: true, ..RangeRequest::default() };
+    let request = LockRequest {
+        name: "lock".into(),
+        lease: 7,
+    };
+    let locked = LockClient::new(pair.relay.channel())
+        .lock(request)
+        .await
+        .unwrap()
+        .into_inner();
+    let holder = RangeRequest {
+        key: locked.key,
+        serializable: true,
+        ..RangeRequest::default()
+    };
     assert_eq!(pair.read(holder).await, (Some(String::new()), RELAY));
     // Another client has to wait, wherever it asks.
-    let request = LockRequest { name: "lock".into(), lease: pair.source.grant(8, 60).await };
+    let request = LockRequest {
+        name: "lock".into(),
+        lease: pair.source.grant(8, 60).await,
+    };
     let mut lock = LockClient::new(pair.source.channel());
     let mut waiting = pin!(lock.lock(request));
     assert!(timeout(Duration::from_secs(5), &mut waiting).await.is_err());
-    pair.relay.lease().lease_revoke(LeaseRevokeRequest { id: 7 }).await.unwrap();
+    pair.relay
+        .lease()
+        .lease_revoke(LeaseRevokeRequest { id: 7 })
+        .await
+        .unwrap();
     waiting.await.unwrap();
 }
 
@@ -120,8 +221,14 @@ async fn watches_and_serializable_reads_go_on_without_the_source() {
     assert_eq!(pair.read(get("a")).await, (Some("1".to_owned()), RELAY));
     pair.link.set(Mode::Down);
     refused(pair.relay.kv().range(get("a")).await, EtcdError::NoLeader);
-    refused(pair.relay.kv().put(put("a", "2")).await, EtcdError::NoLeader);
-    assert_eq!(pair.read(serializable("a")).await, (Some("1".to_owned()), RELAY));
+    refused(
+        pair.relay.kv().put(put("a", "2")).await,
+        EtcdError::NoLeader,
+    );
+    assert_eq!(
+        pair.read(serializable("a")).await,
+        (Some("1".to_owned()), RELAY)
+    );
     let other = watching.watch(key("b")).await;
     let missed = pair.source.put("a", "3").await;
     pair.link.heal();
@@ -149,6 +256,9 @@ async fn no_write_is_forwarded_to_another_cluster_than_that_of_the_copy() {
     let client = pair.copy.source().client();
     client.set_endpoints(["other:1"]).unwrap();
     client.with_call_timeout(None).get("k").await.unwrap();
-    refused(pair.relay.kv().put(put("k", "v")).await, EtcdError::NoLeader);
+    refused(
+        pair.relay.kv().put(put("k", "v")).await,
+        EtcdError::NoLeader,
+    );
     assert_eq!(other.revision(), 1);
 }

@@ -19,25 +19,54 @@ async fn changes_are_copied_during_a_long_comparison_after_a_restart() {
     let route = link.clone();
     let port = source.port();
     let connect = move |_| std::future::ready(route.connect(|| port.connect()));
-    let client = Client::builder(["source:1"]).connector(connect).build().unwrap();
+    let client = Client::builder(["source:1"])
+        .connector(connect)
+        .build()
+        .unwrap();
     for first in (0..60_000).step_by(100) {
-        client.put_all((first..first + 100).map(|n| (format!("{n}"), "v"))).await.unwrap();
+        client
+            .put_all((first..first + 100).map(|n| (format!("{n}"), "v")))
+            .await
+            .unwrap();
     }
 
     // The member has the copy of an earlier run.
     let member = TestMember::start(&[CLUSTER, "--member-id=0xf1"]).await;
     let view = source.node.view();
-    let all = RangeRequest { key: "\0".into(), range_end: "\0".into(), ..RangeRequest::default() };
+    let all = RangeRequest {
+        key: "\0".into(),
+        range_end: "\0".into(),
+        ..RangeRequest::default()
+    };
     let mut pairs = view.range(&all).unwrap().kvs;
     let revision = view.revision().get();
     drop(view);
     pairs.sort_by_key(|pair| pair.mod_revision);
-    let events = pairs.into_iter().map(|pair| Event { kv: Some(pair), ..Event::default() }).collect();
-    member.node.writes.apply_relayed(Relayed { revision, events, compacted: revision }).await.unwrap();
+    let events = pairs
+        .into_iter()
+        .map(|pair| Event {
+            kv: Some(pair),
+            ..Event::default()
+        })
+        .collect();
+    member
+        .node
+        .writes
+        .apply_relayed(Relayed {
+            revision,
+            events,
+            compacted: revision,
+        })
+        .await
+        .unwrap();
 
     let changed = client.put("k", "v").await.unwrap();
     link.set(Mode::Throttled(64 << 10));
-    let relay = Relay::new(member.node.clone(), Source::new(client), RelayMetrics::default());
+    let relay = Relay::new(
+        member.node.clone(),
+        Source::new(client),
+        RelayMetrics::default(),
+    );
     let running = AbortOnDropHandle::new(tokio::spawn(relay.clone().run()));
     relay.reached(changed).await;
     assert_eq!(relay.state(), State::Verifying);

@@ -24,7 +24,9 @@ use crate::watch::client::{Watching, everything, from, key, metric};
 
 async fn open_requiring_a_leader(level: &Level) -> Result<Watching, tonic::Status> {
     Watching::open_with(level.member.channel(), |request| {
-        request.metadata_mut().insert("hasleader", "true".parse().unwrap());
+        request
+            .metadata_mut()
+            .insert("hasleader", "true".parse().unwrap());
     })
     .await
 }
@@ -45,7 +47,10 @@ impl Level {
         let source = Arc::new(Mutex::new(source.port()));
         let (route, port) = (link.clone(), source.clone());
         let connect = move |_| std::future::ready(route.connect(|| port.lock().unwrap().connect()));
-        let client = Client::builder(["source:1"]).connector(connect).build().unwrap();
+        let client = Client::builder(["source:1"])
+            .connector(connect)
+            .build()
+            .unwrap();
         let mut layer = None;
         let metrics = stentor_relay::RelayMetrics::default();
         let member = Setup::new(&[CLUSTER]).start_with(|member| {
@@ -57,7 +62,14 @@ impl Level {
         let relay = layer.relay().clone();
         let copying = tokio::spawn(relay.clone().run());
         layer.ready().await;
-        Level { member, relay, copying, link, source, verifications: Box::new(move || metrics.verifications.get()) }
+        Level {
+            member,
+            relay,
+            copying,
+            link,
+            source,
+            verifications: Box::new(move || metrics.verifications.get()),
+        }
     }
 
     /// Interrupts the connection, and continues with `source` and this delay.
@@ -77,7 +89,11 @@ impl Level {
         until(|| self.relay.is_healthy() == is_healthy).await;
         for path in ["/readyz", "/health"] {
             let response = self.member.http(path).await;
-            assert_eq!(response.starts_with("HTTP/1.1 200"), is_healthy, "{response}");
+            assert_eq!(
+                response.starts_with("HTTP/1.1 200"),
+                is_healthy,
+                "{response}"
+            );
         }
     }
 }
@@ -94,8 +110,15 @@ async fn source_with(z: &str, revisions: usize) -> TestMember {
     source.put("z", z).await;
     let mut kv = source.kv();
     for revision in 0..revisions {
-        let write = |n| RequestOp { request: Some(Request::RequestPut(put(&format!("/{revision}/{n}"), ""))) };
-        kv.txn(TxnRequest { success: (0..25).map(write).collect(), ..TxnRequest::default() }).await.unwrap();
+        let write = |n| RequestOp {
+            request: Some(Request::RequestPut(put(&format!("/{revision}/{n}"), ""))),
+        };
+        kv.txn(TxnRequest {
+            success: (0..25).map(write).collect(),
+            ..TxnRequest::default()
+        })
+        .await
+        .unwrap();
     }
     source
 }
@@ -106,7 +129,10 @@ const SLOW: Duration = Duration::from_millis(400);
 #[tokio::test(start_paused = true)]
 async fn a_restore_is_noticed_although_the_last_changes_are_the_same() {
     for revisions in [1, 100] {
-        let (lost, restored) = (source_with("WRONG", revisions).await, source_with("right", revisions).await);
+        let (lost, restored) = (
+            source_with("WRONG", revisions).await,
+            source_with("right", revisions).await,
+        );
         let [mut first, mut second] = start(&lost).await;
         let mut watchers = Vec::new();
         for level in [&first, &second] {
@@ -142,7 +168,14 @@ async fn a_long_comparison_outlasts_compactions_and_lets_writes_pass() {
     until(|| level.relay.status().borrow().is_connected).await;
     assert_eq!(level.relay.state(), State::Verifying);
     let revision = level.member.put("z", "1").await;
-    source.kv().compact(CompactionRequest { revision, physical: false }).await.unwrap();
+    source
+        .kv()
+        .compact(CompactionRequest {
+            revision,
+            physical: false,
+        })
+        .await
+        .unwrap();
     assert_eq!(level.relay.state(), State::Verifying);
     until(|| level.relay.state() == State::Relaying).await;
     assert_eq!((level.verifications)(), 1);
@@ -152,9 +185,29 @@ async fn a_long_comparison_outlasts_compactions_and_lets_writes_pass() {
 async fn diverge(source: &TestMember, level: &Level) {
     let revision = source.revision() + 1;
     let (create_revision, mod_revision) = (revision, revision);
-    let pair = KeyValue { key: "k".into(), value: "WRONG".into(), create_revision, mod_revision, version: 1, lease: 0 };
-    let events = vec![Event { kv: Some(pair), ..Event::default() }];
-    level.relay.node().writes.apply_relayed(Relayed { revision, events, compacted: 0 }).await.unwrap();
+    let pair = KeyValue {
+        key: "k".into(),
+        value: "WRONG".into(),
+        create_revision,
+        mod_revision,
+        version: 1,
+        lease: 0,
+    };
+    let events = vec![Event {
+        kv: Some(pair),
+        ..Event::default()
+    }];
+    level
+        .relay
+        .node()
+        .writes
+        .apply_relayed(Relayed {
+            revision,
+            events,
+            compacted: 0,
+        })
+        .await
+        .unwrap();
     source.put("k", "right").await;
 }
 
@@ -163,9 +216,16 @@ async fn a_hash_is_returned_only_if_the_copies_equal_the_source() {
     let source = source_with("", 1).await;
     let [mut first, second] = start(&source).await;
     let hash = async |member: &TestMember| {
-        member.maintenance().hash_kv(HashKvRequest::default()).await.map(|response| response.into_inner().hash)
+        member
+            .maintenance()
+            .hash_kv(HashKvRequest::default())
+            .await
+            .map(|response| response.into_inner().hash)
     };
-    assert_eq!(hash(&second.member).await.unwrap(), hash(&source).await.unwrap());
+    assert_eq!(
+        hash(&second.member).await.unwrap(),
+        hash(&source).await.unwrap()
+    );
     assert_eq!([(first.verifications)(), (second.verifications)()], [1, 1]);
     diverge(&source, &first).await;
     hash(&second.member).await.unwrap_err();
@@ -187,7 +247,10 @@ async fn the_copy_is_compared_from_time_to_time() {
 async fn no_level_is_ready_without_the_source() {
     let source = source_with("", 0).await;
     let levels = start(&source).await;
-    for (mode, state) in [(Mode::Down, State::Disconnected), (Mode::Open, State::Relaying)] {
+    for (mode, state) in [
+        (Mode::Down, State::Disconnected),
+        (Mode::Open, State::Relaying),
+    ] {
         levels[0].link.set(mode);
         for level in &levels {
             level.until_healthy(state == State::Relaying).await;
@@ -206,7 +269,12 @@ async fn watches_that_require_a_leader_end_after_a_minute_without_the_source() {
         for level in &levels {
             let mut requiring = open_requiring_a_leader(level).await.unwrap();
             let mut waiting = Watching::open(level.member.channel()).await;
-            streams.push((requiring.watch(key("z")).await, requiring, waiting.watch(key("z")).await, waiting));
+            streams.push((
+                requiring.watch(key("z")).await,
+                requiring,
+                waiting.watch(key("z")).await,
+                waiting,
+            ));
         }
         // Shorter outages end nothing, and don't add up.
         for _ in 0..2 {
@@ -224,17 +292,35 @@ async fn watches_that_require_a_leader_end_after_a_minute_without_the_source() {
         let lost_at = Instant::now();
         sleep(FAILOVER_TIME).await;
         for ((_, requiring, ..), level) in streams.iter_mut().zip(&levels) {
-            assert_eq!(requiring.next().await.unwrap_err().message(), EtcdError::NoLeader.text());
-            assert_eq!(open_requiring_a_leader(level).await.err().unwrap().message(), EtcdError::NoLeader.text());
+            assert_eq!(
+                requiring.next().await.unwrap_err().message(),
+                EtcdError::NoLeader.text()
+            );
+            assert_eq!(
+                open_requiring_a_leader(level)
+                    .await
+                    .err()
+                    .unwrap()
+                    .message(),
+                EtcdError::NoLeader.text()
+            );
         }
-        assert!(lost_at.elapsed() < FAILOVER_TIME + Duration::from_secs(5), "{:?}", lost_at.elapsed());
+        assert!(
+            lost_at.elapsed() < FAILOVER_TIME + Duration::from_secs(5),
+            "{:?}",
+            lost_at.elapsed()
+        );
 
         let missed = source.put("z", "long").await;
         levels[0].link.heal();
         for ((.., id, waiting), level) in streams.iter_mut().zip(&levels) {
             waiting.until_revision(*id, missed).await;
             level.until_healthy(true).await;
-            open_requiring_a_leader(level).await.unwrap().watch(key("z")).await;
+            open_requiring_a_leader(level)
+                .await
+                .unwrap()
+                .watch(key("z"))
+                .await;
         }
     }
 }
@@ -251,8 +337,7 @@ async fn a_slow_replay_costs_the_source_one_watch_and_its_size() {
     for level in &levels {
         level.relay.compact(level.relay.revision()).await.unwrap();
     }
-    let streams =
-        r#"grpc_server_started_total{grpc_method="Watch",grpc_service="etcdserverpb.Watch",grpc_type="bidi_stream"}"#;
+    let streams = r#"grpc_server_started_total{grpc_method="Watch",grpc_service="etcdserverpb.Watch",grpc_type="bidi_stream"}"#;
     let cost = async || {
         // Events are counted only for a scrape.
         source.http("/metrics").await;

@@ -5,7 +5,9 @@ use std::time::Duration;
 use tokio::time::sleep;
 
 use super::{CLUSTER, Pair};
-use crate::auth::logins::{AT_ONCE, FAILED, channel_from, guess, old_passwords_delay_nobody, time_to_log_in};
+use crate::auth::logins::{
+    AT_ONCE, FAILED, channel_from, guess, old_passwords_delay_nobody, time_to_log_in,
+};
 use crate::harness::TestMember;
 use crate::harness::auth::set_up;
 use crate::watch::client::metric;
@@ -21,7 +23,10 @@ async fn a_guesser_is_slow_and_delays_no_other_client_of_the_relay() {
     let pair = pair().await;
     let _guessers = guess(&pair.relay, 1);
     sleep(Duration::from_millis(10_500)).await;
-    assert_eq!([&pair.relay, &pair.source].map(|member| metric(member, FAILED)), [5 + 10; 2]);
+    assert_eq!(
+        [&pair.relay, &pair.source].map(|member| metric(member, FAILED)),
+        [5 + 10; 2]
+    );
     for _ in 0..10 {
         assert!(time_to_log_in(channel_from(&pair.relay, 2), "root").await < AT_ONCE);
         sleep(Duration::from_millis(130)).await;
@@ -34,7 +39,9 @@ async fn other_clients_of_a_relay_go_ahead_of_many_guessers() {
     let _guessers: Vec<_> = (1..6).map(|host| guess(&pair.relay, host)).collect();
     sleep(Duration::from_millis(5_100)).await;
     assert_eq!(metric(&pair.source, FAILED), 10 + 10);
-    assert!(time_to_log_in(channel_from(&pair.relay, 9), "root").await < Duration::from_millis(600));
+    assert!(
+        time_to_log_in(channel_from(&pair.relay, 9), "root").await < Duration::from_millis(600)
+    );
 }
 
 #[tokio::test(start_paused = true)]

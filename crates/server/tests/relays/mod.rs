@@ -51,7 +51,10 @@ impl Pair {
     }
 
     /// Starts a relay of `source`, which connects with these credentials.
-    async fn relay(source: TestMember, credentials: impl FnOnce(ClientBuilder) -> ClientBuilder) -> Pair {
+    async fn relay(
+        source: TestMember,
+        credentials: impl FnOnce(ClientBuilder) -> ClientBuilder,
+    ) -> Pair {
         Pair::relay_prefix(source, "", credentials).await
     }
 
@@ -76,13 +79,18 @@ impl Pair {
         let route = link.clone();
         let port = source.port();
         let connect = move |_| std::future::ready(route.connect(|| port.connect()));
-        let client = credentials(Client::builder(["source:1"]).connector(connect)).build().unwrap();
+        let client = credentials(Client::builder(["source:1"]).connector(connect))
+            .build()
+            .unwrap();
         let mut layer = None;
         let setup = Setup::new(&[&[CLUSTER, "--member-id=0xf1"], flags].concat());
         let relay = setup
             .start_with(|member| {
-                let relay =
-                    Relay::new(member.node.clone(), Source::new(client).with_prefix(prefix), RelayMetrics::default());
+                let relay = Relay::new(
+                    member.node.clone(),
+                    Source::new(client).with_prefix(prefix),
+                    RelayMetrics::default(),
+                );
                 member.with_requests(layer.insert(Requests::new(relay)))
             })
             .await;
@@ -90,12 +98,24 @@ impl Pair {
         let copy = layer.relay().clone();
         tokio::spawn(copy_while(is_copying.subscribe(), copy.clone()));
         layer.ready().await;
-        Pair { source, relay, copy, is_copying, link }
+        Pair {
+            source,
+            relay,
+            copy,
+            is_copying,
+            link,
+        }
     }
 
     /// Stops both members.
     async fn stop(self) {
-        let Pair { source, relay, copy, is_copying, .. } = self;
+        let Pair {
+            source,
+            relay,
+            copy,
+            is_copying,
+            ..
+        } = self;
         // Ends the task that copies.
         drop(is_copying);
         drop(copy);
@@ -111,7 +131,10 @@ impl Pair {
     /// Reads a key at the relay. Returns its value, if it exists, and the member that has responded.
     async fn read(&self, request: RangeRequest) -> (Option<String>, u64) {
         let response = self.relay.kv().range(request).await.unwrap().into_inner();
-        let value = response.kvs.first().map(|pair| String::from_utf8(pair.value.to_vec()).unwrap());
+        let value = response
+            .kvs
+            .first()
+            .map(|pair| String::from_utf8(pair.value.to_vec()).unwrap());
         (value, member(response.header))
     }
 
@@ -144,5 +167,8 @@ fn member(header: Option<ResponseHeader>) -> u64 {
 }
 
 fn serializable(key: &str) -> RangeRequest {
-    RangeRequest { serializable: true, ..get(key) }
+    RangeRequest {
+        serializable: true,
+        ..get(key)
+    }
 }

@@ -9,8 +9,8 @@ use stentor_proto::etcdserverpb::auth_client::AuthClient;
 use stentor_proto::etcdserverpb::kv_client::KvClient;
 use stentor_proto::etcdserverpb::maintenance_client::MaintenanceClient;
 use stentor_proto::etcdserverpb::{
-    AuthRoleGrantPermissionRequest, AuthUserChangePasswordRequest, AuthUserDeleteRequest, CompactionRequest, Compare,
-    DefragmentRequest, RangeRequest, TxnRequest,
+    AuthRoleGrantPermissionRequest, AuthUserChangePasswordRequest, AuthUserDeleteRequest,
+    CompactionRequest, Compare, DefragmentRequest, RangeRequest, TxnRequest,
 };
 
 use super::{CLUSTER, Pair, RELAY, member, serializable};
@@ -34,20 +34,33 @@ async fn open_pair() -> Pair {
 
 async fn watch_as_alice(relay: &TestMember) -> Watching {
     let Token(alice) = log_in(relay.channel(), "alice").await;
-    let identify =
-        |request: &mut tonic::Request<_>| drop(request.metadata_mut().insert("token", alice.parse().unwrap()));
-    Watching::open_with(relay.channel(), identify).await.unwrap()
+    let identify = |request: &mut tonic::Request<_>| {
+        drop(
+            request
+                .metadata_mut()
+                .insert("token", alice.parse().unwrap()),
+        )
+    };
+    Watching::open_with(relay.channel(), identify)
+        .await
+        .unwrap()
 }
 
 /// Writes a key at the source.
 async fn put_as(pair: &Pair, token: &Token, key: &str) {
-    KvClient::with_interceptor(pair.source.channel(), token.clone()).put(put(key, "secret")).await.unwrap();
+    KvClient::with_interceptor(pair.source.channel(), token.clone())
+        .put(put(key, "secret"))
+        .await
+        .unwrap();
 }
 
 /// Checks that the next thing on a stream is the refusal of a watcher, or the end.
 async fn is_cut_off(watching: &mut Watching) {
     if let Ok(response) = watching.next().await {
-        assert!(response.canceled && response.events.is_empty(), "{response:?}");
+        assert!(
+            response.canceled && response.events.is_empty(),
+            "{response:?}"
+        );
     }
 }
 
@@ -59,20 +72,39 @@ async fn reads_need_the_permissions_of_the_source() {
     kv.put(put("a", "1")).await.unwrap();
     refused(kv.put(put("x", "1")).await, EtcdError::PermissionDenied);
     for serializable in [false, true] {
-        let range = |key| RangeRequest { serializable, ..get(key) };
+        let range = |key| RangeRequest {
+            serializable,
+            ..get(key)
+        };
         let response = kv.range(range("a")).await.unwrap().into_inner();
         assert_eq!((response.kvs.len(), member(response.header)), (1, RELAY));
         refused(kv.range(range("x")).await, EtcdError::PermissionDenied);
-        let beyond = RangeRequest { range_end: "d".into(), ..range("a") };
+        let beyond = RangeRequest {
+            range_end: "d".into(),
+            ..range("a")
+        };
         refused(kv.range(beyond).await, EtcdError::PermissionDenied);
-        for (token, refusal) in [("", EtcdError::UserEmpty), ("wrong", EtcdError::InvalidAuthToken)] {
+        for (token, refusal) in [
+            ("", EtcdError::UserEmpty),
+            ("wrong", EtcdError::InvalidAuthToken),
+        ] {
             let mut kv = KvClient::with_interceptor(pair.relay.channel(), Token(token.to_owned()));
             refused(kv.range(range("a")).await, refusal);
         }
     }
     // A comparison reveals the value too.
-    let compare = vec![Compare { key: "x".into(), ..Compare::default() }];
-    refused(kv.txn(TxnRequest { compare, ..TxnRequest::default() }).await, EtcdError::PermissionDenied);
+    let compare = vec![Compare {
+        key: "x".into(),
+        ..Compare::default()
+    }];
+    refused(
+        kv.txn(TxnRequest {
+            compare,
+            ..TxnRequest::default()
+        })
+        .await,
+        EtcdError::PermissionDenied,
+    );
 }
 
 #[tokio::test(start_paused = true)]
@@ -82,14 +114,29 @@ async fn watchers_are_refused_one_by_one() {
     for name in ["a", "x", "b"] {
         watching.create(key(name));
     }
-    let responses = [watching.response().await, watching.response().await, watching.response().await];
+    let responses = [
+        watching.response().await,
+        watching.response().await,
+        watching.response().await,
+    ];
     assert_eq!(
-        responses.each_ref().map(|response| (response.watch_id, response.canceled)),
+        responses
+            .each_ref()
+            .map(|response| (response.watch_id, response.canceled)),
         [(0, false), (-1, true), (1, false)]
     );
-    assert!(responses[1].cancel_reason.ends_with(EtcdError::PermissionDenied.text()), "{:?}", responses[1]);
+    assert!(
+        responses[1]
+            .cancel_reason
+            .ends_with(EtcdError::PermissionDenied.text()),
+        "{:?}",
+        responses[1]
+    );
     let root = log_in(pair.source.channel(), "root").await;
-    KvClient::with_interceptor(pair.source.channel(), root).put(put("b", "1")).await.unwrap();
+    KvClient::with_interceptor(pair.source.channel(), root)
+        .put(put("b", "1"))
+        .await
+        .unwrap();
     assert_eq!(watching.events(1).await[0].0, 1);
 }
 
@@ -100,7 +147,11 @@ async fn administrators_of_the_source_administer_the_relay() {
         let token = log_in(pair.relay.channel(), name).await;
         let mut maintenance = MaintenanceClient::with_interceptor(pair.relay.channel(), token);
         let result = maintenance.defragment(DefragmentRequest {}).await;
-        if is_permitted { drop(result.unwrap()) } else { refused(result, EtcdError::PermissionDenied) }
+        if is_permitted {
+            drop(result.unwrap())
+        } else {
+            refused(result, EtcdError::PermissionDenied)
+        }
     }
 }
 
@@ -113,11 +164,22 @@ async fn permissions_are_checked() {
 async fn a_revoked_permission_ends_only_its_watchers() {
     let pair = pair().await;
     let root = log_in(pair.source.channel(), "root").await;
-    let perm = Some(Permission { key: "x".into(), ..Permission::default() });
+    let perm = Some(Permission {
+        key: "x".into(),
+        ..Permission::default()
+    });
     let mut auth = AuthClient::with_interceptor(pair.source.channel(), root.clone());
-    auth.role_grant_permission(AuthRoleGrantPermissionRequest { name: "app".to_owned(), perm }).await.unwrap();
+    auth.role_grant_permission(AuthRoleGrantPermissionRequest {
+        name: "app".to_owned(),
+        perm,
+    })
+    .await
+    .unwrap();
     let mut watching = watch_as_alice(&pair.relay).await;
-    let (revoked, kept) = (watching.watch(key("a")).await, watching.watch(key("x")).await);
+    let (revoked, kept) = (
+        watching.watch(key("a")).await,
+        watching.watch(key("x")).await,
+    );
     permissions_are_checked().await;
     watching.settle().await;
     revoke(&pair.source, &root).await;
@@ -127,7 +189,12 @@ async fn a_revoked_permission_ends_only_its_watchers() {
     kv.put(put("x", "1")).await.unwrap();
     assert_eq!(watching.events(1).await, [(kept, 3)]);
     let cancel = watching.seen(revoked).cancel.as_ref().unwrap();
-    assert!(cancel.cancel_reason.ends_with(EtcdError::PermissionDenied.text()), "{cancel:?}");
+    assert!(
+        cancel
+            .cancel_reason
+            .ends_with(EtcdError::PermissionDenied.text()),
+        "{cancel:?}"
+    );
 }
 
 #[tokio::test(start_paused = true)]
@@ -138,12 +205,31 @@ async fn enabling_authentication_ends_anonymous_watchers() {
     set_up(pair.source.channel()).await;
     permissions_are_checked().await;
     let root = log_in(pair.source.channel(), "root").await;
-    KvClient::with_interceptor(pair.source.channel(), root).put(put("a", "secret")).await.unwrap();
-    assert!(watching.next().await.unwrap_err().message().contains("log in again"));
+    KvClient::with_interceptor(pair.source.channel(), root)
+        .put(put("a", "secret"))
+        .await
+        .unwrap();
+    assert!(
+        watching
+            .next()
+            .await
+            .unwrap_err()
+            .message()
+            .contains("log in again")
+    );
     let mut watching = Watching::open(pair.relay.channel()).await;
     watching.create(key("a"));
-    assert!(watching.response().await.cancel_reason.ends_with(EtcdError::UserEmpty.text()));
-    refused(pair.relay.kv().range(serializable("a")).await, EtcdError::UserEmpty);
+    assert!(
+        watching
+            .response()
+            .await
+            .cancel_reason
+            .ends_with(EtcdError::UserEmpty.text())
+    );
+    refused(
+        pair.relay.kv().range(serializable("a")).await,
+        EtcdError::UserEmpty,
+    );
 }
 
 #[tokio::test(start_paused = true)]
@@ -155,13 +241,25 @@ async fn enabling_authentication_at_the_source_applies_to_the_next_call() {
         pair.caught_up().await;
         set_up(pair.source.channel()).await;
         match call {
-            0 => refused(pair.relay.kv().range(serializable("x")).await, EtcdError::UserEmpty),
+            0 => refused(
+                pair.relay.kv().range(serializable("x")).await,
+                EtcdError::UserEmpty,
+            ),
             1 => {
                 let alice = log_in(pair.source.channel(), "alice").await;
                 let mut kv = KvClient::with_interceptor(pair.relay.channel(), alice);
-                refused(kv.range(serializable("x")).await, EtcdError::PermissionDenied);
+                refused(
+                    kv.range(serializable("x")).await,
+                    EtcdError::PermissionDenied,
+                );
             }
-            2 => refused(pair.relay.maintenance().defragment(DefragmentRequest {}).await, EtcdError::UserEmpty),
+            2 => refused(
+                pair.relay
+                    .maintenance()
+                    .defragment(DefragmentRequest {})
+                    .await,
+                EtcdError::UserEmpty,
+            ),
             _ => {
                 let mut watching = match call {
                     3 => Watching::open(pair.relay.channel()).await,
@@ -179,12 +277,18 @@ async fn the_second_level_checks_permissions_at_once_too() {
     let first = open_pair().await;
     let second = Pair::relay(first.relay, |client| client.credentials("root", "root's")).await;
     set_up(first.source.channel()).await;
-    refused(second.relay.kv().range(serializable("x")).await, EtcdError::UserEmpty);
+    refused(
+        second.relay.kv().range(serializable("x")).await,
+        EtcdError::UserEmpty,
+    );
     let mut watching = watch_as_alice(&second.relay).await;
     watching.watch(key("a")).await;
     let root = log_in(first.source.channel(), "root").await;
     revoke(&second.relay, &root).await;
-    KvClient::with_interceptor(first.source.channel(), root).put(put("a", "secret")).await.unwrap();
+    KvClient::with_interceptor(first.source.channel(), root)
+        .put(put("a", "secret"))
+        .await
+        .unwrap();
     is_cut_off(&mut watching).await;
 }
 
@@ -206,9 +310,17 @@ async fn a_change_through_the_relay_applies_to_running_watches_before_it_returns
         let name = "alice".to_owned();
         match change {
             0 => revoke(&pair.relay, &root).await,
-            1 => drop(auth.user_delete(AuthUserDeleteRequest { name }).await.unwrap()),
+            1 => drop(
+                auth.user_delete(AuthUserDeleteRequest { name })
+                    .await
+                    .unwrap(),
+            ),
             _ => {
-                let change = AuthUserChangePasswordRequest { name, password: "new".to_owned(), ..Default::default() };
+                let change = AuthUserChangePasswordRequest {
+                    name,
+                    password: "new".to_owned(),
+                    ..Default::default()
+                };
                 auth.user_change_password(change).await.unwrap();
             }
         }
@@ -245,8 +357,14 @@ async fn new_watchers_share_a_question_but_not_its_refusal() {
     for _ in 0..200 {
         assert!(!watching.response().await.canceled);
     }
-    assert!(begun.elapsed() < Duration::from_secs(1), "{:?}", begun.elapsed());
-    ["a", "x", "b"].into_iter().for_each(|name| watching.create(key(name)));
+    assert!(
+        begun.elapsed() < Duration::from_secs(1),
+        "{:?}",
+        begun.elapsed()
+    );
+    ["a", "x", "b"]
+        .into_iter()
+        .for_each(|name| watching.create(key(name)));
     for is_refused in [false, true, false] {
         assert_eq!(watching.response().await.canceled, is_refused);
     }
@@ -277,7 +395,10 @@ async fn watch_with_expired_token() -> (Pair, Watching, i64) {
 async fn an_expired_token_does_not_end_a_watch_while_permissions_are_unchanged() {
     let (pair, mut watching, id) = watch_with_expired_token().await;
     let root = log_in(pair.source.channel(), "root").await;
-    KvClient::with_interceptor(pair.source.channel(), root).put(put("a", "1")).await.unwrap();
+    KvClient::with_interceptor(pair.source.channel(), root)
+        .put(put("a", "1"))
+        .await
+        .unwrap();
     assert_eq!(watching.events(1).await, [(id, 2)]);
 }
 
@@ -292,16 +413,30 @@ async fn a_stream_that_needs_a_new_token_reports_the_position_of_a_watcher_behin
             kv.put(put("other", "")).await.unwrap();
         }
         if is_compacted {
-            kv.compact(CompactionRequest { revision: 4, physical: false }).await.unwrap();
+            kv.compact(CompactionRequest {
+                revision: 4,
+                physical: false,
+            })
+            .await
+            .unwrap();
         }
         revoke(&pair.source, &root).await;
         permissions_are_checked().await;
         kv.put(put("a", "secret")).await.unwrap();
         if is_compacted {
             let notification = watching.unchecked_response().await;
-            assert_eq!((notification.watch_id, revision(notification.header)), (id, 4));
-            assert!(notification.events.is_empty() && !notification.canceled, "{notification:?}");
+            assert_eq!(
+                (notification.watch_id, revision(notification.header)),
+                (id, 4)
+            );
+            assert!(
+                notification.events.is_empty() && !notification.canceled,
+                "{notification:?}"
+            );
         }
-        assert_eq!(watching.next().await.unwrap_err().code(), tonic::Code::Unavailable);
+        assert_eq!(
+            watching.next().await.unwrap_err().code(),
+            tonic::Code::Unavailable
+        );
     }
 }

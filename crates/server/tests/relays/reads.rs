@@ -56,13 +56,31 @@ async fn reads_that_wait_share_one_question() {
 async fn a_transaction_that_only_reads_is_served_by_the_relay() {
     let pair = Pair::start().await;
     pair.source.put("a", "1").await;
-    let operation = |request| TxnRequest { success: vec![RequestOp { request: Some(request) }], ..Default::default() };
+    let operation = |request| TxnRequest {
+        success: vec![RequestOp {
+            request: Some(request),
+        }],
+        ..Default::default()
+    };
     let mut kv = pair.relay.kv();
-    let read = kv.txn(operation(Request::RequestRange(get("a")))).await.unwrap().into_inner();
+    let read = kv
+        .txn(operation(Request::RequestRange(get("a"))))
+        .await
+        .unwrap()
+        .into_inner();
     assert_eq!((read.responses.len(), member(read.header)), (1, RELAY));
-    let written = kv.txn(operation(Request::RequestPut(crate::harness::put("a", "2")))).await.unwrap().into_inner();
+    let written = kv
+        .txn(operation(Request::RequestPut(crate::harness::put(
+            "a", "2",
+        ))))
+        .await
+        .unwrap()
+        .into_inner();
     assert_eq!(member(written.header), SOURCE);
-    assert_eq!(pair.read(serializable("a")).await, (Some("2".to_owned()), RELAY));
+    assert_eq!(
+        pair.read(serializable("a")).await,
+        (Some("2".to_owned()), RELAY)
+    );
 }
 
 #[tokio::test(start_paused = true)]
@@ -71,12 +89,20 @@ async fn history_that_was_compacted_in_the_copy_is_read_at_the_source() {
     let first = pair.source.put("a", "1").await;
     let last = pair.source.put("a", "2").await;
     pair.caught_up().await;
-    let old = || RangeRequest { revision: first, ..get("a") };
+    let old = || RangeRequest {
+        revision: first,
+        ..get("a")
+    };
     assert_eq!(pair.read(old()).await, (Some("1".to_owned()), RELAY));
     pair.copy.compact(pair.copy.revision()).await.unwrap();
     assert_eq!(pair.read(old()).await, (Some("1".to_owned()), SOURCE));
     let mut kv = pair.relay.kv();
-    kv.compact(CompactionRequest { revision: last, physical: true }).await.unwrap();
+    kv.compact(CompactionRequest {
+        revision: last,
+        physical: true,
+    })
+    .await
+    .unwrap();
     refused(kv.range(old()).await, EtcdError::Compacted);
 }
 
@@ -87,11 +113,43 @@ async fn a_compaction_at_the_source_applies_to_the_copy() {
         pair.source.put("a", n.to_string()).await;
     }
     pair.caught_up().await;
-    pair.source.kv().compact(CompactionRequest { revision: 13, physical: false }).await.unwrap();
+    pair.source
+        .kv()
+        .compact(CompactionRequest {
+            revision: 13,
+            physical: false,
+        })
+        .await
+        .unwrap();
     let mut kv = pair.relay.kv();
-    refused(kv.range(RangeRequest { revision: 12, ..get("a") }).await, EtcdError::Compacted);
-    assert_eq!(pair.copy.floor().get(), 1, "a linearizable read doesn't depend on the periodic check");
+    refused(
+        kv.range(RangeRequest {
+            revision: 12,
+            ..get("a")
+        })
+        .await,
+        EtcdError::Compacted,
+    );
+    assert_eq!(
+        pair.copy.floor().get(),
+        1,
+        "a linearizable read doesn't depend on the periodic check"
+    );
     until(|| pair.copy.floor().get() > 1).await;
-    refused(kv.range(RangeRequest { revision: 12, ..serializable("a") }).await, EtcdError::Compacted);
-    assert_eq!(pair.read(RangeRequest { revision: 13, ..get("a") }).await, (Some("11".to_owned()), RELAY));
+    refused(
+        kv.range(RangeRequest {
+            revision: 12,
+            ..serializable("a")
+        })
+        .await,
+        EtcdError::Compacted,
+    );
+    assert_eq!(
+        pair.read(RangeRequest {
+            revision: 13,
+            ..get("a")
+        })
+        .await,
+        (Some("11".to_owned()), RELAY)
+    );
 }

@@ -36,9 +36,17 @@ const SNAPSHOT: &str = "/etcdserverpb.Maintenance/Snapshot";
 
 /// Starts a call with these bytes as its requests. Returns the body of the response unread.
 async fn call(channel: &Channel, path: &str, requests: Vec<u8>) -> Body {
-    let request = http::Request::post(path).header("content-type", "application/grpc").header("te", "trailers");
-    let request = request.body(Body::new(axum::body::Body::from(requests))).unwrap();
-    timeout(TIMEOUT, channel.clone().oneshot(request)).await.expect("the relay has stalled").unwrap().into_body()
+    let request = http::Request::post(path)
+        .header("content-type", "application/grpc")
+        .header("te", "trailers");
+    let request = request
+        .body(Body::new(axum::body::Body::from(requests)))
+        .unwrap();
+    timeout(TIMEOUT, channel.clone().oneshot(request))
+        .await
+        .expect("the relay has stalled")
+        .unwrap()
+        .into_body()
 }
 
 fn framed(message: &impl Message) -> Vec<u8> {
@@ -52,11 +60,21 @@ async fn others_are_served(pair: &Pair) {
     let working = async {
         pair.relay.kv().put(put("other", "1")).await.unwrap();
         assert_eq!(pair.read(get("other")).await.0.unwrap(), "1");
-        let renewals = tokio_stream::iter([LeaseKeepAliveRequest { id: pair.relay.grant(0, 60).await }]);
-        let mut renewed = pair.relay.lease().lease_keep_alive(renewals).await.unwrap().into_inner();
+        let renewals = tokio_stream::iter([LeaseKeepAliveRequest {
+            id: pair.relay.grant(0, 60).await,
+        }]);
+        let mut renewed = pair
+            .relay
+            .lease()
+            .lease_keep_alive(renewals)
+            .await
+            .unwrap()
+            .into_inner();
         assert_eq!(renewed.message().await.unwrap().unwrap().ttl, 60);
     };
-    timeout(TIMEOUT, working).await.expect("the relay has stalled");
+    timeout(TIMEOUT, working)
+        .await
+        .expect("the relay has stalled");
 }
 
 #[tokio::test(start_paused = true)]
@@ -67,11 +85,29 @@ async fn unread_responses_stop_only_their_client() {
     for key in ["big/1", "big/2", "big/3", "big/4", "big/5"] {
         pair.source.put(key, vec![0; 800_000]).await;
     }
-    let delete = Request::RequestDeleteRange(DeleteRangeRequest { key: "none".into(), ..Default::default() });
-    let range = Request::RequestRange(RangeRequest { range_end: "big0".into(), ..get("big/") });
-    let success = [delete, range].map(|request| RequestOp { request: Some(request) }).into();
-    let transaction = TxnRequest { success, ..TxnRequest::default() };
-    let slow = call(&pair.relay.channel(), "/etcdserverpb.KV/Txn", framed(&transaction)).await;
+    let delete = Request::RequestDeleteRange(DeleteRangeRequest {
+        key: "none".into(),
+        ..Default::default()
+    });
+    let range = Request::RequestRange(RangeRequest {
+        range_end: "big0".into(),
+        ..get("big/")
+    });
+    let success = [delete, range]
+        .map(|request| RequestOp {
+            request: Some(request),
+        })
+        .into();
+    let transaction = TxnRequest {
+        success,
+        ..TxnRequest::default()
+    };
+    let slow = call(
+        &pair.relay.channel(),
+        "/etcdserverpb.KV/Txn",
+        framed(&transaction),
+    )
+    .await;
     // Each of them takes 2 MiB of a window of 256 MiB.
     let attacker = pair.relay.channel();
     let mut unread = Vec::new();
@@ -79,9 +115,24 @@ async fn unread_responses_stop_only_their_client() {
         unread.push(call(&attacker, "/etcdserverpb.KV/Txn", framed(&transaction)).await);
     }
     others_are_served(&pair).await;
-    assert_eq!(pair.relay.kv().txn(transaction).await.unwrap().into_inner().responses.len(), 2);
+    assert_eq!(
+        pair.relay
+            .kv()
+            .txn(transaction)
+            .await
+            .unwrap()
+            .into_inner()
+            .responses
+            .len(),
+        2
+    );
     let response = slow.collect().await.unwrap();
-    assert_eq!(Status::from_header_map(response.trailers().unwrap()).unwrap().code(), Code::Ok);
+    assert_eq!(
+        Status::from_header_map(response.trailers().unwrap())
+            .unwrap()
+            .code(),
+        Code::Ok
+    );
     assert!(response.to_bytes().len() > 4_000_000);
 }
 
@@ -110,10 +161,17 @@ async fn unread_snapshots_do_not_delay_the_large_reads_of_others() {
     // The clock is paused, so this ends when all snapshots have got as far as they can.
     sleep(Duration::from_millis(100)).await;
     let other = pair.relay.channel();
-    let versions = framed(&VersionsRequest { key: "big/0".into(), ..VersionsRequest::default() });
-    for (path, request) in [("/stentor.history.v1.History/Versions", versions), (SNAPSHOT, framed(&SnapshotRequest {}))]
-    {
-        let status = timeout(Duration::from_secs(1), async { status_of(call(&other, path, request).await).await });
+    let versions = framed(&VersionsRequest {
+        key: "big/0".into(),
+        ..VersionsRequest::default()
+    });
+    for (path, request) in [
+        ("/stentor.history.v1.History/Versions", versions),
+        (SNAPSHOT, framed(&SnapshotRequest {})),
+    ] {
+        let status = timeout(Duration::from_secs(1), async {
+            status_of(call(&other, path, request).await).await
+        });
         assert_eq!(status.await.expect(path).code(), Code::Ok);
     }
 }
@@ -123,13 +181,33 @@ async fn a_caller_without_permission_displaces_no_snapshot() {
     let pair = with_large_source().await;
     set_up(pair.source.channel()).await;
     let root = log_in(pair.relay.channel(), "root").await;
-    let (mut maintenance, mut snapshots) =
-        (MaintenanceClient::with_interceptor(pair.relay.channel(), root), Vec::new());
+    let (mut maintenance, mut snapshots) = (
+        MaintenanceClient::with_interceptor(pair.relay.channel(), root),
+        Vec::new(),
+    );
     for _ in 0..4 {
-        snapshots.push(maintenance.snapshot(SnapshotRequest {}).await.unwrap().into_inner());
+        snapshots.push(
+            maintenance
+                .snapshot(SnapshotRequest {})
+                .await
+                .unwrap()
+                .into_inner(),
+        );
     }
-    refused(MaintenanceClient::new(pair.relay.channel()).snapshot(SnapshotRequest {}).await, EtcdError::UserEmpty);
-    for snapshot in try_join_all(snapshots.into_iter().map(TryStreamExt::try_collect::<Vec<_>>)).await.unwrap() {
+    refused(
+        MaintenanceClient::new(pair.relay.channel())
+            .snapshot(SnapshotRequest {})
+            .await,
+        EtcdError::UserEmpty,
+    );
+    for snapshot in try_join_all(
+        snapshots
+            .into_iter()
+            .map(TryStreamExt::try_collect::<Vec<_>>),
+    )
+    .await
+    .unwrap()
+    {
         assert_eq!(snapshot.last().unwrap().remaining_bytes, 0);
     }
 }
@@ -145,26 +223,43 @@ async fn a_response_is_dropped_if_its_client_reads_nothing_for_30_seconds() {
     sleep(Duration::from_secs(2)).await;
     assert_eq!(metric(&pair.source, UNSENT_BYTES), 0);
     let status = status_of(stalled).await;
-    assert!(status.code() == Code::Unavailable && status.message().contains("from the source"), "{status}");
+    assert!(
+        status.code() == Code::Unavailable && status.message().contains("from the source"),
+        "{status}"
+    );
 }
 
 #[tokio::test(start_paused = true)]
 async fn open_calls_leave_streams_for_others() {
     const STREAMS: i64 = 8;
-    let source = TestMember::start(&[CLUSTER, &format!("--max-concurrent-streams={STREAMS}")]).await;
+    let source =
+        TestMember::start(&[CLUSTER, &format!("--max-concurrent-streams={STREAMS}")]).await;
     let pair = Pair::relay(source, |client| client).await;
-    let lock = |name: &'static str, lease| LockRequest { name: name.into(), lease };
+    let lock = |name: &'static str, lease| LockRequest {
+        name: name.into(),
+        lease,
+    };
     for lease in 1..=STREAMS + 1 {
         pair.source.grant(lease, 600).await;
     }
-    LockClient::new(pair.source.channel()).lock(lock("held", STREAMS + 1)).await.unwrap();
+    LockClient::new(pair.source.channel())
+        .lock(lock("held", STREAMS + 1))
+        .await
+        .unwrap();
     let attacker = pair.relay.channel();
     let mut calls = tokio::task::JoinSet::new();
     let mut open = Vec::new();
     for lease in 1..=STREAMS {
         let mut locks = LockClient::new(attacker.clone());
         calls.spawn(async move { locks.lock(lock("held", lease)).await.map(drop) });
-        open.push(call(&attacker, "/v3electionpb.Election/Observe", framed(&LeaderRequest { name: "e".into() })).await);
+        open.push(
+            call(
+                &attacker,
+                "/v3electionpb.Election/Observe",
+                framed(&LeaderRequest { name: "e".into() }),
+            )
+            .await,
+        );
         let mut leases = LeaseClient::new(attacker.clone());
         calls.spawn(async move {
             leases
@@ -179,9 +274,28 @@ async fn open_calls_leave_streams_for_others() {
     // The clock is paused, so this ends when all calls have got as far as they can.
     sleep(Duration::from_millis(100)).await;
     others_are_served(&pair).await;
-    let campaign = CampaignRequest { name: "other".into(), lease: 1, value: "v".into() };
-    timeout(TIMEOUT, ElectionClient::new(pair.relay.channel()).campaign(campaign)).await.unwrap().unwrap();
-    assert_eq!(calls.join_next().await.unwrap().unwrap().unwrap_err().code(), Code::Unavailable);
+    let campaign = CampaignRequest {
+        name: "other".into(),
+        lease: 1,
+        value: "v".into(),
+    };
+    timeout(
+        TIMEOUT,
+        ElectionClient::new(pair.relay.channel()).campaign(campaign),
+    )
+    .await
+    .unwrap()
+    .unwrap();
+    assert_eq!(
+        calls
+            .join_next()
+            .await
+            .unwrap()
+            .unwrap()
+            .unwrap_err()
+            .code(),
+        Code::Unavailable
+    );
 }
 
 #[tokio::test(start_paused = true)]
@@ -200,15 +314,34 @@ async fn a_faulty_call_leaves_the_connections_to_the_source_alone() {
     let accepted = pair.link.accepted();
     let renewal = framed(&LeaseKeepAliveRequest { id: 7 });
     // A message that is too large, one that is cut off, and one that is invalid.
-    for faulty in [&[0, 0x7f, 0, 0, 0][..], &[0, 0, 0, 0, 9, 8], &[0, 0, 0, 0, 1, 0xff]] {
-        let response = call(&attacker, "/etcdserverpb.Lease/LeaseKeepAlive", [&renewal, faulty].concat()).await;
+    for faulty in [
+        &[0, 0x7f, 0, 0, 0][..],
+        &[0, 0, 0, 0, 9, 8],
+        &[0, 0, 0, 0, 1, 0xff],
+    ] {
+        let response = call(
+            &attacker,
+            "/etcdserverpb.Lease/LeaseKeepAlive",
+            [&renewal, faulty].concat(),
+        )
+        .await;
         let response = response.collect().await.unwrap();
-        assert!(response.trailers().and_then(Status::from_header_map).is_none_or(|status| status.code() != Code::Ok));
+        assert!(
+            response
+                .trailers()
+                .and_then(Status::from_header_map)
+                .is_none_or(|status| status.code() != Code::Ok)
+        );
         others_are_served(&pair).await;
     }
     let mut request = tonic::Request::new(put("k", "v"));
-    request.metadata_mut().insert("token", "x".repeat(60_000).parse().unwrap());
-    assert_eq!(pair.relay.kv().put(request).await.unwrap_err().code(), Code::InvalidArgument);
+    request
+        .metadata_mut()
+        .insert("token", "x".repeat(60_000).parse().unwrap());
+    assert_eq!(
+        pair.relay.kv().put(request).await.unwrap_err().code(),
+        Code::InvalidArgument
+    );
     assert_eq!(pair.link.accepted(), accepted);
 }
 

@@ -24,7 +24,9 @@ async fn write(writer: &mut Writer, random: &mut SmallRng) -> i64 {
         6..8 => writer.delete(some_key(random), "").await.0,
         _ => {
             let put = Request::RequestPut(put_of("c", value));
-            writer.txn([put, Request::RequestDeleteRange(delete_of("d", "f"))]).await
+            writer
+                .txn([put, Request::RequestDeleteRange(delete_of("d", "f"))])
+                .await
         }
     }
 }
@@ -35,8 +37,17 @@ fn some_watcher(random: &mut SmallRng, newest: i64) -> WatchCreateRequest {
         1 => key(some_key(random)),
         _ => range("b", "e"),
     };
-    let filters = if random.random_bool(0.2) { vec![random.random_range(0..2)] } else { Vec::new() };
-    let options = WatchCreateRequest { prev_kv: random.random(), fragment: random.random(), filters, ..request };
+    let filters = if random.random_bool(0.2) {
+        vec![random.random_range(0..2)]
+    } else {
+        Vec::new()
+    };
+    let options = WatchCreateRequest {
+        prev_kv: random.random(),
+        fragment: random.random(),
+        filters,
+        ..request
+    };
     from(random.random_range(1..newest + 3), options)
 }
 
@@ -62,10 +73,17 @@ async fn watchers_from_any_revision_receive_the_events_of_the_source() {
                     }
                 }
                 8 if random.random_bool(0.3) => {
-                    let id = watching.ledger.watchers.iter().find(|(_, seen)| seen.cancel.is_none()).map(|(id, _)| *id);
+                    let id = watching
+                        .ledger
+                        .watchers
+                        .iter()
+                        .find(|(_, seen)| seen.cancel.is_none())
+                        .map(|(id, _)| *id);
                     if let Some(id) = id {
                         watching.cancel(id);
-                        watching.until(|ledger| ledger.watchers[&id].cancel.is_some()).await;
+                        watching
+                            .until(|ledger| ledger.watchers[&id].cancel.is_some())
+                            .await;
                         canceled += 1;
                     }
                 }
@@ -75,14 +93,18 @@ async fn watchers_from_any_revision_receive_the_events_of_the_source() {
                     *(if is_replay { &mut replayed } else { &mut local }) += 1;
                     watching.create(request);
                     let before = watching.ledger.watchers.len();
-                    watching.until(|ledger| ledger.watchers.len() > before).await;
+                    watching
+                        .until(|ledger| ledger.watchers.len() > before)
+                        .await;
                 }
             }
         }
         // Without a watcher, a progress request has no response.
         let before = watching.ledger.watchers.len();
         watching.create(from(1, everything()));
-        watching.until(|ledger| ledger.watchers.len() > before).await;
+        watching
+            .until(|ledger| ledger.watchers.len() > before)
+            .await;
         // Reaches the start of every watcher.
         for _ in 0..5 {
             newest = writer.put("a", "end").await;
@@ -90,13 +112,25 @@ async fn watchers_from_any_revision_receive_the_events_of_the_source() {
         pair.caught_up().await;
         assert!(watching.settle().await >= newest, "seed {seed}");
         let all = history(&pair.source, 1).await;
-        for (id, seen) in watching.ledger.watchers.iter().filter(|(_, seen)| seen.cancel.is_none()) {
-            assert!(seen.events == seen.owed(&all), "seed {seed}: watcher {id} with {:?}", seen.request);
+        for (id, seen) in watching
+            .ledger
+            .watchers
+            .iter()
+            .filter(|(_, seen)| seen.cancel.is_none())
+        {
+            assert!(
+                seen.events == seen.owed(&all),
+                "seed {seed}: watcher {id} with {:?}",
+                seen.request
+            );
         }
         drop(watching);
         pair.stop().await;
     }
-    assert!(replayed > 100 && local > 100 && canceled > 20, "{replayed} {local} {canceled}");
+    assert!(
+        replayed > 100 && local > 100 && canceled > 20,
+        "{replayed} {local} {canceled}"
+    );
 }
 
 #[tokio::test(start_paused = true)]
@@ -127,13 +161,24 @@ async fn a_large_revision_is_replayed_in_fragments() {
     pair.caught_up().await;
     pair.copy.compact(pair.copy.revision()).await.unwrap();
     let mut watching = Watching::open(pair.relay.channel()).await;
-    let id = watching.watch(WatchCreateRequest { fragment: true, prev_kv: true, ..from(written, everything()) }).await;
-    watching.until(|ledger| ledger.watchers[&id].events.len() == KEYS.len()).await;
+    let id = watching
+        .watch(WatchCreateRequest {
+            fragment: true,
+            prev_kv: true,
+            ..from(written, everything())
+        })
+        .await;
+    watching
+        .until(|ledger| ledger.watchers[&id].events.len() == KEYS.len())
+        .await;
     assert!(watching.ledger.fragments > 0);
     // The local service continues with the same watcher.
     let next = writer.put("a", "next").await;
     watching.until_revision(id, next).await;
-    assert_eq!(watching.revisions(id), [&[written; 6][..], &[next]].concat());
+    assert_eq!(
+        watching.revisions(id),
+        [&[written; 6][..], &[next]].concat()
+    );
 }
 
 #[tokio::test(start_paused = true)]
@@ -144,13 +189,31 @@ async fn watchers_with_events_from_the_source_have_ordinary_ids() {
     pair.copy.compact(pair.copy.revision()).await.unwrap();
     pair.link.set(Mode::Down);
     let mut watching = Watching::open(pair.relay.channel()).await;
-    let chosen = WatchCreateRequest { watch_id: 7, ..from(1, key("a")) };
-    assert_eq!((watching.watch(from(1, key("a"))).await, watching.watch(chosen.clone()).await), (0, 7));
+    let chosen = WatchCreateRequest {
+        watch_id: 7,
+        ..from(1, key("a"))
+    };
+    assert_eq!(
+        (
+            watching.watch(from(1, key("a"))).await,
+            watching.watch(chosen.clone()).await
+        ),
+        (0, 7)
+    );
     watching.create(chosen);
-    assert!(watching.response().await.cancel_reason.contains("duplicate watch ID"));
+    assert!(
+        watching
+            .response()
+            .await
+            .cancel_reason
+            .contains("duplicate watch ID")
+    );
     pair.link.heal();
     watching.settle().await;
-    assert_eq!((watching.revisions(0), watching.revisions(7)), (vec![written], vec![written]));
+    assert_eq!(
+        (watching.revisions(0), watching.revisions(7)),
+        (vec![written], vec![written])
+    );
 }
 
 #[tokio::test(start_paused = true)]
@@ -161,7 +224,9 @@ async fn a_slow_watcher_gets_events_from_the_source_after_the_copy_was_compacted
     let mut writer = Writer::new(&pair.source);
     // More than the connection and the recent commits in memory hold.
     let mut written = Vec::new();
-    while written.len() * 20_000 < stentor_watch::engine::HubOptions::default().recent_bytes + (8 << 20) {
+    while written.len() * 20_000
+        < stentor_watch::engine::HubOptions::default().recent_bytes + (8 << 20)
+    {
         written.push(writer.put("a", vec![b'v'; 20_000]).await);
     }
     pair.caught_up().await;

@@ -17,7 +17,8 @@ use stentor_proto::EtcdError;
 use stentor_proto::etcdserverpb::alarm_request::AlarmAction;
 use stentor_proto::etcdserverpb::request_op::Request;
 use stentor_proto::etcdserverpb::{
-    AlarmRequest, AlarmType, CompactionRequest, DeleteRangeRequest, PutRequest, RequestOp, TxnRequest,
+    AlarmRequest, AlarmType, CompactionRequest, DeleteRangeRequest, PutRequest, RequestOp,
+    TxnRequest,
 };
 use stentor_proto::log_entry::LogEntryError;
 use stentor_proto::storagepb::log_entry::Op;
@@ -30,7 +31,11 @@ use tokio::time::Instant;
 use crate::harness::{Setup, TestMember, put, refused, until};
 
 fn start(storage: Storage) -> Result<Member, StartError> {
-    Member::new(storage, &Config::from_flags(&[]).unwrap(), Setup::new(&[]).environment())
+    Member::new(
+        storage,
+        &Config::from_flags(&[]).unwrap(),
+        Setup::new(&[]).environment(),
+    )
 }
 
 /// Returns the error of a member that doesn't start on these disks.
@@ -52,28 +57,60 @@ async fn a_lost_store_is_rebuilt_from_the_log() {
     for n in 0..50 {
         server.put(&format!("k{n:02}"), format!("{n}")).await;
     }
-    let range = DeleteRangeRequest { key: "k10".into(), range_end: "k20".into(), prev_kv: false };
+    let range = DeleteRangeRequest {
+        key: "k10".into(),
+        range_end: "k20".into(),
+        prev_kv: false,
+    };
     server.kv().delete_range(range).await.unwrap();
     server.grant(7, 100).await;
-    server.kv().put(PutRequest { lease: 7, ..put("leased", "v") }).await.unwrap();
+    server
+        .kv()
+        .put(PutRequest {
+            lease: 7,
+            ..put("leased", "v")
+        })
+        .await
+        .unwrap();
     let action = AlarmAction::Activate.into();
     let alarm = AlarmType::Corrupt.into();
-    server.maintenance().alarm(AlarmRequest { action, member_id: 3, alarm }).await.unwrap();
+    server
+        .maintenance()
+        .alarm(AlarmRequest {
+            action,
+            member_id: 3,
+            alarm,
+        })
+        .await
+        .unwrap();
     let before = server.node.view();
     let hash = hash_of(&server);
     let applied = before.applied();
     let persisted = server.node.store().persisted_position().unwrap();
-    assert_eq!(persisted, LogPosition { term: 1, index: 1 }, "nothing of it is on disk yet");
+    assert_eq!(
+        persisted,
+        LogPosition { term: 1, index: 1 },
+        "nothing of it is on disk yet"
+    );
     let term = server.node.leadership.term();
 
     let server = server.crash().await;
     let after = server.node.view();
-    assert_eq!((after.revision(), after.keys()), (before.revision(), before.keys()));
+    assert_eq!(
+        (after.revision(), after.keys()),
+        (before.revision(), before.keys())
+    );
     assert_eq!(hash_of(&server), hash);
     assert_eq!(after.leases().iter().count(), 1);
     assert_eq!(after.all_alarms().count(), 1);
     // The election has added one entry.
-    assert_eq!(after.applied(), LogPosition { term: term + 1, index: applied.index + 1 });
+    assert_eq!(
+        after.applied(),
+        LogPosition {
+            term: term + 1,
+            index: applied.index + 1
+        }
+    );
     assert_eq!(server.node.leadership.term(), term + 1);
 }
 
@@ -91,7 +128,11 @@ async fn the_log_is_replayed_from_the_stores_position() {
         let revision = server.revision();
         let hash = hash_of(&server);
         server = server.crash().await;
-        assert_eq!((server.revision(), hash_of(&server)), (revision, hash), "round {round}");
+        assert_eq!(
+            (server.revision(), hash_of(&server)),
+            (revision, hash),
+            "round {round}"
+        );
     }
 }
 
@@ -104,7 +145,10 @@ async fn a_store_whose_log_is_missing_is_not_served() {
     disks.engine().write_back();
     let without = Disks::of(disks.engine(), Default::default());
     let error = refusal(&without);
-    assert!(matches!(error, StartError::Damaged(Damage::LogMissing)), "{error}");
+    assert!(
+        matches!(error, StartError::Damaged(Damage::LogMissing)),
+        "{error}"
+    );
 }
 
 /// The log is older than the store, so it lacks acknowledged entries and must not be continued.
@@ -119,7 +163,10 @@ async fn a_log_that_ends_before_the_store_is_refused() {
     server.stop().await;
     disks.engine().write_back();
     let error = refusal(&Disks::of(disks.engine(), old));
-    assert!(matches!(&error, StartError::Damaged(Damage::StoreOutsideLog { .. })), "{error}");
+    assert!(
+        matches!(&error, StartError::Damaged(Damage::StoreOutsideLog { .. })),
+        "{error}"
+    );
 }
 
 /// The first attempt must not leave a store behind that makes the second one look like a first start.
@@ -130,7 +177,10 @@ async fn a_log_whose_store_is_missing_is_refused() {
     server.stop().await;
     for _ in 0..2 {
         let error = refusal(&without);
-        assert!(matches!(error, StartError::Damaged(Damage::StoreMissing)), "{error}");
+        assert!(
+            matches!(error, StartError::Damaged(Damage::StoreMissing)),
+            "{error}"
+        );
     }
 }
 
@@ -142,7 +192,11 @@ async fn a_log_that_does_not_belong_to_the_store_is_refused() {
     server.put("k", "1").await;
     let log = server.disks().log.clone();
     let restored = Disks::new();
-    let store = Store::open(MemoryEngine::open(&restored.engine()).unwrap(), Options::default()).unwrap();
+    let store = Store::open(
+        MemoryEngine::open(&restored.engine()).unwrap(),
+        Options::default(),
+    )
+    .unwrap();
     let applied = server.node.view().applied();
     store.apply(&[], applied).unwrap();
     drop(store);
@@ -150,7 +204,10 @@ async fn a_log_that_does_not_belong_to_the_store_is_refused() {
     server.stop().await;
     restored.engine().write_back();
     let error = refusal(&Disks::of(restored.engine(), log));
-    assert!(matches!(error, StartError::Damaged(Damage::ForeignLog)), "{error}");
+    assert!(
+        matches!(error, StartError::Damaged(Damage::ForeignLog)),
+        "{error}"
+    );
 }
 
 /// The log may extend from the position of the store to later entries.
@@ -165,7 +222,10 @@ async fn the_log_of_another_member_is_refused() {
     disks.engine().write_back();
     let exchanged = Disks::of(disks.engine(), log);
     let error = refusal(&exchanged);
-    assert!(matches!(error, StartError::Damaged(Damage::ForeignLog)), "{error}");
+    assert!(
+        matches!(error, StartError::Damaged(Damage::ForeignLog)),
+        "{error}"
+    );
 }
 
 /// Received stores. `find` returns the last one first.
@@ -210,13 +270,37 @@ async fn the_received_store_that_matches_the_log_is_used() {
         disk.write_back();
         disk
     };
-    let mut log = Log::open(Arc::new(disks.log.clone()), Default::default()).unwrap().unwrap();
-    let hard_state = HardState { commit: 1_000, ..log.hard_state() };
-    log.reset(LogPosition { term: 2, index: 1_000 }, hard_state).unwrap();
+    let mut log = Log::open(Arc::new(disks.log.clone()), Default::default())
+        .unwrap()
+        .unwrap();
+    let hard_state = HardState {
+        commit: 1_000,
+        ..log.hard_state()
+    };
+    log.reset(
+        LogPosition {
+            term: 2,
+            index: 1_000,
+        },
+        hard_state,
+    )
+    .unwrap();
     drop(log);
-    let several = Several(Mutex::new(vec![received(300), received(1_000), received(500)]));
-    let server = start(Storage { received: Arc::new(several), ..disks.storage().unwrap() }).unwrap();
-    assert_eq!(server.node.view().applied().index, 1_001, "the election's entry");
+    let several = Several(Mutex::new(vec![
+        received(300),
+        received(1_000),
+        received(500),
+    ]));
+    let server = start(Storage {
+        received: Arc::new(several),
+        ..disks.storage().unwrap()
+    })
+    .unwrap();
+    assert_eq!(
+        server.node.view().applied().index,
+        1_001,
+        "the election's entry"
+    );
 }
 
 /// Checks that members can decode any accepted request from the log, also after a restart.
@@ -224,16 +308,26 @@ async fn the_received_store_that_matches_the_log_is_used() {
 async fn the_most_deeply_nested_transaction_is_applied_from_the_log() {
     let server = TestMember::start(&[]).await;
     let around = |request| {
-        let success = vec![RequestOp { request: Some(request) }];
-        Request::RequestTxn(TxnRequest { success, ..TxnRequest::default() })
+        let success = vec![RequestOp {
+            request: Some(request),
+        }];
+        Request::RequestTxn(TxnRequest {
+            success,
+            ..TxnRequest::default()
+        })
     };
     let nested = |levels| {
-        let Request::RequestTxn(txn) = (0..=levels).fold(Request::RequestPut(put("k", "v")), |r, _| around(r)) else {
+        let Request::RequestTxn(txn) =
+            (0..=levels).fold(Request::RequestPut(put("k", "v")), |r, _| around(r))
+        else {
             panic!("no transaction");
         };
         txn
     };
-    refused(server.kv().txn(nested(MAX_NESTED_TXNS + 1)).await, EtcdError::TooManyOps);
+    refused(
+        server.kv().txn(nested(MAX_NESTED_TXNS + 1)).await,
+        EtcdError::TooManyOps,
+    );
     server.kv().txn(nested(MAX_NESTED_TXNS)).await.unwrap();
     let server = server.crash().await;
     assert_eq!(server.list("k").await.kvs.len(), 1);
@@ -243,9 +337,24 @@ async fn the_most_deeply_nested_transaction_is_applied_from_the_log() {
 #[tokio::test(start_paused = true)]
 async fn a_store_without_a_log_gets_one() {
     let disks = Disks::new();
-    let store = Store::open(MemoryEngine::open(&disks.engine()).unwrap(), Options::default()).unwrap();
-    store.set_members(&[MemberRecord { id: 6, ..MemberRecord::default() }]).unwrap();
-    store.set_identity(&Identity { cluster_id: 5, member_id: 6, ..Identity::default() }).unwrap();
+    let store = Store::open(
+        MemoryEngine::open(&disks.engine()).unwrap(),
+        Options::default(),
+    )
+    .unwrap();
+    store
+        .set_members(&[MemberRecord {
+            id: 6,
+            ..MemberRecord::default()
+        }])
+        .unwrap();
+    store
+        .set_identity(&Identity {
+            cluster_id: 5,
+            member_id: 6,
+            ..Identity::default()
+        })
+        .unwrap();
     for n in 0..10 {
         store.execute(Op::Put(put(&format!("{n}"), "v"))).unwrap();
     }
@@ -256,11 +365,24 @@ async fn a_store_without_a_log_gets_one() {
 
     let server = Setup::on_disks(disks, &[]).start().await;
     assert_eq!(server.revision(), revision.get());
-    assert_eq!((server.node.identity().cluster_id, server.node.identity().member_id), (5, 6));
-    assert_eq!(server.node.view().applied().index, position.index + 1, "the election's entry");
+    assert_eq!(
+        (
+            server.node.identity().cluster_id,
+            server.node.identity().member_id
+        ),
+        (5, 6)
+    );
+    assert_eq!(
+        server.node.view().applied().index,
+        position.index + 1,
+        "the election's entry"
+    );
     server.put("more", "v").await;
     let server = server.crash().await;
-    assert_eq!((server.node.view().keys(), server.revision()), (11, revision.get() + 1));
+    assert_eq!(
+        (server.node.view().keys(), server.revision()),
+        (11, revision.get() + 1)
+    );
 }
 
 /// An entry of a later version stops the member. If it skipped the entry, its data would differ from other members.
@@ -271,16 +393,32 @@ async fn unreadable_log_entries_are_never_skipped() {
     let disks = server.disks().clone();
     server.stop().await;
     disks.engine().write_back();
-    let mut log = Log::open(Arc::new(disks.log.clone()), Default::default()).unwrap().unwrap();
+    let mut log = Log::open(Arc::new(disks.log.clone()), Default::default())
+        .unwrap()
+        .unwrap();
     let last = log.last();
-    let position = LogPosition { index: last.index + 1, ..last };
+    let position = LogPosition {
+        index: last.index + 1,
+        ..last
+    };
     let data = Bytes::from_static(&[9, 1, 2, 3]);
-    let entry = Entry { position, kind: EntryKind::Normal, context: Bytes::new(), data };
+    let entry = Entry {
+        position,
+        kind: EntryKind::Normal,
+        context: Bytes::new(),
+        data,
+    };
     log.append(None, &[entry], Durability::Synced).unwrap();
     drop(log);
     for _ in 0..2 {
         let error = refusal(&disks);
-        assert!(matches!(&error, StartError::Halted(Halt::Entry(LogEntryError::TooNew(9)))), "{error}");
+        assert!(
+            matches!(
+                &error,
+                StartError::Halted(Halt::Entry(LogEntryError::TooNew(9)))
+            ),
+            "{error}"
+        );
         assert!(error.to_string().contains("run a newer version"), "{error}");
     }
 }
@@ -289,7 +427,11 @@ const WRITES: u64 = 1_000;
 
 /// Creates the disk of a log after several writes, when all but the newest entries were deleted.
 async fn log_after_writes(flags: &[&str]) -> FaultyDisk {
-    let flags = [&["--snapshot-count=100", "--snapshot-catchup-entries=50"][..], flags].concat();
+    let flags = [
+        &["--snapshot-count=100", "--snapshot-catchup-entries=50"][..],
+        flags,
+    ]
+    .concat();
     let server = TestMember::start(&flags).await;
     let begun = Instant::now();
     let mut kv = server.kv();
@@ -297,7 +439,11 @@ async fn log_after_writes(flags: &[&str]) -> FaultyDisk {
         kv.put(put("k", format!("{n}"))).await.unwrap();
     }
     until(|| server.node.leadership.log_start() + 150 >= WRITES).await;
-    assert!(begun.elapsed() < Duration::from_millis(500), "it waits for a timer: {:?}", begun.elapsed());
+    assert!(
+        begun.elapsed() < Duration::from_millis(500),
+        "it waits for a timer: {:?}",
+        begun.elapsed()
+    );
     let log = server.log().copy();
     let server = server.crash().await;
     assert_eq!(server.revision(), 1 + WRITES as i64);
@@ -306,7 +452,9 @@ async fn log_after_writes(flags: &[&str]) -> FaultyDisk {
 
 #[tokio::test(start_paused = true)]
 async fn log_entries_are_deleted_as_soon_as_enough_are_applied() {
-    let log = Log::open(Arc::new(log_after_writes(&[]).await), Default::default()).unwrap().unwrap();
+    let log = Log::open(Arc::new(log_after_writes(&[]).await), Default::default())
+        .unwrap()
+        .unwrap();
     assert!(log.start().index + 150 >= WRITES, "{:?}", log.start());
 }
 
@@ -321,7 +469,11 @@ async fn a_log_in_memory_does_not_keep_a_second_copy_of_the_data() {
 }
 
 fn file_bytes(log: &dyn log::Disk) -> u64 {
-    log.list().unwrap().iter().map(|name| log.open(name).unwrap().bytes().unwrap()).sum()
+    log.list()
+        .unwrap()
+        .iter()
+        .map(|name| log.open(name).unwrap().bytes().unwrap())
+        .sum()
 }
 
 #[tokio::test(start_paused = true)]
@@ -335,8 +487,16 @@ async fn the_log_shrinks_with_the_store_even_if_nothing_more_is_written() {
     }
     // The reader delays the compaction until after the last flush.
     let reader = server.node.view();
-    server.kv().compact(CompactionRequest { revision: server.revision(), physical: false }).await.unwrap();
-    until(|| server.node.store().persisted_position().unwrap() == server.node.view().applied()).await;
+    server
+        .kv()
+        .compact(CompactionRequest {
+            revision: server.revision(),
+            physical: false,
+        })
+        .await
+        .unwrap();
+    until(|| server.node.store().persisted_position().unwrap() == server.node.view().applied())
+        .await;
     assert!(file_bytes(server.log()) > 20 << 20);
     drop(reader);
     until(|| file_bytes(server.log()) < 8 << 20).await;
@@ -344,8 +504,14 @@ async fn the_log_shrinks_with_the_store_even_if_nothing_more_is_written() {
 
 #[tokio::test(start_paused = true)]
 async fn keep_log_preserves_the_files_of_deleted_entries() {
-    let log = ReadOnlyLog::open(Arc::new(log_after_writes(&["--keep-log"]).await)).unwrap().unwrap();
+    let log = ReadOnlyLog::open(Arc::new(log_after_writes(&["--keep-log"]).await))
+        .unwrap()
+        .unwrap();
     // The initial membership counts as the first entry.
-    let spans: Vec<_> = log.spans().iter().map(|span| (span.first(), span.last() > WRITES)).collect();
+    let spans: Vec<_> = log
+        .spans()
+        .iter()
+        .map(|span| (span.first(), span.last() > WRITES))
+        .collect();
     assert_eq!(spans, [(2, true)]);
 }

@@ -42,12 +42,19 @@ impl SlowCall {
         let (send, connection) = h2::client::handshake(server.pipe()).await.unwrap();
         let connection = tokio::spawn(async move { drop(connection.await) });
         let mut send = send.ready().await.unwrap();
-        let head = http::Request::post(format!("http://test{path}")).header("content-type", "application/grpc");
+        let head = http::Request::post(format!("http://test{path}"))
+            .header("content-type", "application/grpc");
         let (response, mut body) = send.send_request(head.body(()).unwrap(), false).unwrap();
         let message = request.encode_to_vec();
         let prefix = [&[0][..], &(message.len() as u32).to_be_bytes()].concat();
-        body.send_data(Bytes::from([prefix, message].concat()), true).unwrap();
-        SlowCall { response: Some(response), body: None, taken: Vec::new(), connection }
+        body.send_data(Bytes::from([prefix, message].concat()), true)
+            .unwrap();
+        SlowCall {
+            response: Some(response),
+            body: None,
+            taken: Vec::new(),
+            connection,
+        }
     }
 
     /// Waits until the response begins.

@@ -12,7 +12,8 @@ use stentor_proto::EtcdError;
 use stentor_proto::etcdserverpb::request_op::Request;
 use stentor_proto::etcdserverpb::response_op::Response;
 use stentor_proto::etcdserverpb::{
-    CompactionRequest, DeleteRangeRequest, RangeRequest, RangeResponse, RequestOp, SnapshotRequest, TxnRequest,
+    CompactionRequest, DeleteRangeRequest, RangeRequest, RangeResponse, RequestOp, SnapshotRequest,
+    TxnRequest,
 };
 use tokio::time::{Instant, sleep, timeout};
 
@@ -41,7 +42,11 @@ async fn fill(server: &TestMember, prefix: &str, pairs: usize, bytes: usize) {
     let kv = server.kv();
     let write = |n| {
         let mut kv = kv.clone();
-        async move { kv.put(put(&format!("{prefix}{n:05}"), vec![b'v'; bytes])).await.unwrap() }
+        async move {
+            kv.put(put(&format!("{prefix}{n:05}"), vec![b'v'; bytes]))
+                .await
+                .unwrap()
+        }
     };
     for chunk in 0..pairs.div_ceil(100) {
         join_all((chunk * 100..pairs.min((chunk + 1) * 100)).map(write)).await;
@@ -97,8 +102,14 @@ async fn slow_lists_stay_within_the_memory_budget() {
             (puts, most)
         };
         let (taken, (puts, most)) = tokio::join!(lists, writes);
-        assert!(taken.iter().all(|bytes| *bytes > 1000 * 1024), "{path}: {taken:?}");
-        assert!(most <= BUDGET + CLIENTS as u64 * (32 << 10) && most > BUDGET / 2, "{path}: {most} bytes in flight");
+        assert!(
+            taken.iter().all(|bytes| *bytes > 1000 * 1024),
+            "{path}: {taken:?}"
+        );
+        assert!(
+            most <= BUDGET + CLIENTS as u64 * (32 << 10) && most > BUDGET / 2,
+            "{path}: {most} bytes in flight"
+        );
         assert!(puts > 100, "{path}: {puts} puts");
         assert_eq!(in_flight(&server), 0);
     }
@@ -107,13 +118,23 @@ async fn slow_lists_stay_within_the_memory_budget() {
 /// Starts a call with a response that needs a large part of the budget, and reads none of it.
 async fn stalled(server: &TestMember, path: &str, request: &impl Message) -> SlowCall {
     let mut call = SlowCall::begin(server, path, request).await;
-    timeout(Duration::from_secs(1), call.headers()).await.expect("a response that begins");
+    timeout(Duration::from_secs(1), call.headers())
+        .await
+        .expect("a response that begins");
     call
 }
 
 fn txn(requests: impl IntoIterator<Item = Request>) -> TxnRequest {
-    let success = requests.into_iter().map(|request| RequestOp { request: Some(request) }).collect();
-    TxnRequest { success, ..TxnRequest::default() }
+    let success = requests
+        .into_iter()
+        .map(|request| RequestOp {
+            request: Some(request),
+        })
+        .collect();
+    TxnRequest {
+        success,
+        ..TxnRequest::default()
+    }
 }
 
 #[tokio::test(start_paused = true)]
@@ -121,13 +142,23 @@ async fn a_response_counts_with_its_real_size_until_its_client_leaves() {
     let server = filled(1000).await;
     server.put("large", vec![b'v'; 100_000]).await;
     let gets = vec![Request::RequestRange(get("large")); 10];
-    let sorted = RangeRequest { sort_order: 2, sort_target: 2, ..prefixed("k") };
+    let sorted = RangeRequest {
+        sort_order: 2,
+        sort_target: 2,
+        ..prefixed("k")
+    };
     let write = Request::RequestPut(put("other", ""));
-    for request in
-        [txn([Request::RequestRange(sorted)]), txn(gets.clone()), txn([Request::RequestTxn(txn(gets)), write])]
-    {
+    for request in [
+        txn([Request::RequestRange(sorted)]),
+        txn(gets.clone()),
+        txn([Request::RequestTxn(txn(gets)), write]),
+    ] {
         let call = stalled(&server, TXN, &request).await;
-        assert!((800_000..1_100_000).contains(&in_flight(&server)), "{}", in_flight(&server));
+        assert!(
+            (800_000..1_100_000).contains(&in_flight(&server)),
+            "{}",
+            in_flight(&server)
+        );
         drop(call);
         until(|| in_flight(&server) == 0).await;
     }
@@ -140,7 +171,11 @@ async fn a_small_transaction_is_served_whatever_the_history_of_its_keys() {
     for _ in 0..64 {
         server.put("k00000", vec![b'v'; 100_000]).await;
     }
-    let response = server.kv().txn(txn([Request::RequestRange(prefixed("k"))])).await.unwrap();
+    let response = server
+        .kv()
+        .txn(txn([Request::RequestRange(prefixed("k"))]))
+        .await
+        .unwrap();
     assert!((150_000..200_000).contains(&response.get_ref().encoded_len()));
 }
 
@@ -151,9 +186,19 @@ async fn a_write_returns_previous_pairs_that_exceed_the_memory() {
     fill(&server, "k/b", 50, 100_000).await;
     let mut kv = server.kv().max_decoding_message_size(usize::MAX);
     let expected = kv.range(prefixed("k")).await.unwrap().into_inner().kvs;
-    let delete = DeleteRangeRequest { key: "k".into(), range_end: "l".into(), prev_kv: true };
-    let mut response = kv.txn(txn([Request::RequestDeleteRange(delete)])).await.unwrap().into_inner();
-    let Some(Response::ResponseDeleteRange(deleted)) = response.responses.remove(0).response else { panic!() };
+    let delete = DeleteRangeRequest {
+        key: "k".into(),
+        range_end: "l".into(),
+        prev_kv: true,
+    };
+    let mut response = kv
+        .txn(txn([Request::RequestDeleteRange(delete)]))
+        .await
+        .unwrap()
+        .into_inner();
+    let Some(Response::ResponseDeleteRange(deleted)) = response.responses.remove(0).response else {
+        panic!()
+    };
     assert!(deleted.prev_kvs == expected && expected.len() == 1050);
 }
 
@@ -162,10 +207,31 @@ async fn no_list_waits_for_slow_readers() {
     let server = filled(3000).await;
     let mut slow = Vec::new();
     for limit in [0, 1900, 900, 400, 200, 0] {
-        slow.push(stalled(&server, RANGE, &RangeRequest { limit, ..prefixed("k") }).await);
+        slow.push(
+            stalled(
+                &server,
+                RANGE,
+                &RangeRequest {
+                    limit,
+                    ..prefixed("k")
+                },
+            )
+            .await,
+        );
     }
-    slow.push(stalled(&server, TXN, &txn(vec![Request::RequestRange(prefixed("k")); 10])).await);
-    assert!((BUDGET / 2..BUDGET).contains(&in_flight(&server)), "{}", in_flight(&server));
+    slow.push(
+        stalled(
+            &server,
+            TXN,
+            &txn(vec![Request::RequestRange(prefixed("k")); 10]),
+        )
+        .await,
+    );
+    assert!(
+        (BUDGET / 2..BUDGET).contains(&in_flight(&server)),
+        "{}",
+        in_flight(&server)
+    );
     let begun = Instant::now();
     assert_eq!(server.list("k").await.kvs.len(), 3000);
     assert_eq!(begun.elapsed(), Duration::ZERO);
@@ -184,7 +250,10 @@ async fn any_number_of_reads_are_served_without_free_memory() {
         server.put("large", vec![0; bytes]).await;
         let read = async |_| {
             let response = kv.clone().range(get("large")).await.unwrap();
-            assert!(in_flight(&server) <= BUDGET + (32 << 10), "a connection reads one slice at a time");
+            assert!(
+                in_flight(&server) <= BUDGET + (32 << 10),
+                "a connection reads one slice at a time"
+            );
             response.get_ref().kvs[0].value.len()
         };
         assert_eq!(join_all((0..1100).map(read)).await, [bytes; 1100]);
@@ -198,33 +267,61 @@ async fn a_response_in_pieces_neither_delays_compaction_nor_suffers_from_it() {
     let mut call = stalled(&server, RANGE, &prefixed("k")).await;
     let mut endless = stalled(&server, RANGE, &prefixed("k")).await;
     fill(&server, "k", 3000, 1).await;
-    let physical = CompactionRequest { revision: server.revision(), physical: true };
-    timeout(TIMEOUT, server.kv().compact(physical)).await.unwrap().unwrap();
+    let physical = CompactionRequest {
+        revision: server.revision(),
+        physical: true,
+    };
+    timeout(TIMEOUT, server.kv().compact(physical))
+        .await
+        .unwrap()
+        .unwrap();
     assert_eq!(call.finish().await, ok());
     assert!(RangeResponse::decode(&call.taken[5..]).unwrap() == expected);
 
     // The old index isn't kept for ever.
     let begun = Instant::now();
     while endless.take().await == Taken::Data {
-        tokio::time::sleep_until(begun + Duration::from_millis(endless.taken.len() as u64 / 4)).await;
+        tokio::time::sleep_until(begun + Duration::from_millis(endless.taken.len() as u64 / 4))
+            .await;
     }
-    assert!((590..700).contains(&begun.elapsed().as_secs()), "{:?}", begun.elapsed());
+    assert!(
+        (590..700).contains(&begun.elapsed().as_secs()),
+        "{:?}",
+        begun.elapsed()
+    );
 }
 
 /// Returns a valid transaction with 64 times this many operations.
 fn nested(outer: usize) -> TxnRequest {
-    txn(vec![Request::RequestTxn(txn(vec![Request::RequestRange(get("k")); 63])); outer])
+    txn(vec![
+        Request::RequestTxn(txn(vec![
+            Request::RequestRange(
+                get("k")
+            );
+            63
+        ]));
+        outer
+    ])
 }
 
 #[tokio::test(start_paused = true)]
 async fn large_requests_are_checked_before_they_are_decoded() {
     let server = TestMember::start(&["--memory-bytes=96MiB", "--bcrypt-cost=4"]).await;
     let mut kv = server.kv();
-    assert_eq!(kv.txn(nested(64)).await.unwrap().get_ref().responses.len(), 64);
-    let huge = kv.txn(txn(vec![Request::RequestTxn(nested(32)); 32])).await.unwrap_err();
+    assert_eq!(
+        kv.txn(nested(64)).await.unwrap().get_ref().responses.len(),
+        64
+    );
+    let huge = kv
+        .txn(txn(vec![Request::RequestTxn(nested(32)); 32]))
+        .await
+        .unwrap_err();
     assert!(huge.message().contains("too many parts"), "{huge:?}");
     // After decoding, the empty key would be noticed first.
-    let invalid = txn([Request::RequestRange(get("")), Request::RequestTxn(nested(100))]);
+    let invalid = txn([
+        Request::RequestRange(get("")),
+        Request::RequestTxn(nested(100)),
+    ]);
     refused(kv.txn(invalid.clone()).await, EtcdError::TooManyOps);
     crate::harness::auth::set_up(server.channel()).await;
     refused(kv.txn(invalid).await, EtcdError::UserEmpty);
@@ -235,7 +332,12 @@ async fn the_metric_shows_caches_fill_and_return_their_memory() {
     let server = filled(500).await;
     let part = async |name: &str| -> usize {
         let prefix = format!("stentor_memory_bytes{{part=\"{name}\"}} ");
-        server.http("/metrics").await.lines().find_map(|line| line.strip_prefix(&prefix)?.parse().ok()).unwrap()
+        server
+            .http("/metrics")
+            .await
+            .lines()
+            .find_map(|line| line.strip_prefix(&prefix)?.parse().ok())
+            .unwrap()
     };
     server.list("k").await;
     assert!(part("cache").await < 30_000);
@@ -243,7 +345,9 @@ async fn the_metric_shows_caches_fill_and_return_their_memory() {
     assert!(part("cache").await > 400_000 && part("events").await > 400_000);
     server.put("last", "").await;
     sleep(Duration::from_secs(241)).await;
-    assert!(part("cache").await == 0 && part("events").await < 10_000 && part("index").await > 500 * 32);
+    assert!(
+        part("cache").await == 0 && part("events").await < 10_000 && part("index").await > 500 * 32
+    );
 }
 
 /// An unread snapshot prevents compaction from freeing space, so the store would grow until it rejects writes.
@@ -252,7 +356,14 @@ async fn unread_snapshots_are_aborted() {
     let server = filled(3000).await;
     let mut call = stalled(&server, SNAPSHOT, &SnapshotRequest {}).await;
     let revision = server.put("k00000", "v").await;
-    server.kv().compact(CompactionRequest { revision, physical: false }).await.unwrap();
+    server
+        .kv()
+        .compact(CompactionRequest {
+            revision,
+            physical: false,
+        })
+        .await
+        .unwrap();
     let finished = || server.node.store().compaction_finished().get() == revision;
     sleep(Duration::from_secs(20)).await;
     assert!(!finished());
@@ -288,7 +399,11 @@ async fn stalled_clients_lose_their_responses() {
         sleep(STALLED).await;
         assert_eq!(in_flight(&server), 0, "round {round}");
         // Data in flight still arrives, followed by the reset that gRPC clients map to "resource exhausted".
-        assert_eq!(first.finish().await, Taken::Reset(Reason::ENHANCE_YOUR_CALM), "round {round}");
+        assert_eq!(
+            first.finish().await,
+            Taken::Reset(Reason::ENHANCE_YOUR_CALM),
+            "round {round}"
+        );
         assert!(first.taken.len() < 1 << 20, "{}", first.taken.len());
     }
 }

@@ -3,8 +3,8 @@
 use std::sync::Arc;
 
 use rcgen::{
-    BasicConstraints, CertificateParams, CustomExtension, ExtendedKeyUsagePurpose, IsCa, KeyPair, KeyUsagePurpose,
-    PKCS_ECDSA_P384_SHA384, PKCS_ECDSA_P521_SHA512, date_time_ymd,
+    BasicConstraints, CertificateParams, CustomExtension, ExtendedKeyUsagePurpose, IsCa, KeyPair,
+    KeyUsagePurpose, PKCS_ECDSA_P384_SHA384, PKCS_ECDSA_P521_SHA512, date_time_ymd,
 };
 use rustls::ClientConfig;
 use rustls::crypto::aws_lc_rs;
@@ -20,16 +20,26 @@ const VERSION_1: &str = include_str!("version1.pem");
 /// Creates a member with this certificate that trusts only the same certificate.
 fn trusting_itself(scene: &Scene, identity: &Identity, name: &str) -> Member {
     scene.write(&format!("{name}-ca.crt"), &identity.certificate);
-    let trusted = flag("peer-trusted-ca-file", &scene.path(&format!("{name}-ca.crt")));
+    let trusted = flag(
+        "peer-trusted-ca-file",
+        &scene.path(&format!("{name}-ca.crt")),
+    );
     Member::load(&scene.flags(identity, name, &[&trusted])).unwrap()
 }
 
 #[tokio::test]
 async fn a_directly_trusted_certificate_needs_no_issuer() {
     let scene = Scene::new();
-    let shared = trusting_itself(&scene, &Identity::self_signed_with_ca_flag(&["a", HERE], 2200), "shared");
+    let shared = trusting_itself(
+        &scene,
+        &Identity::self_signed_with_ca_flag(&["a", HERE], 2200),
+        "shared",
+    );
     assert_eq!(shared.connect(&shared).await, (Ok(()), Ok(())));
-    assert_refused_here(shared.connect_as(&shared, "b", HERE).await, "not valid for name");
+    assert_refused_here(
+        shared.connect_as(&shared, "b", HERE).await,
+        "not valid for name",
+    );
 
     // Signed by an untrusted authority.
     let leaf = trusting_itself(&scene, &scene.authority.sign("leaf", &["a", HERE]), "leaf");
@@ -41,7 +51,11 @@ async fn a_directly_trusted_certificate_needs_no_issuer() {
 #[tokio::test]
 async fn a_directly_trusted_certificate_can_expire() {
     let scene = Scene::new();
-    let expired = trusting_itself(&scene, &Identity::self_signed_with_ca_flag(&["a", HERE], 2001), "expired");
+    let expired = trusting_itself(
+        &scene,
+        &Identity::self_signed_with_ca_flag(&["a", HERE], 2001),
+        "expired",
+    );
     assert_refused_here(expired.connect(&expired).await, "expired");
 }
 
@@ -51,37 +65,85 @@ async fn a_directly_trusted_certificate_is_limited_to_its_purpose() {
     params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
     params.extended_key_usages = vec![ExtendedKeyUsagePurpose::ServerAuth];
     let scene = Scene::new();
-    let server = trusting_itself(&scene, &Identity::self_signed(&params, &KeyPair::generate().unwrap()), "server");
+    let server = trusting_itself(
+        &scene,
+        &Identity::self_signed(&params, &KeyPair::generate().unwrap()),
+        "server",
+    );
     assert_refused_there(server.connect(&server).await, "extended key usage");
 }
 
 #[tokio::test]
 async fn every_issuer_must_be_entitled_to_sign() {
-    let check =
-        async |of_root: fn(&mut CertificateParams), of_intermediate: fn(&mut CertificateParams), why: Option<&str>| {
-            let scene = Scene::new();
-            let root = Authority::adapted(None, of_root);
-            let intermediate = Authority::adapted(Some(&root), of_intermediate);
-            scene.write("ca.crt", format!("{}{}", root.pem, scene.authority.pem));
-            let mut identity = intermediate.sign("tested", &["a", HERE]);
-            identity.certificate += &intermediate.pem;
-            let tested = Member::load(&scene.flags(&identity, "tested", &[])).unwrap();
-            let sound = scene.member("sound", &[]);
-            let Some(why) = why else { return assert_eq!(tested.connect(&tested).await, (Ok(()), Ok(()))) };
-            assert_refused_there(tested.connect(&sound).await, why);
-            assert_refused_here(sound.connect(&tested).await, why);
+    let check = async |of_root: fn(&mut CertificateParams),
+                       of_intermediate: fn(&mut CertificateParams),
+                       why: Option<&str>| {
+        let scene = Scene::new();
+        let root = Authority::adapted(None, of_root);
+        let intermediate = Authority::adapted(Some(&root), of_intermediate);
+        scene.write("ca.crt", format!("{}{}", root.pem, scene.authority.pem));
+        let mut identity = intermediate.sign("tested", &["a", HERE]);
+        identity.certificate += &intermediate.pem;
+        let tested = Member::load(&scene.flags(&identity, "tested", &[])).unwrap();
+        let sound = scene.member("sound", &[]);
+        let Some(why) = why else {
+            return assert_eq!(tested.connect(&tested).await, (Ok(()), Ok(())));
         };
-    check(|ca| ca.is_ca = IsCa::Ca(BasicConstraints::Constrained(1)), |_| {}, None).await;
-    check(|ca| ca.is_ca = IsCa::Ca(BasicConstraints::Constrained(0)), |_| {}, Some("fewer intermediate")).await;
-    check(|ca| ca.not_after = date_time_ymd(2001, 1, 1), |_| {}, Some("has expired")).await;
-    check(|ca| ca.not_before = date_time_ymd(2200, 1, 1), |_| {}, Some("not valid yet")).await;
+        assert_refused_there(tested.connect(&sound).await, why);
+        assert_refused_here(sound.connect(&tested).await, why);
+    };
+    check(
+        |ca| ca.is_ca = IsCa::Ca(BasicConstraints::Constrained(1)),
+        |_| {},
+        None,
+    )
+    .await;
+    check(
+        |ca| ca.is_ca = IsCa::Ca(BasicConstraints::Constrained(0)),
+        |_| {},
+        Some("fewer intermediate"),
+    )
+    .await;
+    check(
+        |ca| ca.not_after = date_time_ymd(2001, 1, 1),
+        |_| {},
+        Some("has expired"),
+    )
+    .await;
+    check(
+        |ca| ca.not_before = date_time_ymd(2200, 1, 1),
+        |_| {},
+        Some("not valid yet"),
+    )
+    .await;
     check(|ca| ca.is_ca = IsCa::NoCa, |_| {}, Some("may not sign")).await;
-    check(|ca| ca.is_ca = IsCa::ExplicitNoCa, |_| {}, Some("may not sign")).await;
-    check(|ca| ca.key_usages = vec![KeyUsagePurpose::CrlSign], |_| {}, Some("may not sign")).await;
-    check(|_| {}, |ca| ca.key_usages = vec![KeyUsagePurpose::CrlSign], Some("may not sign")).await;
-    check(|ca| ca.extended_key_usages = vec![ExtendedKeyUsagePurpose::CodeSigning], |_| {}, Some("key usage")).await;
+    check(
+        |ca| ca.is_ca = IsCa::ExplicitNoCa,
+        |_| {},
+        Some("may not sign"),
+    )
+    .await;
+    check(
+        |ca| ca.key_usages = vec![KeyUsagePurpose::CrlSign],
+        |_| {},
+        Some("may not sign"),
+    )
+    .await;
+    check(
+        |_| {},
+        |ca| ca.key_usages = vec![KeyUsagePurpose::CrlSign],
+        Some("may not sign"),
+    )
+    .await;
+    check(
+        |ca| ca.extended_key_usages = vec![ExtendedKeyUsagePurpose::CodeSigning],
+        |_| {},
+        Some("key usage"),
+    )
+    .await;
     let add_extension = |ca: &mut CertificateParams| {
-        ca.custom_extensions.push(CustomExtension::from_oid_content(&[1, 2, 3, 4], vec![5, 0]));
+        ca.custom_extensions
+            .push(CustomExtension::from_oid_content(&[1, 2, 3, 4], vec![5, 0]));
         ca.custom_extensions[0].set_criticality(true);
     };
     check(add_extension, |_| {}, Some("critical extension")).await;
@@ -91,7 +153,10 @@ async fn every_issuer_must_be_entitled_to_sign() {
 async fn keys_on_every_curve_of_go_are_accepted() {
     for algorithm in [&PKCS_ECDSA_P384_SHA384, &PKCS_ECDSA_P521_SHA512] {
         let scene = Scene::with(Authority::with(algorithm));
-        let (first, second) = (scene.member("m1", &[]), scene.member("m2", &["--tls-max-version=TLS1.2"]));
+        let (first, second) = (
+            scene.member("m1", &[]),
+            scene.member("m2", &["--tls-max-version=TLS1.2"]),
+        );
         assert_eq!(first.connect(&second).await, (Ok(()), Ok(())));
         assert_eq!(first.connect(&first).await, (Ok(()), Ok(())));
     }
@@ -103,15 +168,25 @@ async fn version_1_certificates_are_refused_with_a_reason() {
     let scene = Scene::new();
     let identity = scene.authority.sign("m", &["a"]);
     scene.write("old.crt", VERSION_1);
-    let shown = Member::load(&scene.flags(&identity, "m", &[&flag("peer-cert-file", &scene.path("old.crt"))]));
+    let shown = Member::load(&scene.flags(
+        &identity,
+        "m",
+        &[&flag("peer-cert-file", &scene.path("old.crt"))],
+    ));
     let error = shown.err().unwrap().to_string();
-    assert!(error.contains(REASON) && error.contains("old.crt"), "{error}");
+    assert!(
+        error.contains(REASON) && error.contains("old.crt"),
+        "{error}"
+    );
 
     // A rustls client would not present this certificate by default.
     let provider = Arc::new(aws_lc_rs::default_provider());
     let key = PrivateKeyDer::from_pem_slice(identity.key.as_bytes()).unwrap();
     let key = provider.key_provider.load_private_key(key).unwrap();
-    let old = CertifiedKey::new(vec![CertificateDer::from_pem_slice(VERSION_1.as_bytes()).unwrap()], key);
+    let old = CertifiedKey::new(
+        vec![CertificateDer::from_pem_slice(VERSION_1.as_bytes()).unwrap()],
+        key,
+    );
     let mut client = ClientConfig::clone(&client(&scene.authority.pem, None, b"h2"));
     client.client_auth_cert_resolver = Arc::new(SingleCertAndKey::from(old));
     let connector = tokio_rustls::TlsConnector::from(Arc::new(client));

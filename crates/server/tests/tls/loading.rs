@@ -12,9 +12,15 @@ fn error(flags: &[String]) -> String {
 async fn invalid_tls_files_are_named() {
     let scene = Scene::new();
     let identity = scene.authority.sign("m", &["a"]);
-    let other = scene.authority.sign("other", &["a"]).write(scene.folder.path(), "other");
+    let other = scene
+        .authority
+        .sign("other", &["a"])
+        .write(scene.folder.path(), "other");
     scene.write("empty", "");
-    scene.write("garbage", "-----BEGIN CERTIFICATE-----\nAAAA\n-----END CERTIFICATE-----\n");
+    scene.write(
+        "garbage",
+        "-----BEGIN CERTIFICATE-----\nAAAA\n-----END CERTIFICATE-----\n",
+    );
     scene.write("half", "-----BEGIN CERTIFICATE-----\nAAAA\n");
     let path = |name: &str| scene.path(name);
     for (replaced, by, says) in [
@@ -29,13 +35,24 @@ async fn invalid_tls_files_are_named() {
         ("peer-key-file", other.key.clone(), "it is not the key of"),
         ("peer-trusted-ca-file", path("empty"), "no certificate"),
         ("peer-trusted-ca-file", path("garbage"), "can't be used"),
-        ("peer-crl-file", path("empty"), "no list of revoked certificates"),
-        ("peer-crl-file", path("garbage"), "no list of revoked certificates"),
+        (
+            "peer-crl-file",
+            path("empty"),
+            "no list of revoked certificates",
+        ),
+        (
+            "peer-crl-file",
+            path("garbage"),
+            "no list of revoked certificates",
+        ),
     ] {
         // If a flag is given twice, the last value counts.
         let says_what = error(&scene.flags(&identity, "m", &[&flag(replaced, &by)]));
         assert!(says_what.contains(says), "{replaced}: {says_what}");
-        assert!(says_what.contains(by.to_str().unwrap()) || by == path("garbage"), "{replaced}: {says_what}");
+        assert!(
+            says_what.contains(by.to_str().unwrap()) || by == path("garbage"),
+            "{replaced}: {says_what}"
+        );
     }
 }
 
@@ -43,9 +60,18 @@ async fn invalid_tls_files_are_named() {
 async fn client_certificates_of_the_member_are_validated() {
     let scene = Scene::new();
     let identity = scene.authority.sign("m", &["a"]);
-    let (one, two) = (scene.authority.sign("1", &["a"]), scene.authority.sign("2", &["a"]));
-    let (one, two) = (one.write(scene.folder.path(), "1"), two.write(scene.folder.path(), "2"));
-    let pair = [flag("peer-client-cert-file", &one.certificate), flag("peer-client-key-file", &two.key)];
+    let (one, two) = (
+        scene.authority.sign("1", &["a"]),
+        scene.authority.sign("2", &["a"]),
+    );
+    let (one, two) = (
+        one.write(scene.folder.path(), "1"),
+        two.write(scene.folder.path(), "2"),
+    );
+    let pair = [
+        flag("peer-client-cert-file", &one.certificate),
+        flag("peer-client-key-file", &two.key),
+    ];
     let flags = scene.flags(&identity, "m", &[&pair[0], &pair[1]]);
     assert!(error(&flags).contains("it is not the key of"));
     assert!(Acceptor::load(&peer_tls(&flags)).is_err());
@@ -65,9 +91,15 @@ async fn members_need_an_authority_and_valid_hosts() {
 async fn outgoing_connections_can_use_another_certificate() {
     let scene = Scene::new();
     let strict = scene.member("strict", &["--peer-cert-allowed-cn=caller"]);
-    let (server, caller) = (scene.authority.sign("server", &["a", HERE]), scene.authority.sign("caller", &[HERE]));
+    let (server, caller) = (
+        scene.authority.sign("server", &["a", HERE]),
+        scene.authority.sign("caller", &[HERE]),
+    );
     let caller = caller.write(scene.folder.path(), "caller");
-    let pair = [flag("peer-client-cert-file", &caller.certificate), flag("peer-client-key-file", &caller.key)];
+    let pair = [
+        flag("peer-client-cert-file", &caller.certificate),
+        flag("peer-client-key-file", &caller.key),
+    ];
     let member = Member::load(&scene.flags(&server, "m", &[&pair[0], &pair[1]])).unwrap();
     assert_eq!(member.connect(&strict).await, (Ok(()), Ok(())));
     assert_refused_here(strict.connect(&member).await, "server");

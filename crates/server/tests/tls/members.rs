@@ -5,9 +5,15 @@ use super::*;
 #[tokio::test]
 async fn members_of_one_authority_trust_each_other() {
     let scene = Scene::new();
-    let (first, second) = (scene.member("m1", &["--peer-client-cert-auth"]), scene.member("m2", &[]));
+    let (first, second) = (
+        scene.member("m1", &["--peer-client-cert-auth"]),
+        scene.member("m2", &[]),
+    );
     assert_eq!(first.connect(&second).await, (Ok(()), Ok(())));
-    assert_eq!(second.connect_as(&first, HERE, HERE).await, (Ok(()), Ok(())));
+    assert_eq!(
+        second.connect_as(&first, HERE, HERE).await,
+        (Ok(()), Ok(()))
+    );
 }
 
 #[tokio::test]
@@ -15,12 +21,21 @@ async fn a_certificate_of_another_authority_is_refused_both_ways() {
     let (scene, other) = (Scene::new(), Scene::new());
     let (member, stranger) = (scene.member("m", &[]), other.member("m", &[]));
     // The client rejects the server first, so the server doesn't see the client's certificate.
-    assert_refused_here(stranger.connect(&member).await, "not signed by a trusted CA");
+    assert_refused_here(
+        stranger.connect(&member).await,
+        "not signed by a trusted CA",
+    );
     // The stranger now trusts the authority.
     let identity = other.authority.sign("m", &["a", HERE]);
     let informed = Member::load(&scene.flags(&identity, "informed", &[])).unwrap();
-    assert_refused_there(informed.connect(&member).await, "not signed by a trusted CA");
-    assert_refused_here(member.connect(&informed).await, "not signed by a trusted CA");
+    assert_refused_there(
+        informed.connect(&member).await,
+        "not signed by a trusted CA",
+    );
+    assert_refused_here(
+        member.connect(&informed).await,
+        "not signed by a trusted CA",
+    );
 }
 
 #[tokio::test]
@@ -40,9 +55,22 @@ async fn connections_without_a_certificate_are_refused() {
 async fn certificates_must_match_the_host_name() {
     let scene = Scene::new();
     let (first, second) = (scene.member("m1", &[]), scene.member("m2", &[]));
-    assert_refused_here(first.connect_as(&second, "b", HERE).await, "not valid for name");
-    assert_refused_here(first.connect_as(&second, "10.0.0.9", HERE).await, "not valid for name");
-    assert!(first.connect_as(&second, "not a name", HERE).await.1.unwrap_err().contains("not a valid host name"));
+    assert_refused_here(
+        first.connect_as(&second, "b", HERE).await,
+        "not valid for name",
+    );
+    assert_refused_here(
+        first.connect_as(&second, "10.0.0.9", HERE).await,
+        "not valid for name",
+    );
+    assert!(
+        first
+            .connect_as(&second, "not a name", HERE)
+            .await
+            .1
+            .unwrap_err()
+            .contains("not a valid host name")
+    );
 }
 
 #[tokio::test]
@@ -52,8 +80,14 @@ async fn allowed_common_names_are_enforced() {
     let (second, third) = (scene.member("m2", &[]), scene.member("m3", &[]));
     assert_eq!(second.connect(&strict).await, (Ok(()), Ok(())));
     assert_eq!(strict.connect(&second).await, (Ok(()), Ok(())));
-    assert_refused_there(third.connect(&strict).await, "the common name \"m3\" is not allowed");
-    assert_refused_here(strict.connect(&third).await, "the common name \"m3\" is not allowed");
+    assert_refused_there(
+        third.connect(&strict).await,
+        "the common name \"m3\" is not allowed",
+    );
+    assert_refused_here(
+        strict.connect(&third).await,
+        "the common name \"m3\" is not allowed",
+    );
 }
 
 #[tokio::test]
@@ -64,32 +98,63 @@ async fn the_last_of_several_common_names_counts() {
         let identity = scene.authority.sign_with_names(&names, &["a", HERE]);
         Member::load(&scene.flags(&identity, names[0], &[])).unwrap()
     };
-    assert_refused_there(named(["root", "alice"]).connect(&strict).await, "the common name \"alice\" is not allowed");
-    assert_eq!(named(["alice", "root"]).connect(&strict).await, (Ok(()), Ok(())));
+    assert_refused_there(
+        named(["root", "alice"]).connect(&strict).await,
+        "the common name \"alice\" is not allowed",
+    );
+    assert_eq!(
+        named(["alice", "root"]).connect(&strict).await,
+        (Ok(()), Ok(()))
+    );
 }
 
 #[tokio::test]
 async fn allowed_host_names_are_enforced() {
     let scene = Scene::new();
-    let strict = scene.member("m1", &["--peer-cert-allowed-hostname=x.good.example,10.0.0.7"]);
+    let strict = scene.member(
+        "m1",
+        &["--peer-cert-allowed-hostname=x.good.example,10.0.0.7"],
+    );
     let skip = ["--peer-skip-client-san-verification"];
     let good = |hosts: &[&str], name: &str| {
         let identity = scene.authority.sign("m", hosts);
         Member::load(&scene.flags(&identity, name, &skip)).unwrap()
     };
-    let strict_anywhere = scene.member("m1", &["--peer-cert-allowed-hostname=x.good.example,10.0.0.7", skip[0]]);
-    for (hosts, name) in [(&["*.good.example", "a"][..], "wild"), (&["10.0.0.7", "a"], "address")] {
-        assert_eq!(good(hosts, name).connect(&strict_anywhere).await, (Ok(()), Ok(())), "{name}");
+    let strict_anywhere = scene.member(
+        "m1",
+        &[
+            "--peer-cert-allowed-hostname=x.good.example,10.0.0.7",
+            skip[0],
+        ],
+    );
+    for (hosts, name) in [
+        (&["*.good.example", "a"][..], "wild"),
+        (&["10.0.0.7", "a"], "address"),
+    ] {
+        assert_eq!(
+            good(hosts, name).connect(&strict_anywhere).await,
+            (Ok(()), Ok(())),
+            "{name}"
+        );
     }
-    assert_refused_there(scene.member("m2", &[]).connect(&strict).await, "none of its host names");
-    assert_refused_here(strict.connect(&scene.member("m3", &[])).await, "none of its host names");
+    assert_refused_there(
+        scene.member("m2", &[]).connect(&strict).await,
+        "none of its host names",
+    );
+    assert_refused_here(
+        strict.connect(&scene.member("m3", &[])).await,
+        "none of its host names",
+    );
 }
 
 /// GHSA-3wh4-j44w-pg92, between members.
 #[tokio::test]
 async fn revoked_certificates_are_refused_both_ways() {
     let scene = Scene::new();
-    let (good, bad) = (scene.authority.sign("good", &["a", HERE]), scene.authority.sign("bad", &["a", HERE]));
+    let (good, bad) = (
+        scene.authority.sign("good", &["a", HERE]),
+        scene.authority.sign("bad", &["a", HERE]),
+    );
     let (pem, der) = scene.authority.revoke(&[&bad]);
     let (good, bad) = (
         Member::load(&scene.flags(&good, "good", &[])).unwrap(),
@@ -127,7 +192,11 @@ async fn peer_addresses_must_match_their_certificate() {
         } else {
             assert_refused_there(ends, "doesn't match the addresses");
         }
-        assert_eq!(other.connect_as(&tolerant, "a", from).await, (Ok(()), Ok(())), "{hosts:?} from {from}");
+        assert_eq!(
+            other.connect_as(&tolerant, "a", from).await,
+            (Ok(()), Ok(())),
+            "{hosts:?} from {from}"
+        );
     }
 }
 
@@ -135,30 +204,42 @@ async fn peer_addresses_must_match_their_certificate() {
 async fn generated_certificates_are_not_verified() {
     let scene = Scene::new();
     let own = |name: &str| {
-        let flags = [flag("data-dir", &scene.path(name)), "--peer-auto-tls".to_owned()];
+        let flags = [
+            flag("data-dir", &scene.path(name)),
+            "--peer-auto-tls".to_owned(),
+        ];
         Member::load(&flags).unwrap()
     };
     let (first, second) = (own("d1"), own("d2"));
     assert_eq!(first.connect(&second).await, (Ok(()), Ok(())));
     assert!(scene.path("d1/fixtures/peer/key.pem").is_file());
     // A member with a certificate authority refuses generated certificates.
-    assert_refused_here(scene.member("m", &[]).connect(&first).await, "invalid peer certificate");
+    assert_refused_here(
+        scene.member("m", &[]).connect(&first).await,
+        "invalid peer certificate",
+    );
 }
 
 #[tokio::test]
 async fn tls_versions_and_cipher_suites_are_enforced() {
     let scene = Scene::new();
-    let (old, new) =
-        (scene.member("m1", &["--tls-max-version=TLS1.2"]), scene.member("m2", &["--tls-min-version=TLS1.3"]));
+    let (old, new) = (
+        scene.member("m1", &["--tls-max-version=TLS1.2"]),
+        scene.member("m2", &["--tls-min-version=TLS1.3"]),
+    );
     let any = scene.member("m3", &[]);
     assert_eq!(any.connect(&old).await, (Ok(()), Ok(())));
     assert_eq!(any.connect(&new).await, (Ok(()), Ok(())));
     assert_refused_there(old.connect(&new).await, "incompatible");
     // The certificates of this test are ECDSA.
     let suite = |name: &str| format!("--cipher-suites={name}");
-    let limited = |name, suites: &str| scene.member(name, &["--tls-max-version=TLS1.2", &suite(suites)]);
+    let limited =
+        |name, suites: &str| scene.member(name, &["--tls-max-version=TLS1.2", &suite(suites)]);
     let chacha = limited("m4", "TLS_ECDHE_ECDSA_WITH_CHACHA20_POLY1305_SHA256");
-    let aes = limited("m5", "TLS_ECDHE_ECDSA_WITH_AES_128_GCM_SHA256,TLS_ECDHE_ECDSA_WITH_AES_256_GCM_SHA384");
+    let aes = limited(
+        "m5",
+        "TLS_ECDHE_ECDSA_WITH_AES_128_GCM_SHA256,TLS_ECDHE_ECDSA_WITH_AES_256_GCM_SHA384",
+    );
     assert_eq!(any.connect(&chacha).await, (Ok(()), Ok(())));
     assert!(aes.connect(&chacha).await.0.is_err());
 }

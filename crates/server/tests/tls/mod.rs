@@ -41,7 +41,10 @@ impl Scene {
     }
 
     fn with(authority: Authority) -> Scene {
-        let scene = Scene { folder: tempfile::tempdir().unwrap(), authority };
+        let scene = Scene {
+            folder: tempfile::tempdir().unwrap(),
+            authority,
+        };
         scene.write("ca.crt", &scene.authority.pem);
         scene
     }
@@ -76,7 +79,10 @@ impl Scene {
 impl Member {
     fn load(flags: &[String]) -> Result<Member, TlsError> {
         let config = peer_tls(flags);
-        Ok(Member { acceptor: Acceptor::load(&config)?, connector: PeerConnector::load(&config)? })
+        Ok(Member {
+            acceptor: Acceptor::load(&config)?,
+            connector: PeerConnector::load(&config)?,
+        })
     }
 
     /// Connects to another member, with this host in the URL and from this address.
@@ -93,15 +99,23 @@ impl Member {
 pub(crate) async fn encrypted_pipe(server: &TestMember) -> TlsStream<DuplexStream> {
     let scene = Scene::new();
     // Members and clients share the TLS implementation.
-    let Member { acceptor, connector } = scene.member("m", &[]);
+    let Member {
+        acceptor,
+        connector,
+    } = scene.member("m", &[]);
     let port = stentor_transport::MemoryPort::default();
     server.serve_clients(TlsListener::new(port.listen(), acceptor));
-    connector.connect(port.connect().unwrap(), "a").await.unwrap()
+    connector
+        .connect(port.connect().unwrap(), "a")
+        .await
+        .unwrap()
 }
 
 fn peer_tls(flags: &[String]) -> TlsConfig {
     let loaded = config::load(flags.iter().map(Into::into), []);
-    let Ok(Command::Run { config, .. }) = loaded else { panic!("{flags:?}: {loaded:?}") };
+    let Ok(Command::Run { config, .. }) = loaded else {
+        panic!("{flags:?}: {loaded:?}")
+    };
     config.peer_tls.unwrap()
 }
 
@@ -110,14 +124,26 @@ async fn handshake(acceptor: &Acceptor, connector: &PeerConnector, host: &str, f
     let (ours, theirs) = tokio::io::duplex(1 << 16);
     let from = (from.parse::<std::net::IpAddr>().unwrap(), 1).into();
     let accepting = async {
-        let mut stream = acceptor.accept(theirs, from).await.map_err(|error| error.to_string())?;
-        stream.write_all(b"word").await.map_err(|error| error.to_string())?;
+        let mut stream = acceptor
+            .accept(theirs, from)
+            .await
+            .map_err(|error| error.to_string())?;
+        stream
+            .write_all(b"word")
+            .await
+            .map_err(|error| error.to_string())?;
         stream.flush().await.map_err(|error| error.to_string())
     };
     let connecting = async {
-        let mut stream = connector.connect(ours, host).await.map_err(|error| error.to_string())?;
+        let mut stream = connector
+            .connect(ours, host)
+            .await
+            .map_err(|error| error.to_string())?;
         let mut word = [0; 4];
-        stream.read_exact(&mut word).await.map_err(|error| error.to_string())?;
+        stream
+            .read_exact(&mut word)
+            .await
+            .map_err(|error| error.to_string())?;
         assert_eq!(&word, b"word");
         Ok(())
     };

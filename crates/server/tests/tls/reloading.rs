@@ -10,7 +10,10 @@ async fn certificates_can_be_replaced() {
     let member = Member::load(&scene.flags(&identity, "m", &[])).unwrap();
     assert_refused_there(member.connect(&other).await, "old");
     assert_refused_here(other.connect(&member).await, "old");
-    scene.authority.sign("new", &["a", HERE]).write(scene.folder.path(), "m");
+    scene
+        .authority
+        .sign("new", &["a", HERE])
+        .write(scene.folder.path(), "m");
     assert_eq!(member.connect(&other).await, (Ok(()), Ok(())));
     assert_eq!(other.connect(&member).await, (Ok(()), Ok(())));
 }
@@ -22,7 +25,11 @@ async fn invalid_replacements_are_ignored() {
     let identity = scene.authority.sign("old", &["a", HERE]);
     let member = Member::load(&scene.flags(&identity, "m", &[])).unwrap();
     let key = scene.authority.sign("wrong", &["a"]).key;
-    for (name, broken) in [("m.crt", "half a certificate"), ("m.key", key.as_str()), ("ca.crt", "")] {
+    for (name, broken) in [
+        ("m.crt", "half a certificate"),
+        ("m.key", key.as_str()),
+        ("ca.crt", ""),
+    ] {
         let before = std::fs::read(scene.path(name)).unwrap();
         scene.write(name, broken);
         assert_eq!(member.connect(&other).await, (Ok(()), Ok(())), "{name}");
@@ -32,7 +39,10 @@ async fn invalid_replacements_are_ignored() {
         scene.write(name, before);
         assert_eq!(other.connect(&member).await, (Ok(()), Ok(())), "{name}");
     }
-    scene.authority.sign("new", &["a", HERE]).write(scene.folder.path(), "m");
+    scene
+        .authority
+        .sign("new", &["a", HERE])
+        .write(scene.folder.path(), "m");
     assert_eq!(member.connect(&other).await, (Ok(()), Ok(())));
 }
 
@@ -60,7 +70,10 @@ async fn another_authority_can_be_trusted() {
     let identity = other.authority.sign("m", &["a", HERE]);
     let guest = Member::load(&scene.flags(&identity, "guest", &[])).unwrap();
     assert_refused_there(guest.connect(&member).await, "not signed by a trusted CA");
-    scene.write("ca.crt", format!("{}{}", scene.authority.pem, other.authority.pem));
+    scene.write(
+        "ca.crt",
+        format!("{}{}", scene.authority.pem, other.authority.pem),
+    );
     assert_eq!(guest.connect(&member).await, (Ok(()), Ok(())));
     assert_eq!(member.connect(&guest).await, (Ok(()), Ok(())));
 }

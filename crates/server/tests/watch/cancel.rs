@@ -15,8 +15,14 @@ async fn cancel_returns_the_id_and_revision() {
     let revision = server.put("b", "v").await;
     watching.cancel(id);
     let response = watching.response().await;
-    assert_eq!((response.watch_id, response.canceled, response.created), (id, true, false));
-    assert_eq!((response.compact_revision, response.cancel_reason.as_str()), (0, ""));
+    assert_eq!(
+        (response.watch_id, response.canceled, response.created),
+        (id, true, false)
+    );
+    assert_eq!(
+        (response.compact_revision, response.cancel_reason.as_str()),
+        (0, "")
+    );
     assert_eq!(response.header.unwrap().revision, revision);
 }
 
@@ -42,7 +48,10 @@ async fn repeated_cancels_and_unknown_ids_are_ignored() {
 async fn cancel_while_events_are_in_flight() {
     let server = TestMember::start(&[]).await;
     let mut watching = Watching::open(server.channel()).await;
-    let (gone, stays) = (watching.watch(key("a")).await, watching.watch(key("a")).await);
+    let (gone, stays) = (
+        watching.watch(key("a")).await,
+        watching.watch(key("a")).await,
+    );
     let mut writer = Writer::new(&server);
     for n in 0..200 {
         writer.put("a", vec![b'v'; 5_000]).await;
@@ -64,11 +73,29 @@ async fn cancel_while_unsynced() {
     let mut watching = connection.watch().await;
     let (gone, stays) = (0, 1);
     (0..2).for_each(|_| watching.create(from(1, key("a"))));
-    watching.until(|ledger| ledger.watchers.get(&gone).is_some_and(|seen| !seen.events.is_empty())).await;
+    watching
+        .until(|ledger| {
+            ledger
+                .watchers
+                .get(&gone)
+                .is_some_and(|seen| !seen.events.is_empty())
+        })
+        .await;
     watching.cancel(gone);
-    watching.until(|ledger| ledger.watchers.get(&stays).is_some_and(|seen| seen.last() == newest)).await;
+    watching
+        .until(|ledger| {
+            ledger
+                .watchers
+                .get(&stays)
+                .is_some_and(|seen| seen.last() == newest)
+        })
+        .await;
     let seen = &watching.ledger.watchers[&gone];
-    assert!(seen.cancel.is_some() && seen.events.len() < 240, "{} events before the cancel", seen.events.len());
+    assert!(
+        seen.cancel.is_some() && seen.events.len() < 240,
+        "{} events before the cancel",
+        seen.events.len()
+    );
 }
 
 /// An event matches a thousand watchers, and the full stream has delivered it to a few of them.
@@ -79,15 +106,29 @@ async fn cancel_while_a_victim() {
     let mut connection = Connection::open(&server, SMALL_WINDOW).await;
     let mut watching = connection.watch().await;
     (0..WATCHERS).for_each(|_| watching.create(key("a")));
-    watching.until(|ledger| ledger.watchers.len() as i64 == WATCHERS).await;
+    watching
+        .until(|ledger| ledger.watchers.len() as i64 == WATCHERS)
+        .await;
     let revision = server.put("a", vec![b'v'; 2_000]).await;
     (WATCHERS / 2..WATCHERS).for_each(|id| watching.cancel(id));
     let cancelled = |ledger: &stentor_checks::ledger::Ledger| {
-        ledger.watchers.values().filter(|seen| seen.cancel.is_some()).count() as i64 == WATCHERS / 2
+        ledger
+            .watchers
+            .values()
+            .filter(|seen| seen.cancel.is_some())
+            .count() as i64
+            == WATCHERS / 2
     };
     watching.until(cancelled).await;
-    watching.until(|ledger| (0..WATCHERS / 2).all(|id| ledger.watchers[&id].last() == revision)).await;
-    let without = watching.ledger.watchers.values().filter(|seen| seen.events.is_empty()).count();
+    watching
+        .until(|ledger| (0..WATCHERS / 2).all(|id| ledger.watchers[&id].last() == revision))
+        .await;
+    let without = watching
+        .ledger
+        .watchers
+        .values()
+        .filter(|seen| seen.events.is_empty())
+        .count();
     assert!(without > 0, "no watcher was cancelled before its event");
 }
 
@@ -101,7 +142,14 @@ async fn resetting_an_unsynced_stream_frees_everything() {
     for _ in 0..20 {
         let mut watching = connection.watch().await;
         (0..10).for_each(|_| watching.create(from(1, key("a"))));
-        watching.until(|ledger| ledger.watchers.get(&0).is_some_and(|seen| !seen.events.is_empty())).await;
+        watching
+            .until(|ledger| {
+                ledger
+                    .watchers
+                    .get(&0)
+                    .is_some_and(|seen| !seen.events.is_empty())
+            })
+            .await;
         assert!(watching.ledger.watchers[&0].last() < newest);
         watching.reset();
     }
@@ -109,7 +157,9 @@ async fn resetting_an_unsynced_stream_frees_everything() {
     let mut watching = connection.watch().await;
     let id = watching.watch(key("a")).await;
     let revision = server.put("a", "v").await;
-    watching.until(|ledger| ledger.watchers[&id].last() == revision).await;
+    watching
+        .until(|ledger| ledger.watchers[&id].last() == revision)
+        .await;
 }
 
 /// etcd 18879: one dead client with many watches kept new watchers from starting.
@@ -128,7 +178,9 @@ async fn a_dropped_client_frees_its_ten_thousand_watchers() {
         streams.push(watching);
     }
     for watching in &mut streams {
-        watching.until(|ledger| ledger.watchers.len() == 1_000).await;
+        watching
+            .until(|ledger| ledger.watchers.len() == 1_000)
+            .await;
     }
     drop(streams);
     let mut other = Watching::open(server.channel()).await;

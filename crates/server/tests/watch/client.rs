@@ -18,7 +18,10 @@ use crate::harness::{TIMEOUT, TestMember};
 /// Checks a response of the server, and records it.
 pub(crate) fn record(ledger: &mut Ledger, response: &WatchResponse) {
     let header = response.header.expect("every response has a header");
-    assert!(header.cluster_id != 0 && header.member_id != 0 && header.raft_term != 0, "{header:?}");
+    assert!(
+        header.cluster_id != 0 && header.member_id != 0 && header.raft_term != 0,
+        "{header:?}"
+    );
     ledger.took(response).unwrap();
 }
 
@@ -43,7 +46,11 @@ impl Watching {
         prepare(&mut request);
         let mut client = WatchClient::new(channel).max_decoding_message_size(usize::MAX);
         let responses = client.watch(request).await?.into_inner();
-        Ok(Watching { requests: Some(requests), responses, ledger: Ledger::default() })
+        Ok(Watching {
+            requests: Some(requests),
+            responses,
+            ledger: Ledger::default(),
+        })
     }
 
     pub(crate) fn ask(&mut self, request: RequestUnion) {
@@ -55,7 +62,11 @@ impl Watching {
 
     /// Sends any request, or an empty one.
     pub(crate) fn send(&self, request_union: Option<RequestUnion>) {
-        self.requests.as_ref().unwrap().send(WatchRequest { request_union }).unwrap();
+        self.requests
+            .as_ref()
+            .unwrap()
+            .send(WatchRequest { request_union })
+            .unwrap();
     }
 
     pub(crate) fn create(&mut self, request: WatchCreateRequest) {
@@ -73,14 +84,20 @@ impl Watching {
     /// Returns the next response, or the status with which the stream ended.
     pub(crate) async fn next(&mut self) -> Result<WatchResponse, Status> {
         let next = timeout(TIMEOUT, self.responses.message()).await;
-        let response = next.expect("nothing came")?.expect("the stream ended without a status");
+        let response = next
+            .expect("nothing came")?
+            .expect("the stream ended without a status");
         record(&mut self.ledger, &response);
         Ok(response)
     }
 
     /// Returns the next response without the usual checks, for one that etcd would not send.
     pub(crate) async fn unchecked_response(&mut self) -> WatchResponse {
-        timeout(TIMEOUT, self.responses.message()).await.expect("nothing came").unwrap().unwrap()
+        timeout(TIMEOUT, self.responses.message())
+            .await
+            .expect("nothing came")
+            .unwrap()
+            .unwrap()
     }
 
     /// Returns the next response. The stream must not end.
@@ -105,14 +122,29 @@ impl Watching {
 
     /// Reads until a watcher has received an event at this revision or a later one.
     pub(crate) async fn until_revision(&mut self, id: i64, revision: i64) {
-        self.until(|ledger| ledger.watchers.get(&id).is_some_and(|seen| seen.last() >= revision)).await;
+        self.until(|ledger| {
+            ledger
+                .watchers
+                .get(&id)
+                .is_some_and(|seen| seen.last() >= revision)
+        })
+        .await;
     }
 
     /// Reads until a watcher is cancelled, and returns the compacted revision in the response.
     pub(crate) async fn until_compacted(&mut self, id: i64) -> i64 {
-        self.until(|ledger| ledger.watchers.get(&id).is_some_and(|seen| seen.cancel.is_some())).await;
+        self.until(|ledger| {
+            ledger
+                .watchers
+                .get(&id)
+                .is_some_and(|seen| seen.cancel.is_some())
+        })
+        .await;
         let cancel = self.seen(id).cancel.as_ref().unwrap();
-        assert_eq!(cancel.cancel_reason, "", "a cancel by compaction gives no reason");
+        assert_eq!(
+            cancel.cancel_reason, "",
+            "a cancel by compaction gives no reason"
+        );
         assert_ne!(cancel.compact_revision, 0, "{cancel:?}");
         cancel.compact_revision
     }
@@ -133,7 +165,11 @@ impl Watching {
         let mut events = Vec::new();
         while events.len() < count {
             let response = self.response().await;
-            let revisions = response.events.iter().filter_map(|e| e.kv.as_ref()).map(|kv| kv.mod_revision);
+            let revisions = response
+                .events
+                .iter()
+                .filter_map(|e| e.kv.as_ref())
+                .map(|kv| kv.mod_revision);
             events.extend(revisions.map(|revision| (response.watch_id, revision)));
         }
         events
@@ -152,7 +188,12 @@ impl Watching {
 pub(crate) async fn history(server: &TestMember, first: i64) -> Vec<Event> {
     let newest = server.revision();
     let mut watching = Watching::open(server.channel()).await;
-    let id = watching.watch(WatchCreateRequest { prev_kv: true, ..from(first, everything()) }).await;
+    let id = watching
+        .watch(WatchCreateRequest {
+            prev_kv: true,
+            ..from(first, everything())
+        })
+        .await;
     if newest >= first.max(2) {
         watching.until_revision(id, newest).await;
     }
@@ -160,11 +201,17 @@ pub(crate) async fn history(server: &TestMember, first: i64) -> Vec<Event> {
 }
 
 pub(crate) fn key(key: impl Into<Vec<u8>>) -> WatchCreateRequest {
-    WatchCreateRequest { key: key.into().into(), ..WatchCreateRequest::default() }
+    WatchCreateRequest {
+        key: key.into().into(),
+        ..WatchCreateRequest::default()
+    }
 }
 
 pub(crate) fn range(start: impl Into<Vec<u8>>, end: impl Into<Vec<u8>>) -> WatchCreateRequest {
-    WatchCreateRequest { range_end: end.into().into(), ..key(start) }
+    WatchCreateRequest {
+        range_end: end.into().into(),
+        ..key(start)
+    }
 }
 
 pub(crate) fn everything() -> WatchCreateRequest {
@@ -172,21 +219,33 @@ pub(crate) fn everything() -> WatchCreateRequest {
 }
 
 pub(crate) fn from(start_revision: i64, request: WatchCreateRequest) -> WatchCreateRequest {
-    WatchCreateRequest { start_revision, ..request }
+    WatchCreateRequest {
+        start_revision,
+        ..request
+    }
 }
 
 pub(crate) fn with_prev_kv(request: WatchCreateRequest) -> WatchCreateRequest {
-    WatchCreateRequest { prev_kv: true, ..request }
+    WatchCreateRequest {
+        prev_kv: true,
+        ..request
+    }
 }
 
 pub(crate) fn with_notes(request: WatchCreateRequest) -> WatchCreateRequest {
-    WatchCreateRequest { progress_notify: true, ..request }
+    WatchCreateRequest {
+        progress_notify: true,
+        ..request
+    }
 }
 
 /// Returns the value of a time series in the member's metrics.
 pub(crate) fn metric(server: &TestMember, name: &str) -> u64 {
     let text = server.metrics.text();
-    let line = text.lines().find_map(|line| line.strip_prefix(name)?.strip_prefix(' ')).expect(name);
+    let line = text
+        .lines()
+        .find_map(|line| line.strip_prefix(name)?.strip_prefix(' '))
+        .expect(name);
     line.parse::<f64>().unwrap() as u64
 }
 

@@ -12,7 +12,10 @@ const NO_PUT: i32 = 0;
 const NO_DELETE: i32 = 1;
 
 fn with_id(watch_id: i64, request: WatchCreateRequest) -> WatchCreateRequest {
-    WatchCreateRequest { watch_id, ..request }
+    WatchCreateRequest {
+        watch_id,
+        ..request
+    }
 }
 
 /// Checks that the next response refuses the request for this reason.
@@ -31,7 +34,11 @@ async fn refused(watching: &mut Watching, request: WatchCreateRequest, reason: &
 }
 
 /// Returns the keys for which a watcher with this request receives events, if all of `keys` are put.
-async fn keys_seen(server: &TestMember, request: WatchCreateRequest, keys: &[&[u8]]) -> Vec<Vec<u8>> {
+async fn keys_seen(
+    server: &TestMember,
+    request: WatchCreateRequest,
+    keys: &[&[u8]],
+) -> Vec<Vec<u8>> {
     let mut watching = Watching::open(server.channel()).await;
     let id = watching.watch(request).await;
     let mut writer = Writer::new(server);
@@ -39,7 +46,12 @@ async fn keys_seen(server: &TestMember, request: WatchCreateRequest, keys: &[&[u
         writer.put(*key, "v").await;
     }
     watching.settle().await;
-    watching.seen(id).events.iter().map(|event| event.kv.as_ref().unwrap().key.to_vec()).collect()
+    watching
+        .seen(id)
+        .events
+        .iter()
+        .map(|event| event.kv.as_ref().unwrap().key.to_vec())
+        .collect()
 }
 
 #[tokio::test(start_paused = true)]
@@ -62,7 +74,11 @@ async fn ranges_are_single_keys_open_ended_or_half_open() {
         (range([0xff], [0xff, 0xff]), &keys[5..6]),
         (range("a", "aa"), &keys[1..2]),
     ] {
-        assert_eq!(keys_seen(&server, request.clone(), &keys).await, seen, "{request:?}");
+        assert_eq!(
+            keys_seen(&server, request.clone(), &keys).await,
+            seen,
+            "{request:?}"
+        );
     }
 }
 
@@ -72,9 +88,18 @@ async fn watches_a_key_of_one_mebibyte() {
     let long = vec![b'k'; 1 << 20];
     let longer = [&long[..], b"k"].concat();
     let keys: [&[u8]; 3] = [&long, &longer, b"k"];
-    assert_eq!(keys_seen(&server, key(long.clone()), &keys).await, [&long[..]]);
-    assert_eq!(keys_seen(&server, range(long.clone(), [0]), &keys).await, [&long[..], &longer]);
-    assert_eq!(keys_seen(&server, range("k", long.clone()), &keys).await, [b"k"]);
+    assert_eq!(
+        keys_seen(&server, key(long.clone()), &keys).await,
+        [&long[..]]
+    );
+    assert_eq!(
+        keys_seen(&server, range(long.clone(), [0]), &keys).await,
+        [&long[..], &longer]
+    );
+    assert_eq!(
+        keys_seen(&server, range("k", long.clone()), &keys).await,
+        [b"k"]
+    );
 }
 
 /// etcd 14296: a refusal carried the id 0, and clients closed the watcher that had it.
@@ -85,7 +110,12 @@ async fn invalid_creates_are_refused_and_the_stream_continues() {
     let server = TestMember::start(&[]).await;
     let mut watching = Watching::open(server.channel()).await;
     assert_eq!(watching.watch(with_id(7, key("a"))).await, 7);
-    for nothing in [range("b", "b"), range("b", "a"), range("b", ""), range("", [0])] {
+    for nothing in [
+        range("b", "b"),
+        range("b", "a"),
+        range("b", ""),
+        range("", [0]),
+    ] {
         match &nothing.range_end[..] {
             b"" | b"\0" => drop(watching.watch(nothing).await),
             _ => refused(&mut watching, nothing, EMPTY).await,
@@ -97,7 +127,12 @@ async fn invalid_creates_are_refused_and_the_stream_continues() {
     }
     refused(&mut watching, with_id(7, key("b")), DUPLICATE).await;
     // The revision is checked first, then the range, then the id.
-    refused(&mut watching, with_id(7, from(-1, range("b", "a"))), compacted).await;
+    refused(
+        &mut watching,
+        with_id(7, from(-1, range("b", "a"))),
+        compacted,
+    )
+    .await;
     refused(&mut watching, with_id(7, range("b", "a")), EMPTY).await;
     let revision = server.put("a", "v").await;
     watching.until_revision(7, revision).await;
@@ -185,7 +220,11 @@ async fn watch_ids_increase_and_are_never_reused() {
     watching.settle().await;
     for (id, seen) in &watching.ledger.watchers {
         let live = ![4, 0, 8].contains(id);
-        assert_eq!(seen.revisions(), if live { vec![revision] } else { vec![] }, "watcher {id}");
+        assert_eq!(
+            seen.revisions(),
+            if live { vec![revision] } else { vec![] },
+            "watcher {id}"
+        );
     }
 }
 
@@ -193,8 +232,19 @@ async fn watch_ids_increase_and_are_never_reused() {
 async fn filters_remove_only_their_kind_of_event() {
     let server = TestMember::start(&[]).await;
     let mut watching = Watching::open(server.channel()).await;
-    for filters in [vec![], vec![NO_PUT], vec![NO_DELETE], vec![NO_PUT, NO_DELETE], vec![99]] {
-        watching.watch(WatchCreateRequest { filters, ..key("a") }).await;
+    for filters in [
+        vec![],
+        vec![NO_PUT],
+        vec![NO_DELETE],
+        vec![NO_PUT, NO_DELETE],
+        vec![99],
+    ] {
+        watching
+            .watch(WatchCreateRequest {
+                filters,
+                ..key("a")
+            })
+            .await;
     }
     let mut writer = Writer::new(&server);
     for _ in 0..3 {
@@ -205,7 +255,10 @@ async fn filters_remove_only_their_kind_of_event() {
     assert_eq!(watching.settle().await, 7);
     let revisions: Vec<_> = (0..5).map(|id| watching.revisions(id)).collect();
     let all = vec![2, 3, 4, 5, 6, 7];
-    assert_eq!(revisions, [all.clone(), vec![3, 5, 7], vec![2, 4, 6], vec![], all]);
+    assert_eq!(
+        revisions,
+        [all.clone(), vec![3, 5, 7], vec![2, 4, 6], vec![], all]
+    );
 }
 
 #[tokio::test(start_paused = true)]
@@ -220,7 +273,10 @@ async fn concurrent_creates_are_confirmed_in_order() {
     }
     let (a, b) = (server.put("a", "v").await, server.put("b", "v").await);
     watching.settle().await;
-    assert_eq!((watching.revisions(0), watching.revisions(1)), (vec![a], vec![b]));
+    assert_eq!(
+        (watching.revisions(0), watching.revisions(1)),
+        (vec![a], vec![b])
+    );
 }
 
 #[tokio::test(start_paused = true)]
@@ -233,12 +289,23 @@ async fn ten_thousand_creates_on_one_stream() {
     }
     for id in 0..CREATES {
         let created = watching.response().await;
-        assert!(created.created && !created.canceled && created.watch_id == id, "{created:?}");
+        assert!(
+            created.created && !created.canceled && created.watch_id == id,
+            "{created:?}"
+        );
     }
     let mut writer = Writer::new(&server);
-    writer.fill((0..CREATES).map(|n| (format!("k{n:05}"), "v".into()))).await;
+    writer
+        .fill((0..CREATES).map(|n| (format!("k{n:05}"), "v".into())))
+        .await;
     watching.settle().await;
-    assert!(watching.ledger.watchers.values().all(|seen| seen.events.len() == 1));
+    assert!(
+        watching
+            .ledger
+            .watchers
+            .values()
+            .all(|seen| seen.events.len() == 1)
+    );
 }
 
 /// Writes concurrent with the creation are either below the created revision or delivered.
@@ -263,11 +330,19 @@ async fn a_create_at_zero_during_heavy_writes_leaves_no_gap() {
         // The response to this request follows the events of the previous watcher.
         watching.create(everything());
         let id = watching.ledger.watchers.len() as i64;
-        watching.until(|ledger| ledger.watchers.contains_key(&id)).await;
+        watching
+            .until(|ledger| ledger.watchers.contains_key(&id))
+            .await;
         let created_at = watching.seen(id).created_at;
         watching.until_revision(id, created_at + 5).await;
         let revisions = watching.revisions(id);
-        assert!(revisions.iter().copied().eq(created_at + 1..=created_at + revisions.len() as i64), "{revisions:?}");
+        assert!(
+            revisions
+                .iter()
+                .copied()
+                .eq(created_at + 1..=created_at + revisions.len() as i64),
+            "{revisions:?}"
+        );
         amid += i64::from(created_at > 1);
         watching.cancel(id);
     }

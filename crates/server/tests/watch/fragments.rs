@@ -16,7 +16,10 @@ const MAX_REQUEST: &str = "--max-request-bytes=100000";
 const PUTS: usize = 100;
 
 fn fragmented(request: WatchCreateRequest) -> WatchCreateRequest {
-    WatchCreateRequest { fragment: true, ..request }
+    WatchCreateRequest {
+        fragment: true,
+        ..request
+    }
 }
 
 /// Starts a member, and returns it with the revision of a transaction of 100 puts. With previous values, its events
@@ -25,18 +28,27 @@ async fn with_large_revision() -> (TestMember, i64) {
     let server = TestMember::start(&[MAX_REQUEST]).await;
     let mut writer = Writer::new(&server);
     let value = Bytes::from(vec![b'v'; 20_000]);
-    writer.fill((0..PUTS).map(|n| (format!("k{n:03}"), value.clone()))).await;
+    writer
+        .fill((0..PUTS).map(|n| (format!("k{n:03}"), value.clone())))
+        .await;
     let revision = large_revision(&mut writer).await;
     (server, revision)
 }
 
 /// Creates another such revision.
 async fn large_revision(writer: &mut Writer) -> i64 {
-    writer.txn((0..PUTS).map(|n| Request::RequestPut(put_of(format!("k{n:03}"), "new")))).await
+    writer
+        .txn((0..PUTS).map(|n| Request::RequestPut(put_of(format!("k{n:03}"), "new"))))
+        .await
 }
 
 /// Reads responses until all events of this revision have arrived.
-async fn to_the_end_of(watching: &mut Watching, id: i64, revision: i64, events: usize) -> Vec<WatchResponse> {
+async fn to_the_end_of(
+    watching: &mut Watching,
+    id: i64,
+    revision: i64,
+    events: usize,
+) -> Vec<WatchResponse> {
     let mut responses = Vec::new();
     loop {
         let response = watching.response().await;
@@ -54,14 +66,20 @@ async fn large_revisions_are_fragmented_on_request() {
     let (server, revision) = with_large_revision().await;
     for start in [0, revision] {
         let mut watching = Watching::open(server.channel()).await;
-        let plain = watching.watch(with_prev_kv(from(start, range("k", "l")))).await;
+        let plain = watching
+            .watch(with_prev_kv(from(start, range("k", "l"))))
+            .await;
         let mut parts_of = Watching::open(server.channel()).await;
-        let split = parts_of.watch(fragmented(with_prev_kv(from(start, range("k", "l"))))).await;
+        let split = parts_of
+            .watch(fragmented(with_prev_kv(from(start, range("k", "l")))))
+            .await;
         let due = if start == 0 {
             // Live events are tested in the same way. Their previous values are equally large.
             let value = Bytes::from(vec![b'v'; 20_000]);
             let mut writer = Writer::new(&server);
-            let filled = writer.fill((0..PUTS).map(|n| (format!("k{n:03}"), value.clone()))).await;
+            let filled = writer
+                .fill((0..PUTS).map(|n| (format!("k{n:03}"), value.clone())))
+                .await;
             watching.until_revision(plain, filled).await;
             parts_of.until_revision(split, filled).await;
             large_revision(&mut writer).await
@@ -69,7 +87,10 @@ async fn large_revisions_are_fragmented_on_request() {
             revision
         };
         let whole = to_the_end_of(&mut watching, plain, due, PUTS).await;
-        let whole = whole.iter().filter(|response| !response.events.is_empty()).collect::<Vec<_>>();
+        let whole = whole
+            .iter()
+            .filter(|response| !response.events.is_empty())
+            .collect::<Vec<_>>();
         assert_eq!(whole.len(), 1, "in one response");
         assert!(whole[0].encoded_len() > LIMIT);
         let parts = to_the_end_of(&mut parts_of, split, due, PUTS).await;
@@ -77,7 +98,11 @@ async fn large_revisions_are_fragmented_on_request() {
         let (last, first) = parts.split_last().unwrap();
         assert!(first.iter().all(|part| part.fragment) && !last.fragment);
         for part in &parts {
-            assert!(!part.events.is_empty() && part.encoded_len() < LIMIT, "{} bytes", part.encoded_len());
+            assert!(
+                !part.events.is_empty() && part.encoded_len() < LIMIT,
+                "{} bytes",
+                part.encoded_len()
+            );
             assert_eq!(part.header, last.header);
         }
     }
@@ -94,7 +119,10 @@ async fn one_event_cannot_be_split() {
         let revision = writer.put("a", vec![b'v'; 900_000]).await;
         watching.until_revision(id, revision).await;
     }
-    assert_eq!((watching.ledger.fragments, watching.seen(id).headers.len()), (0, 2));
+    assert_eq!(
+        (watching.ledger.fragments, watching.seen(id).headers.len()),
+        (0, 2)
+    );
 }
 
 /// The ledger rejects other responses between two fragments.
@@ -106,12 +134,18 @@ async fn fragments_are_not_interleaved() {
     let mut writer = Writer::new(&server);
     let value = Bytes::from(vec![b'v'; 20_000]);
     let mut watching = Watching::open(server.channel()).await;
-    let split = watching.watch(fragmented(with_prev_kv(range("k", "l")))).await;
-    let replaying = watching.watch(fragmented(with_prev_kv(from(1, range("k", "l"))))).await;
+    let split = watching
+        .watch(fragmented(with_prev_kv(range("k", "l"))))
+        .await;
+    let replaying = watching
+        .watch(fragmented(with_prev_kv(from(1, range("k", "l")))))
+        .await;
     let one = watching.watch(with_notes(key("k050"))).await;
     let quiet = watching.watch(with_notes(key("quiet"))).await;
     for round in 0..ROUNDS {
-        writer.fill((0..PUTS).map(|n| (format!("k{n:03}"), value.clone()))).await;
+        writer
+            .fill((0..PUTS).map(|n| (format!("k{n:03}"), value.clone())))
+            .await;
         large_revision(&mut writer).await;
         // The client hasn't read any of it yet, and sends requests of every kind in the meantime.
         let created = watching.ledger.watchers.len() as i64;
@@ -127,15 +161,32 @@ async fn fragments_are_not_interleaved() {
             watching.response().await;
             watching.progress();
         }
-        watching.until(|ledger| ledger.watchers.len() as i64 == created + 2).await;
+        watching
+            .until(|ledger| ledger.watchers.len() as i64 == created + 2)
+            .await;
     }
     let newest = server.revision();
-    watching.until(|ledger| [split, replaying, one].iter().all(|id| ledger.watchers[id].last() == newest)).await;
+    watching
+        .until(|ledger| {
+            [split, replaying, one]
+                .iter()
+                .all(|id| ledger.watchers[id].last() == newest)
+        })
+        .await;
     assert_eq!(watching.settle().await, newest);
-    assert!(watching.ledger.fragments > ROUNDS, "{} fragments", watching.ledger.fragments);
+    assert!(
+        watching.ledger.fragments > ROUNDS,
+        "{} fragments",
+        watching.ledger.fragments
+    );
     assert!(watching.seen(quiet).noted == newest);
     let all = super::client::history(&server, 1).await;
-    for (id, seen) in watching.ledger.watchers.iter().filter(|(_, seen)| seen.cancel.is_none()) {
+    for (id, seen) in watching
+        .ledger
+        .watchers
+        .iter()
+        .filter(|(_, seen)| seen.cancel.is_none())
+    {
         assert_eq!(seen.events.len(), seen.owed(&all).len(), "watcher {id}");
         assert!(seen.events == seen.owed(&all), "watcher {id}");
     }
@@ -149,11 +200,17 @@ async fn the_default_limit_is_two_mebibytes() {
     let puts = |value: usize| {
         (0..PUTS).map(move |n| {
             let value = Bytes::from(vec![b'v'; value]);
-            Request::RequestPut(PutRequest { key: format!("k{n:03}").into(), value, ..PutRequest::default() })
+            Request::RequestPut(PutRequest {
+                key: format!("k{n:03}").into(),
+                value,
+                ..PutRequest::default()
+            })
         })
     };
     let mut watching = Watching::open(server.channel()).await;
-    let id = watching.watch(fragmented(with_prev_kv(range("k", "l")))).await;
+    let id = watching
+        .watch(fragmented(with_prev_kv(range("k", "l"))))
+        .await;
     // A response just below the limit is sent as a whole, and one above it is split.
     let first = writer.txn(puts(15_000)).await;
     watching.until_revision(id, first).await;

@@ -25,7 +25,10 @@ use crate::harness::TestMember;
 const KEYS: [&str; 7] = ["a", "a/1", "a/2", "b", "b/1", "c", "z"];
 const ENDS: [&str; 6] = ["", "", "\0", "a0", "b0", "d"];
 const STREAMS: usize = 3;
-const FLAGS: [&str; 2] = ["--max-request-bytes=100000", "--watch-progress-notify-interval=150ms"];
+const FLAGS: [&str; 2] = [
+    "--max-request-bytes=100000",
+    "--watch-progress-notify-interval=150ms",
+];
 
 /// Situations that a sufficient number of runs must reach.
 #[derive(Debug, Default)]
@@ -46,10 +49,18 @@ impl Reached {
         self.refused += ledger.refused;
         for seen in ledger.all() {
             self.events += seen.events.len();
-            self.previous += seen.events.iter().filter(|event| event.prev_kv.is_some()).count();
+            self.previous += seen
+                .events
+                .iter()
+                .filter(|event| event.prev_kv.is_some())
+                .count();
             self.notifications += usize::from(seen.noted > 0);
             self.cancelled += usize::from(seen.cancel.is_some());
-            self.compacted += usize::from(seen.cancel.as_ref().is_some_and(|cancel| cancel.compact_revision != 0));
+            self.compacted += usize::from(
+                seen.cancel
+                    .as_ref()
+                    .is_some_and(|cancel| cancel.compact_revision != 0),
+            );
         }
     }
 }
@@ -75,7 +86,15 @@ impl Run {
         }
         let writer = Writer::new(&server);
         let random = StdRng::seed_from_u64(seed);
-        Run { server, random, writer, observer, streams, compactions: BTreeSet::new(), reached: Reached::default() }
+        Run {
+            server,
+            random,
+            writer,
+            observer,
+            streams,
+            compactions: BTreeSet::new(),
+            reached: Reached::default(),
+        }
     }
 
     async fn step(&mut self) {
@@ -89,7 +108,13 @@ impl Run {
             88..94 => self.streams[stream].progress(),
             94..96 => self.compact().await,
             96..98 => self.resume(stream).await,
-            _ => drop(timeout(std::time::Duration::from_millis(200), std::future::pending::<()>()).await),
+            _ => drop(
+                timeout(
+                    std::time::Duration::from_millis(200),
+                    std::future::pending::<()>(),
+                )
+                .await,
+            ),
         }
     }
 
@@ -111,7 +136,8 @@ impl Run {
             // Changes a key twice in one revision.
             _ => {
                 let delete = Request::RequestDeleteRange(delete_of(key, "\0"));
-                let again = Request::RequestPut(put_of(if other > key { other } else { key }, value));
+                let again =
+                    Request::RequestPut(put_of(if other > key { other } else { key }, value));
                 self.writer.txn([delete, again]).await;
             }
         }
@@ -122,7 +148,9 @@ impl Run {
     /// request.
     async fn write_large(&mut self) {
         let value = Bytes::from(vec![b'v'; 10_000]);
-        self.writer.fill((0..80).map(|n| (format!("b/{n:02}"), value.clone()))).await;
+        self.writer
+            .fill((0..80).map(|n| (format!("b/{n:02}"), value.clone())))
+            .await;
         self.writer.delete("b/", "b0").await;
         self.observe().await;
     }
@@ -149,26 +177,40 @@ impl Run {
                 _ => random.random_range(-1..=newest),
             },
             progress_notify: random.random_bool(0.3),
-            filters: [vec![], vec![], vec![0], vec![1], vec![0, 1]][random.random_range(0..5)].clone(),
+            filters: [vec![], vec![], vec![0], vec![1], vec![0, 1]][random.random_range(0..5)]
+                .clone(),
             prev_kv: random.random_bool(0.5),
             watch_id: 0,
             fragment: random.random_bool(0.5),
         };
         self.streams[stream].create(request);
-        self.streams[stream].until(|ledger| !ledger.is_creating()).await;
+        self.streams[stream]
+            .until(|ledger| !ledger.is_creating())
+            .await;
     }
 
     /// Reads up to `most` responses, as long as there are any.
     async fn read(&mut self, stream: usize, most: usize) {
         for _ in 0..self.random.random_range(1..=most) {
-            if timeout(std::time::Duration::from_millis(1), self.streams[stream].next()).await.is_err() {
+            if timeout(
+                std::time::Duration::from_millis(1),
+                self.streams[stream].next(),
+            )
+            .await
+            .is_err()
+            {
                 return;
             }
         }
     }
 
     fn cancel(&mut self, stream: usize) {
-        let here: Vec<i64> = self.streams[stream].ledger.watchers.keys().copied().collect();
+        let here: Vec<i64> = self.streams[stream]
+            .ledger
+            .watchers
+            .keys()
+            .copied()
+            .collect();
         if !here.is_empty() {
             let id = here[self.random.random_range(0..here.len())];
             self.streams[stream].cancel(id);
@@ -177,7 +219,12 @@ impl Run {
 
     async fn compact(&mut self) {
         let newest = self.server.revision();
-        let compacted = self.server.node.view().compacted().map_or(0, |revision| revision.get());
+        let compacted = self
+            .server
+            .node
+            .view()
+            .compacted()
+            .map_or(0, |revision| revision.get());
         let revision = newest - self.random.random_range(0..6);
         if revision > compacted {
             self.writer.compact(revision).await;
@@ -187,7 +234,10 @@ impl Run {
 
     /// Breaks a stream and resumes its watchers on another one, like a client does.
     async fn resume(&mut self, stream: usize) {
-        let broken = std::mem::replace(&mut self.streams[stream], Watching::open(self.server.channel()).await);
+        let broken = std::mem::replace(
+            &mut self.streams[stream],
+            Watching::open(self.server.channel()).await,
+        );
         let next = &mut self.streams[stream];
         next.ledger = broken.ledger;
         for request in next.ledger.resume() {
@@ -207,14 +257,21 @@ impl Run {
         for stream in 0..STREAMS {
             while self.streams[stream].ledger.live().next().is_some() {
                 self.streams[stream].progress();
-                let next = timeout(std::time::Duration::from_secs(1), self.streams[stream].next());
+                let next = timeout(
+                    std::time::Duration::from_secs(1),
+                    self.streams[stream].next(),
+                );
                 if let Ok(response) = next.await
                     && response.unwrap().watch_id != NOBODY
                 {
                     continue;
                 }
                 let newest = self.server.revision();
-                if self.streams[stream].ledger.live().all(|(_, seen)| seen.noted == newest) {
+                if self.streams[stream]
+                    .ledger
+                    .live()
+                    .all(|(_, seen)| seen.noted == newest)
+                {
                     break;
                 }
             }
@@ -234,17 +291,33 @@ impl Run {
         log.compactions.clone_from(&self.compactions);
         assert_eq!(log.revision, self.server.revision());
         self.observer.ledger.check(&log, true).unwrap();
-        let all = RangeRequest { key: vec![0].into(), range_end: vec![0].into(), ..RangeRequest::default() };
+        let all = RangeRequest {
+            key: vec![0].into(),
+            range_end: vec![0].into(),
+            ..RangeRequest::default()
+        };
         let found = self.server.kv().range(all).await.unwrap().into_inner().kvs;
-        let expected = log.pairs().iter().map(|(key, pair)| (key.as_bytes(), pair.clone()));
-        let is_same = found.iter().map(|kv| (&kv.key[..], Pair::from(kv))).eq(expected);
-        assert!(is_same, "the events don't add up to the content of the store");
+        let expected = log
+            .pairs()
+            .iter()
+            .map(|(key, pair)| (key.as_bytes(), pair.clone()));
+        let is_same = found
+            .iter()
+            .map(|kv| (&kv.key[..], Pair::from(kv)))
+            .eq(expected);
+        assert!(
+            is_same,
+            "the events don't add up to the content of the store"
+        );
         log
     }
 }
 
 fn number(name: &str, default: u64) -> u64 {
-    std::env::var(name).ok().and_then(|text| text.parse().ok()).unwrap_or(default)
+    std::env::var(name)
+        .ok()
+        .and_then(|text| text.parse().ok())
+        .unwrap_or(default)
 }
 
 /// etcd 15248, too: a watcher that is resumed behind a notification gets nothing twice.
@@ -271,7 +344,16 @@ async fn random_runs_keep_every_guarantee() {
     }
     println!("{cases} runs reached {all:?}");
     if cases >= 20 {
-        let Reached { events, previous, fragments, notifications, compacted, cancelled, resumed, refused } = all;
+        let Reached {
+            events,
+            previous,
+            fragments,
+            notifications,
+            compacted,
+            cancelled,
+            resumed,
+            refused,
+        } = all;
         for (what, count) in [
             ("events", events),
             ("previous values", previous),

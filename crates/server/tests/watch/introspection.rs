@@ -10,11 +10,19 @@ use super::writes::Writer;
 use crate::harness::{TestMember, until};
 
 async fn watchers(server: &TestMember, request: WatchersRequest) -> WatchersResponse {
-    IntrospectionClient::new(server.channel()).watchers(request).await.unwrap().into_inner()
+    IntrospectionClient::new(server.channel())
+        .watchers(request)
+        .await
+        .unwrap()
+        .into_inner()
 }
 
 fn ids(response: &WatchersResponse) -> Vec<(i64, WatcherState)> {
-    response.watchers.iter().map(|watcher| (watcher.watch_id, watcher.state())).collect()
+    response
+        .watchers
+        .iter()
+        .map(|watcher| (watcher.watch_id, watcher.state()))
+        .collect()
 }
 
 /// Creates a stream for a client that has stopped reading, with pending events for watcher 0 (`a`) and none for watcher
@@ -44,40 +52,98 @@ async fn introspection_lists_the_slowest_watchers_first() {
     let newest = server.revision();
     assert_eq!(all.header.unwrap().revision, newest);
     let totals = all.totals.unwrap();
-    assert_eq!((totals.streams, totals.synced, totals.unsynced, totals.blocked), (2, 2, 0, 1));
+    assert_eq!(
+        (
+            totals.streams,
+            totals.synced,
+            totals.unsynced,
+            totals.blocked
+        ),
+        (2, 2, 0, 1)
+    );
     assert_eq!((totals.matching, totals.compact_revision), (3, -1));
     assert_eq!(all.watchers.len(), 3);
     let slow = &all.watchers[0];
     assert_eq!((slow.watch_id, slow.state()), (0, WatcherState::Blocked));
     assert_eq!((&slow.key[..], &slow.range_end[..]), (&b"a"[..], &b""[..]));
     assert!(slow.prev_kv && !slow.progress_notify && !slow.fragment);
-    assert!(slow.next_revision > 2 && slow.next_revision < newest, "{slow:?}");
+    assert!(
+        slow.next_revision > 2 && slow.next_revision < newest,
+        "{slow:?}"
+    );
     assert_eq!(slow.lag_revisions, (newest + 1 - slow.next_revision) as u64);
     assert!((5_000..6_000).contains(&slow.lag_ms), "{slow:?}");
-    assert!(slow.events > 0 && slow.bytes > 20_000 * slow.events, "{slow:?}");
+    assert!(
+        slow.events > 0 && slow.bytes > 20_000 * slow.events,
+        "{slow:?}"
+    );
     assert_eq!(totals.slowest_lag_revisions, slow.lag_revisions);
     for quiet in &all.watchers[1..] {
-        assert_eq!((quiet.state(), quiet.lag_ms, quiet.events), (WatcherState::Synced, 0, 0), "{quiet:?}");
+        assert_eq!(
+            (quiet.state(), quiet.lag_ms, quiet.events),
+            (WatcherState::Synced, 0, 0),
+            "{quiet:?}"
+        );
     }
-    let stream = all.streams.iter().find(|stream| stream.id == slow.stream_id).unwrap();
+    let stream = all
+        .streams
+        .iter()
+        .find(|stream| stream.id == slow.stream_id)
+        .unwrap();
     assert_eq!((stream.watchers, stream.synced, stream.blocked), (2, 1, 1));
-    assert!(!stream.peer.is_empty() && stream.events == slow.events, "{stream:?}");
+    assert!(
+        !stream.peer.is_empty() && stream.events == slow.events,
+        "{stream:?}"
+    );
 
     // Tests filters, and rows for streams instead of watchers.
-    let blocked = WatchersRequest { states: vec![WatcherState::Blocked as i32], ..Default::default() };
-    assert_eq!(ids(&watchers(&server, blocked).await), [(0, WatcherState::Blocked)]);
-    let prefix = WatchersRequest { key_prefix: "qu".into(), ..Default::default() };
-    assert_eq!(ids(&watchers(&server, prefix).await), [(1, WatcherState::Synced)]);
-    let one = WatchersRequest { limit: 1, order: Order::LagTime as i32, ..Default::default() };
-    assert_eq!(ids(&watchers(&server, one).await), [(0, WatcherState::Blocked)]);
-    let rows = watchers(&server, WatchersRequest { streams_only: true, ..Default::default() }).await;
+    let blocked = WatchersRequest {
+        states: vec![WatcherState::Blocked as i32],
+        ..Default::default()
+    };
+    assert_eq!(
+        ids(&watchers(&server, blocked).await),
+        [(0, WatcherState::Blocked)]
+    );
+    let prefix = WatchersRequest {
+        key_prefix: "qu".into(),
+        ..Default::default()
+    };
+    assert_eq!(
+        ids(&watchers(&server, prefix).await),
+        [(1, WatcherState::Synced)]
+    );
+    let one = WatchersRequest {
+        limit: 1,
+        order: Order::LagTime as i32,
+        ..Default::default()
+    };
+    assert_eq!(
+        ids(&watchers(&server, one).await),
+        [(0, WatcherState::Blocked)]
+    );
+    let rows = watchers(
+        &server,
+        WatchersRequest {
+            streams_only: true,
+            ..Default::default()
+        },
+    )
+    .await;
     assert!(rows.watchers.is_empty() && rows.streams.len() == 2);
     assert_eq!(rows.streams[0].id, slow.stream_id);
 
     // The client reads again and catches up.
-    stalled.until(|ledger| ledger.watchers[&0].last() == newest).await;
+    stalled
+        .until(|ledger| ledger.watchers[&0].last() == newest)
+        .await;
     let after = watchers(&server, WatchersRequest::default()).await;
-    assert!(after.watchers.iter().all(|watcher| watcher.state() == WatcherState::Synced && watcher.lag_ms == 0));
+    assert!(
+        after
+            .watchers
+            .iter()
+            .all(|watcher| watcher.state() == WatcherState::Synced && watcher.lag_ms == 0)
+    );
     assert_eq!(after.totals.unwrap().slowest_lag_revisions, 0);
 }
 
@@ -88,7 +154,12 @@ async fn metrics_report_slow_watchers() {
     let mut connection = Connection::open(&server, 16 << 10).await;
     let mut stalled = stalled(&server, &mut connection).await;
     let text = async |line: &str| server.http("/metrics").await.lines().any(|l| l == line);
-    let slow = |count: u64| server.metrics.text().contains(&format!("\nstentor_watch_slow_watchers {count}\n"));
+    let slow = |count: u64| {
+        server
+            .metrics
+            .text()
+            .contains(&format!("\nstentor_watch_slow_watchers {count}\n"))
+    };
     for line in [
         "stentor_watch_streams 1",
         "stentor_watch_watchers{state=\"blocked\"} 1",
@@ -96,16 +167,31 @@ async fn metrics_report_slow_watchers() {
         "etcd_debugging_mvcc_slow_watcher_total 1",
         "etcd_debugging_mvcc_watcher_total 2",
     ] {
-        assert!(text(line).await, "{line} in {}", server.http("/metrics").await);
+        assert!(
+            text(line).await,
+            "{line} in {}",
+            server.http("/metrics").await
+        );
     }
     assert!(slow(0));
     until(|| slow(1)).await;
     let newest = server.revision();
-    stalled.until(|ledger| ledger.watchers[&0].last() == newest).await;
+    stalled
+        .until(|ledger| ledger.watchers[&0].last() == newest)
+        .await;
     until(|| slow(0)).await;
     stalled.cancel(0);
-    stalled.until(|ledger| ledger.watchers[&0].cancel.is_some()).await;
-    for line in ["stentor_watch_canceled_total{reason=\"client\"} 1", "etcd_debugging_mvcc_events_total 40"] {
-        assert!(text(line).await, "{line} in {}", server.http("/metrics").await);
+    stalled
+        .until(|ledger| ledger.watchers[&0].cancel.is_some())
+        .await;
+    for line in [
+        "stentor_watch_canceled_total{reason=\"client\"} 1",
+        "etcd_debugging_mvcc_events_total 40",
+    ] {
+        assert!(
+            text(line).await,
+            "{line} in {}",
+            server.http("/metrics").await
+        );
     }
 }

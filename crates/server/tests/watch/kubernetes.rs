@@ -5,7 +5,9 @@ use std::time::Duration;
 use stentor_checks::ledger::{NOBODY, is_put};
 use stentor_proto::EtcdError;
 use stentor_proto::etcdserverpb::request_op::Request;
-use stentor_proto::etcdserverpb::{LeaseGrantRequest, PutRequest, WatchCreateRequest, WatchResponse};
+use stentor_proto::etcdserverpb::{
+    LeaseGrantRequest, PutRequest, WatchCreateRequest, WatchResponse,
+};
 use tokio::time::{Instant, sleep};
 
 use super::client::{Watching, from, key, range, with_notes, with_prev_kv};
@@ -24,15 +26,29 @@ fn pods(start: i64) -> WatchCreateRequest {
 /// Opens a stream like the watch cache does.
 async fn cache(server: &TestMember) -> Watching {
     let prepare = |request: &mut tonic::Request<_>| {
-        for (name, value) in [("hasleader", "true"), ("source", "cache"), ("client-api-version", "3.7.3")] {
+        for (name, value) in [
+            ("hasleader", "true"),
+            ("source", "cache"),
+            ("client-api-version", "3.7.3"),
+        ] {
             request.metadata_mut().insert(name, value.parse().unwrap());
         }
     };
-    Watching::open_with(server.channel(), prepare).await.unwrap()
+    Watching::open_with(server.channel(), prepare)
+        .await
+        .unwrap()
 }
 
 async fn list(server: &TestMember) -> i64 {
-    revision(server.kv().range(prefixed(PODS)).await.unwrap().into_inner().header)
+    revision(
+        server
+            .kv()
+            .range(prefixed(PODS))
+            .await
+            .unwrap()
+            .into_inner()
+            .header,
+    )
 }
 
 /// Classifies a response like the API server: progress only if it contains nothing else.
@@ -74,17 +90,33 @@ async fn frequent_progress_requests_all_get_responses() {
     let id = cache.watch(pods(started)).await;
     let mut writer = Writer::new(&server);
     for n in 0..50 {
-        let newest = writer.put(if n % 2 == 0 { "/registry/leases/node" } else { "/registry/pods/x" }, "v").await;
+        let newest = writer
+            .put(
+                if n % 2 == 0 {
+                    "/registry/leases/node"
+                } else {
+                    "/registry/pods/x"
+                },
+                "v",
+            )
+            .await;
         let asked = Instant::now();
         cache.progress();
         loop {
             let response = cache.response().await;
             if is_progress(&response) {
-                assert_eq!((response.watch_id, response.header.unwrap().revision), (NOBODY, newest));
+                assert_eq!(
+                    (response.watch_id, response.header.unwrap().revision),
+                    (NOBODY, newest)
+                );
                 break;
             }
         }
-        assert_eq!(asked.elapsed(), Duration::ZERO, "the response must not wait for a timer");
+        assert_eq!(
+            asked.elapsed(),
+            Duration::ZERO,
+            "the response must not wait for a timer"
+        );
         sleep(Duration::from_millis(100)).await;
     }
     assert_eq!(cache.seen(id).events.len(), 26);
@@ -138,11 +170,17 @@ async fn watches_end_with_a_reason() {
         cache.create(refused);
         let response = cache.response().await;
         assert!(
-            response.created && response.canceled && response.watch_id == NOBODY && !response.cancel_reason.is_empty()
+            response.created
+                && response.canceled
+                && response.watch_id == NOBODY
+                && !response.cancel_reason.is_empty()
         );
         assert_eq!(response.compact_revision, 0);
     }
-    assert_eq!(EtcdError::Compacted.text(), "etcdserver: mvcc: required revision has been compacted");
+    assert_eq!(
+        EtcdError::Compacted.text(),
+        "etcdserver: mvcc: required revision has been compacted"
+    );
 }
 
 /// If a watch started at 0, clientv3 resumes it at the revision in the header of the created response.
@@ -170,8 +208,18 @@ async fn kubernetes_can_watch_compact_rev_key() {
         writer.put("compact_rev_key", format!("{now}")).await;
         writer.compact(now).await;
         watching.settle().await;
-        let last = watching.seen(id).events.last().unwrap().kv.as_ref().unwrap();
-        assert_eq!((last.value.clone(), last.version), (format!("{now}").into(), n + 1));
+        let last = watching
+            .seen(id)
+            .events
+            .last()
+            .unwrap()
+            .kv
+            .as_ref()
+            .unwrap();
+        assert_eq!(
+            (last.value.clone(), last.version),
+            (format!("{now}").into(), n + 1)
+        );
     }
 }
 
@@ -180,10 +228,19 @@ async fn kubernetes_can_watch_compact_rev_key() {
 async fn expiring_events_are_deletes_with_their_values_in_one_revision() {
     const EVENTS: i64 = 1_000;
     let server = TestMember::start(&[NO_TICKS]).await;
-    server.lease().lease_grant(LeaseGrantRequest { id: 1, ttl: 3600 }).await.unwrap();
+    server
+        .lease()
+        .lease_grant(LeaseGrantRequest { id: 1, ttl: 3600 })
+        .await
+        .unwrap();
     let mut writer = Writer::new(&server);
     let mut watching = cache(&server).await;
-    let id = watching.watch(with_notes(with_prev_kv(range("/registry/events/", "/registry/events0")))).await;
+    let id = watching
+        .watch(with_notes(with_prev_kv(range(
+            "/registry/events/",
+            "/registry/events0",
+        ))))
+        .await;
     for chunk in 0..EVENTS / 100 {
         let puts = (chunk * 100..(chunk + 1) * 100).map(|n| {
             let put = put_of(format!("/registry/events/default/{n:04}"), format!("{n}"));
@@ -194,7 +251,12 @@ async fn expiring_events_are_deletes_with_their_values_in_one_revision() {
     let written = server.revision();
     until_expired(&server, written).await;
     watching.settle().await;
-    let deletes: Vec<_> = watching.seen(id).events.iter().filter(|event| !is_put(event)).collect();
+    let deletes: Vec<_> = watching
+        .seen(id)
+        .events
+        .iter()
+        .filter(|event| !is_put(event))
+        .collect();
     assert_eq!(deletes.len() as i64, EVENTS);
     for (n, event) in deletes.iter().enumerate() {
         assert_eq!(event.kv.as_ref().unwrap().mod_revision, written + 1);
@@ -214,7 +276,13 @@ async fn streams_with_different_metadata_are_separate() {
     let server = TestMember::start(&[NO_TICKS]).await;
     let mut with_cache = cache(&server).await;
     let mut plain = Watching::open(server.channel()).await;
-    assert_eq!((with_cache.watch(pods(0)).await, plain.watch(with_prev_kv(range(PODS, PODS_END))).await), (0, 0));
+    assert_eq!(
+        (
+            with_cache.watch(pods(0)).await,
+            plain.watch(with_prev_kv(range(PODS, PODS_END))).await
+        ),
+        (0, 0)
+    );
     let revision = server.put("/registry/pods/a", "v").await;
     with_cache.until_revision(0, revision).await;
     plain.until_revision(0, revision).await;

@@ -18,7 +18,11 @@ const NO_TICKS: &str = "--watch-progress-notify-interval=100h";
 /// Returns the watcher and the revision of a progress notification, which must contain nothing else.
 fn notification(response: &WatchResponse) -> (i64, i64) {
     let revision = response.header.unwrap().revision;
-    let bare = WatchResponse { header: response.header, watch_id: response.watch_id, ..WatchResponse::default() };
+    let bare = WatchResponse {
+        header: response.header,
+        watch_id: response.watch_id,
+        ..WatchResponse::default()
+    };
     assert_eq!(*response, bare);
     (response.watch_id, revision)
 }
@@ -38,7 +42,13 @@ async fn a_progress_request_gets_one_response_per_stream() {
     let revision = server.put("other", "v").await;
     watching.progress();
     assert_eq!(notification(&watching.response().await), (NOBODY, revision));
-    assert!(watching.ledger.watchers.values().all(|seen| seen.noted == revision));
+    assert!(
+        watching
+            .ledger
+            .watchers
+            .values()
+            .all(|seen| seen.noted == revision)
+    );
     silent(&mut watching).await;
 }
 
@@ -72,7 +82,13 @@ async fn progress_requests_wait_for_unsynced_watchers() {
         }
     }
     assert_eq!(notifications, [(NOBODY, newest)]);
-    assert_eq!((watching.seen(behind).events.len(), watching.seen(live).events.len()), (240, 0));
+    assert_eq!(
+        (
+            watching.seen(behind).events.len(),
+            watching.seen(live).events.len()
+        ),
+        (240, 0)
+    );
     silent(&mut watching).await;
 }
 
@@ -82,7 +98,9 @@ async fn progress_requests_wait_for_future_watchers() {
     let server = TestMember::start(&[NO_TICKS]).await;
     let mut watching = Watching::open(server.channel()).await;
     let now = server.put("a", "v").await;
-    watching.watch(with_notes(from(now + 4, key("quiet")))).await;
+    watching
+        .watch(with_notes(from(now + 4, key("quiet"))))
+        .await;
     watching.watch(key("quiet")).await;
     watching.progress();
     for revision in now + 1..now + 3 {
@@ -112,7 +130,14 @@ async fn progress_follows_the_events_it_covers() {
     while watching.seen(0).noted < last {
         notifications += usize::from(watching.response().await.watch_id == NOBODY);
     }
-    assert!(notifications > 0 && watching.ledger.watchers.values().all(|seen| seen.events.len() == 200));
+    assert!(
+        notifications > 0
+            && watching
+                .ledger
+                .watchers
+                .values()
+                .all(|seen| seen.events.len() == 200)
+    );
 }
 
 #[tokio::test(start_paused = true)]
@@ -156,9 +181,18 @@ async fn only_idle_watchers_receive_periodic_progress() {
         }
     }
     // Notifications arrive every 10 to 11 s, and contain the revision of the store.
-    assert!((10..=12).contains(&notifications.len()), "{notifications:?}");
-    assert!(notifications.iter().all(|(id, _)| *id == quiet), "{notifications:?}");
-    assert!(notifications.is_sorted_by(|a, b| a.1 < b.1), "{notifications:?}");
+    assert!(
+        (10..=12).contains(&notifications.len()),
+        "{notifications:?}"
+    );
+    assert!(
+        notifications.iter().all(|(id, _)| *id == quiet),
+        "{notifications:?}"
+    );
+    assert!(
+        notifications.is_sorted_by(|a, b| a.1 < b.1),
+        "{notifications:?}"
+    );
     let told = |id| watching.seen(id).noted;
     assert_eq!((told(busy), told(future), told(mute)), (0, 0, 0));
 }
@@ -172,7 +206,14 @@ async fn compaction_sends_progress_to_idle_watchers() {
     watching.watch(key("quiet")).await;
     let mut writer = Writer::new(&server);
     let newest = writer.bulk("busy", 50, 10).await;
-    server.kv().compact(CompactionRequest { revision: newest - 5, physical: false }).await.unwrap();
+    server
+        .kv()
+        .compact(CompactionRequest {
+            revision: newest - 5,
+            physical: false,
+        })
+        .await
+        .unwrap();
     let (id, revision) = notification(&watching.response().await);
     assert_eq!(id, quiet);
     assert!(revision >= newest - 5, "{revision}");
@@ -209,7 +250,10 @@ async fn progress_requests_are_served_under_load() {
             let response = watching.response().await;
             if response.events.is_empty() {
                 let (id, revision) = notification(&response);
-                assert!(id == NOBODY && revision >= asked_at, "{revision} after {asked_at}");
+                assert!(
+                    id == NOBODY && revision >= asked_at,
+                    "{revision} after {asked_at}"
+                );
                 most = most.max(revision - asked_at);
                 break;
             }

@@ -6,7 +6,9 @@ use h2::{RecvStream, SendStream};
 use prost::Message;
 use stentor_checks::ledger::Ledger;
 use stentor_proto::etcdserverpb::watch_request::RequestUnion;
-use stentor_proto::etcdserverpb::{WatchCancelRequest, WatchCreateRequest, WatchRequest, WatchResponse};
+use stentor_proto::etcdserverpb::{
+    WatchCancelRequest, WatchCreateRequest, WatchRequest, WatchResponse,
+};
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::sync::watch;
 use tokio::task::JoinHandle;
@@ -42,9 +44,14 @@ impl Connection {
     }
 
     /// Like `open`, over any byte stream.
-    pub(crate) async fn over(pipe: impl AsyncRead + AsyncWrite + Unpin + Send + 'static, window: u32) -> Connection {
+    pub(crate) async fn over(
+        pipe: impl AsyncRead + AsyncWrite + Unpin + Send + 'static,
+        window: u32,
+    ) -> Connection {
         let mut builder = h2::client::Builder::new();
-        builder.initial_window_size(window).initial_connection_window_size(CONNECTION_WINDOW);
+        builder
+            .initial_window_size(window)
+            .initial_connection_window_size(CONNECTION_WINDOW);
         let (send, connection) = builder.handshake(pipe).await.unwrap();
         let (frozen, mut is_frozen) = watch::channel(false);
         let task = tokio::spawn(async move {
@@ -70,7 +77,8 @@ impl Connection {
     /// Starts a call. Returns the sender for its requests and the future of the response.
     pub(crate) async fn call(&mut self, path: &str) -> (SendStream<Bytes>, ResponseFuture) {
         let mut send = self.send.clone().ready().await.unwrap();
-        let head = http::Request::post(format!("http://test{path}")).header("content-type", "application/grpc");
+        let head = http::Request::post(format!("http://test{path}"))
+            .header("content-type", "application/grpc");
         let (response, body) = send.send_request(head.body(()).unwrap(), false).unwrap();
         (body, response)
     }
@@ -79,7 +87,14 @@ impl Connection {
     pub(crate) async fn watch(&mut self) -> RawWatch {
         let (requests, response) = self.call("/etcdserverpb.Watch/Watch").await;
         let ledger = Ledger::default();
-        RawWatch { requests, response: Some(response), body: None, received: BytesMut::new(), taken: 0, ledger }
+        RawWatch {
+            requests,
+            response: Some(response),
+            body: None,
+            received: BytesMut::new(),
+            taken: 0,
+            ledger,
+        }
     }
 }
 
@@ -89,7 +104,9 @@ pub(crate) fn framed(message: &impl Message) -> Bytes {
 }
 
 fn framed_bytes(message: &[u8]) -> Bytes {
-    [&[0][..], &(message.len() as u32).to_be_bytes(), message].concat().into()
+    [&[0][..], &(message.len() as u32).to_be_bytes(), message]
+        .concat()
+        .into()
 }
 
 /// A watch stream that reads only as much as requested.
@@ -108,12 +125,21 @@ impl RawWatch {
         if let RequestUnion::CreateRequest(create) = &request {
             self.ledger.requested(create.clone());
         }
-        self.requests.send_data(framed(&WatchRequest { request_union: Some(request) }), false).unwrap();
+        self.requests
+            .send_data(
+                framed(&WatchRequest {
+                    request_union: Some(request),
+                }),
+                false,
+            )
+            .unwrap();
     }
 
     /// Sends any bytes as a request.
     pub(crate) fn send(&mut self, message: &[u8]) {
-        self.requests.send_data(framed_bytes(message), false).unwrap();
+        self.requests
+            .send_data(framed_bytes(message), false)
+            .unwrap();
     }
 
     pub(crate) fn create(&mut self, request: WatchCreateRequest) {
@@ -127,11 +153,20 @@ impl RawWatch {
     /// Takes the next bytes, and extends the window by the same amount. Returns the status at the end of the stream.
     async fn take(&mut self) -> Result<(), Status> {
         if let Some(response) = self.response.take() {
-            self.body = Some(timeout(TIMEOUT, response).await.expect("no response").unwrap().into_body());
+            self.body = Some(
+                timeout(TIMEOUT, response)
+                    .await
+                    .expect("no response")
+                    .unwrap()
+                    .into_body(),
+            );
         }
         let body = self.body.as_mut().unwrap();
         let Some(data) = timeout(TIMEOUT, body.data()).await.expect("nothing came") else {
-            let trailers = timeout(TIMEOUT, body.trailers()).await.expect("no trailers").unwrap();
+            let trailers = timeout(TIMEOUT, body.trailers())
+                .await
+                .expect("no trailers")
+                .unwrap();
             return Err(Status::from_header_map(&trailers.unwrap()).unwrap());
         };
         let data = data.unwrap();
@@ -149,9 +184,17 @@ impl RawWatch {
     /// Like [`RawWatch::response`], but returns the status at the end of the stream.
     pub(crate) async fn response_or_end(&mut self) -> Result<WatchResponse, Status> {
         loop {
-            let length = self.received.get(1..PREFIX_BYTES).map(|mut length| length.get_u32() as usize);
-            if let Some(length) = length.filter(|length| self.received.len() >= PREFIX_BYTES + length) {
-                let message = self.received.split_to(PREFIX_BYTES + length).split_off(PREFIX_BYTES);
+            let length = self
+                .received
+                .get(1..PREFIX_BYTES)
+                .map(|mut length| length.get_u32() as usize);
+            if let Some(length) =
+                length.filter(|length| self.received.len() >= PREFIX_BYTES + length)
+            {
+                let message = self
+                    .received
+                    .split_to(PREFIX_BYTES + length)
+                    .split_off(PREFIX_BYTES);
                 let response = WatchResponse::decode(message.freeze()).unwrap();
                 super::client::record(&mut self.ledger, &response);
                 return Ok(response);

@@ -5,7 +5,9 @@ use stentor_checks::ledger::{NOBODY, is_put, revision_of};
 use stentor_proto::etcdserverpb::WatchCreateRequest;
 use stentor_proto::etcdserverpb::request_op::Request;
 
-use super::client::{HISTORY_READS, Watching, everything, from, history, key, metric, range, with_prev_kv};
+use super::client::{
+    HISTORY_READS, Watching, everything, from, history, key, metric, range, with_prev_kv,
+};
 use super::raw::Connection;
 use super::writes::{BEYOND_MEMORY, Writer, put_of};
 use crate::harness::TestMember;
@@ -24,14 +26,36 @@ async fn replay_includes_deletes_and_recreations() {
     watching.settle().await;
     let seen = watching.seen(id);
     assert_eq!(seen.revisions(), [2, 4, 5, 7, 8, 10]);
-    let versions: Vec<i64> = seen.events.iter().map(|event| event.kv.as_ref().unwrap().version).collect();
+    let versions: Vec<i64> = seen
+        .events
+        .iter()
+        .map(|event| event.kv.as_ref().unwrap().version)
+        .collect();
     assert_eq!(versions, [1, 0, 1, 0, 1, 0]);
-    let created: Vec<i64> = seen.events.iter().map(|event| event.kv.as_ref().unwrap().create_revision).collect();
+    let created: Vec<i64> = seen
+        .events
+        .iter()
+        .map(|event| event.kv.as_ref().unwrap().create_revision)
+        .collect();
     assert_eq!(created, [2, 0, 5, 0, 8, 0]);
-    let before: Vec<_> = seen.events.iter().map(|event| event.prev_kv.as_ref().map(|kv| kv.value.clone())).collect();
+    let before: Vec<_> = seen
+        .events
+        .iter()
+        .map(|event| event.prev_kv.as_ref().map(|kv| kv.value.clone()))
+        .collect();
     let none = None;
     let value = |text: &'static str| Some(Bytes::from(text));
-    assert_eq!(before, [none.clone(), value("0"), none.clone(), value("1"), none, value("2")]);
+    assert_eq!(
+        before,
+        [
+            none.clone(),
+            value("0"),
+            none.clone(),
+            value("1"),
+            none,
+            value("2")
+        ]
+    );
 }
 
 /// Events are encoded once, when they are written. Data read from history is shared, so the second replay only copies
@@ -47,7 +71,12 @@ async fn concurrent_replays_share_reads() {
         let mut stream = connection.watch().await;
         stream.create(from(1, key("a")));
         let mut responses = Vec::new();
-        while stream.ledger.watchers.get(&0).is_none_or(|seen| seen.last() < newest) {
+        while stream
+            .ledger
+            .watchers
+            .get(&0)
+            .is_none_or(|seen| seen.last() < newest)
+        {
             responses.push(stream.response().await);
         }
         replays.push((responses, stream.taken, metric(&server, HISTORY_READS)));
@@ -65,7 +94,11 @@ async fn replay_starts_at_the_compacted_revision() {
         for n in 0..4 {
             writer.put("a", format!("{n}")).await;
         }
-        let at = if delete_at_it { writer.delete("a", "").await.0 } else { writer.put("a", "4").await };
+        let at = if delete_at_it {
+            writer.delete("a", "").await.0
+        } else {
+            writer.put("a", "4").await
+        };
         for n in 0..3 {
             writer.put("a", format!("later {n}")).await;
         }
@@ -74,7 +107,11 @@ async fn replay_starts_at_the_compacted_revision() {
         let mut watching = Watching::open(server.channel()).await;
         let below = watching.watch(from(at - 1, key("a"))).await;
         assert_eq!(watching.until_compacted(below).await, at);
-        assert_eq!(watching.revisions(below), [] as [i64; 0], "not skipped ahead");
+        assert_eq!(
+            watching.revisions(below),
+            [] as [i64; 0],
+            "not skipped ahead"
+        );
         for start in [at, at + 1] {
             for request in [key("a"), with_prev_kv(key("a"))] {
                 let id = watching.watch(from(start, request)).await;
@@ -115,7 +152,10 @@ async fn replay_without_matches_is_fast() {
     let mut watching = Watching::open(server.channel()).await;
     let quiet = watching.watch(from(1, range("quiet", "quiet~"))).await;
     assert_eq!(watching.settle().await, newest);
-    let deletes = WatchCreateRequest { filters: vec![0], ..from(1, key("busy")) };
+    let deletes = WatchCreateRequest {
+        filters: vec![0],
+        ..from(1, key("busy"))
+    };
     let deletes = watching.watch(deletes).await;
     assert_eq!(watching.settle().await, newest);
     assert!(watching.seen(quiet).events.is_empty() && watching.seen(deletes).events.is_empty());
@@ -134,7 +174,12 @@ async fn replay_of_filtered_events_reports_progress() {
         writer.delete(&format!("k{n:02}"), "").await;
     }
     let mut watching = Watching::open(server.channel()).await;
-    let id = watching.watch(WatchCreateRequest { filters: vec![1], ..from(first, everything()) }).await;
+    let id = watching
+        .watch(WatchCreateRequest {
+            filters: vec![1],
+            ..from(first, everything())
+        })
+        .await;
     assert_eq!(watching.settle().await, server.revision());
     assert!(watching.seen(id).events.is_empty());
     let live = writer.put("k", "v").await;
@@ -157,13 +202,20 @@ async fn replay_after_a_restart_equals_live_events() {
         watching.settle().await;
         let live = watching.ledger.watchers.remove(&id).unwrap().events;
         assert_eq!(live.len(), 20 * 7);
-        let server = if crash { server.crash().await } else { server.restart().await };
+        let server = if crash {
+            server.crash().await
+        } else {
+            server.restart().await
+        };
         assert_eq!(history(&server, 1).await, live);
         let mut watching = Watching::open(server.channel()).await;
         let id = watching.watch(from(30, everything())).await;
         let next = server.put("after", "v").await;
         watching.settle().await;
-        assert_eq!(watching.seen(id).events.len(), live.iter().filter(|e| revision_of(e) >= 30).count() + 1);
+        assert_eq!(
+            watching.seen(id).events.len(),
+            live.iter().filter(|e| revision_of(e) >= 30).count() + 1
+        );
         assert_eq!(watching.seen(id).last(), next);
     }
 }
@@ -173,11 +225,17 @@ async fn replay_after_a_restart_equals_live_events() {
 async fn long_replays_continue_during_writes() {
     let all = std::env::var_os("STENTOR_TEST_FULL").is_some();
     // Both are far more than the server keeps in memory.
-    let (revisions, bytes): (i64, usize) = if all { (1_000_000, 200) } else { (15_000, 2_000) };
+    let (revisions, bytes): (i64, usize) = if all {
+        (1_000_000, 200)
+    } else {
+        (15_000, 2_000)
+    };
     let server = TestMember::start(&[]).await;
     let mut writer = Writer::new(&server);
     let value = Bytes::from(vec![b'v'; bytes]);
-    let newest = writer.fill((0..revisions).map(|n| (format!("k{}", n % 100), value.clone()))).await;
+    let newest = writer
+        .fill((0..revisions).map(|n| (format!("k{}", n % 100), value.clone())))
+        .await;
     assert_eq!(newest, revisions + 1);
     let mut watching = Watching::open(server.channel()).await;
     let id = watching.watch(from(2, everything())).await;
@@ -191,7 +249,10 @@ async fn long_replays_continue_during_writes() {
             writes += 1;
         }
         // The events are complete, in order and without repetitions.
-        assert_eq!(watching.seen(id).last(), watching.seen(id).events.len() as i64 + 1);
+        assert_eq!(
+            watching.seen(id).last(),
+            watching.seen(id).events.len() as i64 + 1
+        );
     }
     assert!(writes > 0, "the replay came in one response");
     assert!(metric(&server, HISTORY_READS) > 0);
@@ -219,9 +280,17 @@ async fn replay_responses_are_batched_with_safe_headers() {
         }
         let seen = watching.seen(id);
         assert_eq!(seen.events.len(), VALUES);
-        assert!(seen.headers.len() < all / (MOST / 2), "{} responses for {all} bytes", seen.headers.len());
+        assert!(
+            seen.headers.len() < all / (MOST / 2),
+            "{} responses for {all} bytes",
+            seen.headers.len()
+        );
         // The header of a response stays below what is still to come.
-        assert!(seen.headers.windows(2).all(|pair| pair[0] < pair[1]), "{:?}", seen.headers);
+        assert!(
+            seen.headers.windows(2).all(|pair| pair[0] < pair[1]),
+            "{:?}",
+            seen.headers
+        );
         assert_eq!(seen.headers.last(), Some(&newest));
     }
     assert!(metric(&server, HISTORY_READS) > 0);
@@ -244,14 +313,28 @@ async fn compaction_cancels_each_of_two_thousand_watchers_once() {
     // The ledger rejects a second cancellation of the same watcher.
     watching
         .until(|ledger| {
-            let told = ledger.watchers.values().filter(|seen| seen.cancel.is_some()).count();
+            let told = ledger
+                .watchers
+                .values()
+                .filter(|seen| seen.cancel.is_some())
+                .count();
             told as i64 == WATCHERS
         })
         .await;
-    assert!(watching.ledger.watchers.values().all(|s| s.cancel.as_ref().unwrap().compact_revision == newest));
+    assert!(
+        watching
+            .ledger
+            .watchers
+            .values()
+            .all(|s| s.cancel.as_ref().unwrap().compact_revision == newest)
+    );
     let live = watching.watch(key("a")).await;
     let revision = server.put("a", "live").await;
-    assert_eq!(watching.settle().await, revision, "cancelled watchers must not affect others");
+    assert_eq!(
+        watching.settle().await,
+        revision,
+        "cancelled watchers must not affect others"
+    );
     assert_eq!(watching.revisions(live), [revision]);
     // Cancelling an old id affects no other watcher.
     watching.cancel(5);

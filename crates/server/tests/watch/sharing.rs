@@ -27,7 +27,9 @@ async fn most_between(
         }
         let before = carried.get();
         writer.put("a", "v").await;
-        watching.until(|ledger| ledger.watchers[&id].events.len() == n).await;
+        watching
+            .until(|ledger| ledger.watchers[&id].events.len() == n)
+            .await;
         most = most.max(carried.get() - before);
     }
     most
@@ -43,7 +45,9 @@ async fn large_lists_do_not_hold_up_events(
     const EVENTS: usize = 30;
     let mut writer = Writer::new(server);
     let value = bytes::Bytes::from(vec![b'v'; 50_000]);
-    writer.fill((0..200).map(|n| (format!("large{n:03}"), value.clone()))).await;
+    writer
+        .fill((0..200).map(|n| (format!("large{n:03}"), value.clone())))
+        .await;
     let mut connection = Connection::over(pipe, WINDOW).await;
     let mut watching = connection.watch().await;
 
@@ -56,7 +60,9 @@ async fn large_lists_do_not_hold_up_events(
     let calls = std::cell::RefCell::new(calls);
     let list = async || {
         loop {
-            let Some((mut request, response)) = calls.borrow_mut().pop() else { return };
+            let Some((mut request, response)) = calls.borrow_mut().pop() else {
+                return;
+            };
             request.send_data(framed(&prefixed("large")), true).unwrap();
             let mut body = response.await.unwrap().into_body();
             while let Some(data) = body.data().await {
@@ -75,7 +81,10 @@ async fn large_lists_do_not_hold_up_events(
     assert!(ended.get() > 2 * LISTS, "{} lists", ended.get());
     // This is the maximum amount of data in flight for each list, which has 10 MB in total.
     let bound = LISTS * (WINDOW as usize + SEND_BUFFER);
-    assert!(most <= bound, "{most} bytes of lists came between a write and its event");
+    assert!(
+        most <= bound,
+        "{most} bytes of lists came between a write and its event"
+    );
 }
 
 /// etcd 15402: large responses starved the watch streams of their connection.
@@ -117,8 +126,13 @@ async fn a_replay_of_50_mb_does_not_hold_up_the_events_of_another_stream() {
     };
     // Data in flight when the write begins, and data sent while it is processed.
     let bound = 4 * WINDOW as usize;
-    assert!(most <= bound, "{most} bytes of the replay came between a write and its event");
-    replay.until(|ledger| ledger.watchers[&bulk].events.len() == 1_000).await;
+    assert!(
+        most <= bound,
+        "{most} bytes of the replay came between a write and its event"
+    );
+    replay
+        .until(|ledger| ledger.watchers[&bulk].events.len() == 1_000)
+        .await;
 }
 
 /// etcd 17529: events were lost, or minutes late. Each write's events are there before the next one's, and
@@ -135,11 +149,15 @@ async fn etcd_17529_hundreds_of_watchers_with_prev_kv_on_one_stream_lose_nothing
     for n in 0..WATCHERS as usize {
         watching.create(with_prev_kv(key(format!("k{}", n % keys))));
     }
-    watching.until(|ledger| ledger.watchers.len() as i64 == WATCHERS).await;
+    watching
+        .until(|ledger| ledger.watchers.len() as i64 == WATCHERS)
+        .await;
     let mut writer = Writer::new(&server);
     let mut behind = 0;
     for n in 0..PUTS {
-        let revision = writer.put(format!("k{}", n % keys), vec![b'v'; 4_096]).await;
+        let revision = writer
+            .put(format!("k{}", n % keys), vec![b'v'; 4_096])
+            .await;
         // Half of the events are left unread for a while.
         if n % 50 == 49 {
             for id in (0..WATCHERS).filter(|id| *id as usize % keys == n % keys) {
@@ -174,7 +192,14 @@ async fn etcd_22264_writes_go_on_beside_many_that_catch_up() {
     }
     let through = Cell::new(0);
     let replays = streams.iter_mut().map(async |watching| {
-        watching.until(|ledger| ledger.watchers.get(&0).is_some_and(|seen| seen.last() >= newest)).await;
+        watching
+            .until(|ledger| {
+                ledger
+                    .watchers
+                    .get(&0)
+                    .is_some_and(|seen| seen.last() >= newest)
+            })
+            .await;
         assert!(watching.seen(0).events.len() >= values);
         through.set(through.get() + 1);
     });
@@ -190,7 +215,10 @@ async fn etcd_22264_writes_go_on_beside_many_that_catch_up() {
         (writes, amid)
     };
     let (_, (writes, amid)) = tokio::join!(replays, writes);
-    assert!(amid >= 5 && writes > amid, "only {amid} of {writes} writes were acknowledged during the replays");
+    assert!(
+        amid >= 5 && writes > amid,
+        "only {amid} of {writes} writes were acknowledged during the replays"
+    );
     assert!(metric(&server, HISTORY_READS) > 0);
 }
 
@@ -213,7 +241,9 @@ async fn a_hundred_streams_on_one_connection() {
     }
     for (n, watching) in streams.iter_mut().enumerate() {
         watching.settle().await;
-        let due: Vec<i64> = (0..5).map(|round| 2 + (n % 10) as i64 + 10 * round).collect();
+        let due: Vec<i64> = (0..5)
+            .map(|round| 2 + (n % 10) as i64 + 10 * round)
+            .collect();
         assert_eq!(watching.revisions(0), due);
     }
 }

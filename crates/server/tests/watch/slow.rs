@@ -5,8 +5,8 @@ use std::time::Duration;
 use tokio::time::{Instant, sleep};
 
 use super::client::{
-    HELD_BYTES, HISTORY_READS, RECEIVED_BYTES, SENT_BYTES, SLOW_WATCHERS, STREAMS, UNSENT_BYTES, WATCHERS, Watching,
-    from, history, key, metric, with_prev_kv,
+    HELD_BYTES, HISTORY_READS, RECEIVED_BYTES, SENT_BYTES, SLOW_WATCHERS, STREAMS, UNSENT_BYTES,
+    WATCHERS, Watching, from, history, key, metric, with_prev_kv,
 };
 use super::raw::{Connection, SEND_BUFFER};
 use super::writes::{BEYOND_MEMORY, Writer};
@@ -24,8 +24,14 @@ const SMALL_WINDOW: u32 = 16 << 10;
 #[tokio::test(start_paused = true)]
 async fn a_paused_reader_receives_everything_and_delays_nobody() {
     let server = TestMember::start(&[]).await;
-    let (mut stalled, mut reading) = (Watching::open(server.channel()).await, Watching::open(server.channel()).await);
-    let (late, live) = (stalled.watch(with_prev_kv(key("a"))).await, reading.watch(key("a")).await);
+    let (mut stalled, mut reading) = (
+        Watching::open(server.channel()).await,
+        Watching::open(server.channel()).await,
+    );
+    let (late, live) = (
+        stalled.watch(with_prev_kv(key("a"))).await,
+        reading.watch(key("a")).await,
+    );
     let mut writer = Writer::new(&server);
     // These are 30 MB, which is far more than the server's memory for history and the client's windows can hold.
     for n in 0..600 {
@@ -38,9 +44,16 @@ async fn a_paused_reader_receives_everything_and_delays_nobody() {
             sleep(Duration::from_secs(10)).await;
         }
     }
-    assert_eq!(metric(&server, HISTORY_READS), 0, "clients that keep up are served from memory");
+    assert_eq!(
+        metric(&server, HISTORY_READS),
+        0,
+        "clients that keep up are served from memory"
+    );
     let unsent = metric(&server, UNSENT_BYTES);
-    assert!((1..=SEND_BUFFER as u64 + HELD + CHARGED).contains(&unsent), "{unsent} bytes in HTTP/2");
+    assert!(
+        (1..=SEND_BUFFER as u64 + HELD + CHARGED).contains(&unsent),
+        "{unsent} bytes in HTTP/2"
+    );
     assert_eq!(stalled.settle().await, server.revision());
     assert_eq!(metric(&server, UNSENT_BYTES), 0);
     assert!(metric(&server, HISTORY_READS) > 0);
@@ -52,7 +65,10 @@ async fn a_paused_reader_receives_everything_and_delays_nobody() {
 async fn an_idle_watcher_outlasts_the_compaction_of_its_stalled_stream() {
     let server = TestMember::start(&[]).await;
     let mut stalled = Watching::open(server.channel()).await;
-    let (busy, idle) = (stalled.watch(key("busy")).await, stalled.watch(key("idle")).await);
+    let (busy, idle) = (
+        stalled.watch(key("busy")).await,
+        stalled.watch(key("idle")).await,
+    );
     let mut writer = Writer::new(&server);
     let last = writer.bulk("busy", 2_000, 10_000).await;
     writer.compact(last).await;
@@ -64,7 +80,11 @@ async fn an_idle_watcher_outlasts_the_compaction_of_its_stalled_stream() {
 
 /// Runs a test with one thread for serving and one thread for reading history.
 fn with_one_reader(test: impl Future<Output = ()>) {
-    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().max_blocking_threads(1).build().unwrap();
+    let runtime = tokio::runtime::Builder::new_current_thread()
+        .enable_all()
+        .max_blocking_threads(1)
+        .build()
+        .unwrap();
     runtime.block_on(test);
 }
 
@@ -89,7 +109,10 @@ fn slow_history_reads_do_not_delay_others() {
         // The watcher gets a new event while it waits for earlier ones.
         let last = server.put("a", "2").await;
         assert_eq!(server.list("a").await.kvs.len(), 1);
-        assert!(!reader.is_finished(), "a put waited for another client's history");
+        assert!(
+            !reader.is_finished(),
+            "a put waited for another client's history"
+        );
         free.send(()).unwrap();
         watching.until_revision(id, last).await;
         assert_eq!(watching.seen(id).events.len(), 2);
@@ -163,7 +186,10 @@ fn shutdown_truncates_no_response() {
             let response = slow.response().await;
             assert_eq!(response.events[0].kv.as_ref().unwrap().value.len(), BYTES);
             let end = slow.response_or_end().await.unwrap_err();
-            assert_eq!((end.code(), end.message()), (tonic::Code::Unavailable, "etcdserver: server stopped"));
+            assert_eq!(
+                (end.code(), end.message()),
+                (tonic::Code::Unavailable, "etcdserver: server stopped")
+            );
             drop(busy);
         };
         tokio::join!(stopping, taking);
@@ -188,12 +214,18 @@ async fn a_stalled_reader_learns_of_compaction() {
         let newest = server.revision();
         let all = history(&server, 1).await;
         writer.compact(newest).await;
-        stalled.until(|ledger| ledger.watchers[&id].cancel.is_some()).await;
+        stalled
+            .until(|ledger| ledger.watchers[&id].cancel.is_some())
+            .await;
         let seen = &stalled.ledger.watchers[&id];
         assert_eq!(seen.cancel.as_ref().unwrap().compact_revision, newest);
         // The events delivered before the cancellation have no gaps.
         let owed = seen.owed(&all);
-        assert!(!seen.events.is_empty() && seen.events.len() < owed.len() && owed.starts_with(&seen.events));
+        assert!(
+            !seen.events.is_empty()
+                && seen.events.len() < owed.len()
+                && owed.starts_with(&seen.events)
+        );
     }
 }
 
@@ -209,7 +241,9 @@ async fn a_reader_stalled_within_a_response_learns_of_compaction_when_it_resumes
     for _ in 0..40 {
         writer.put("a", vec![b'v'; 1_000_000]).await;
     }
-    stalled.until(|ledger| ledger.watchers[&id].events.len() == 2).await;
+    stalled
+        .until(|ledger| ledger.watchers[&id].events.len() == 2)
+        .await;
     let newest = server.revision();
     let all = history(&server, 1).await;
     writer.compact(newest).await;
@@ -225,8 +259,17 @@ async fn a_reader_stalled_within_a_response_learns_of_compaction_when_it_resumes
     let next = seen.last() + 1;
     let mut resumed = connection.watch().await;
     let id = resumed.watch(from(next, key("a"))).await;
-    resumed.until(|ledger| ledger.watchers[&id].cancel.is_some()).await;
-    assert_eq!(resumed.ledger.watchers[&id].cancel.as_ref().unwrap().compact_revision, newest);
+    resumed
+        .until(|ledger| ledger.watchers[&id].cancel.is_some())
+        .await;
+    assert_eq!(
+        resumed.ledger.watchers[&id]
+            .cancel
+            .as_ref()
+            .unwrap()
+            .compact_revision,
+        newest
+    );
 }
 
 #[tokio::test(start_paused = true)]
@@ -247,7 +290,9 @@ async fn reads_one_byte_at_a_time() {
         assert!(slow.taken > before);
     }
     assert!(slow.taken > 20 * 20);
-    other.until(|ledger| ledger.watchers[&same].events.len() == 20).await;
+    other
+        .until(|ledger| ledger.watchers[&same].events.len() == 20)
+        .await;
 }
 
 /// Responses are generated on demand, so the server holds few bytes for a client that doesn't read.
@@ -258,7 +303,9 @@ async fn stalled_streams_hold_a_bounded_amount() {
     let server = TestMember::start(&[]).await;
     let mut writer = Writer::new(&server);
     let value = bytes::Bytes::from(vec![b'v'; VALUE]);
-    writer.fill((0..500).map(|n| (format!("k{}", n % 5), value.clone()))).await;
+    writer
+        .fill((0..500).map(|n| (format!("k{}", n % 5), value.clone())))
+        .await;
     let before = metric(&server, SENT_BYTES);
     let mut connections = Vec::new();
     let mut streams = Vec::new();
@@ -268,7 +315,8 @@ async fn stalled_streams_hold_a_bounded_amount() {
         }
         let mut stream = connections.last_mut().unwrap().watch().await;
         // Half of the watchers are live and half are catching up, with several per stream.
-        (0..5).for_each(|k| stream.create(from(i64::try_from(n % 2).unwrap(), key(format!("k{k}")))));
+        (0..5)
+            .for_each(|k| stream.create(from(i64::try_from(n % 2).unwrap(), key(format!("k{k}")))));
         streams.push(stream);
     }
     until(|| metric(&server, WATCHERS) > 0).await;
@@ -280,12 +328,24 @@ async fn stalled_streams_hold_a_bounded_amount() {
     let responses = 1_500 * 100;
     let each = u64::from(SMALL_WINDOW) + HELD;
     let bound = responses + STALLED * each;
-    assert!(produced <= bound, "{produced} bytes were made for {STALLED} stalled streams, {bound} may be");
+    assert!(
+        produced <= bound,
+        "{produced} bytes were made for {STALLED} stalled streams, {bound} may be"
+    );
     let due = 1_500 * VALUE as u64 * STALLED;
     assert!(due > 20 * bound, "{due} were due");
     for (n, stream) in streams.iter_mut().enumerate() {
         let all = if n % 2 == 1 { 2_000 } else { 1_500 };
-        stream.until(|ledger| ledger.watchers.values().map(|seen| seen.events.len()).sum::<usize>() == all).await;
+        stream
+            .until(|ledger| {
+                ledger
+                    .watchers
+                    .values()
+                    .map(|seen| seen.events.len())
+                    .sum::<usize>()
+                    == all
+            })
+            .await;
     }
 }
 
@@ -313,10 +373,15 @@ async fn a_stalled_connection_holds_a_bounded_amount_per_stream() {
     }
     let produced = metric(&server, SENT_BYTES) - before;
     let bound = PUTS as u64 * 100 + PIPE + GATHERED + STREAMS * (SEND_BUFFER as u64 + HELD);
-    assert!(produced <= bound, "{produced} bytes were made for {STREAMS} stalled streams, {bound} may be");
+    assert!(
+        produced <= bound,
+        "{produced} bytes were made for {STREAMS} stalled streams, {bound} may be"
+    );
     connection.freeze(false);
     for stream in &mut streams {
-        stream.until(|ledger| ledger.watchers[&0].events.len() == PUTS).await;
+        stream
+            .until(|ledger| ledger.watchers[&0].events.len() == PUTS)
+            .await;
     }
 }
 
@@ -332,9 +397,18 @@ async fn requests_of_a_stalled_client_do_not_fill_memory() {
     // The server reads everything it wants before the clock advances.
     sleep(Duration::from_secs(1)).await;
     let read = metric(&server, RECEIVED_BYTES) - before;
-    assert!(read < CREATES as u64 * 15 / 4, "{read} bytes of requests were read");
-    assert!(metric(&server, WATCHERS) < CREATES as u64 / 4, "{} were created", metric(&server, WATCHERS));
-    asking.until(|ledger| ledger.watchers.len() == CREATES).await;
+    assert!(
+        read < CREATES as u64 * 15 / 4,
+        "{read} bytes of requests were read"
+    );
+    assert!(
+        metric(&server, WATCHERS) < CREATES as u64 / 4,
+        "{} were created",
+        metric(&server, WATCHERS)
+    );
+    asking
+        .until(|ledger| ledger.watchers.len() == CREATES)
+        .await;
     until(|| metric(&server, WATCHERS) == CREATES as u64).await;
 }
 
@@ -373,8 +447,11 @@ async fn slow_watchers_are_counted_while_they_are_behind() {
     let mut writer = Writer::new(&server);
     let newest = writer.bulk("history", 50, 100_000).await;
     let mut connection = Connection::open(&server, SMALL_WINDOW).await;
-    let (mut behind, mut victims, mut synced) =
-        (connection.watch().await, connection.watch().await, connection.watch().await);
+    let (mut behind, mut victims, mut synced) = (
+        connection.watch().await,
+        connection.watch().await,
+        connection.watch().await,
+    );
     (0..EACH).for_each(|_| behind.create(from(1, key("history"))));
     for _ in 0..EACH {
         victims.watch(key("a")).await;
@@ -386,11 +463,28 @@ async fn slow_watchers_are_counted_while_they_are_behind() {
     let due = writer.put("a", vec![b'v'; 100_000]).await;
     // The server may already have served one of these watchers.
     until(|| slow() >= 2 * EACH as u64 - 2).await;
-    behind.until(|ledger| ledger.watchers.values().filter(|seen| seen.last() == newest).count() == EACH).await;
+    behind
+        .until(|ledger| {
+            ledger
+                .watchers
+                .values()
+                .filter(|seen| seen.last() == newest)
+                .count()
+                == EACH
+        })
+        .await;
     until(|| (EACH as u64 - 2..=EACH as u64).contains(&slow())).await;
-    victims.until(|ledger| ledger.watchers.values().all(|seen| seen.last() == due)).await;
+    victims
+        .until(|ledger| ledger.watchers.values().all(|seen| seen.last() == due))
+        .await;
     until(|| slow() == 0).await;
-    assert!(synced.ledger.watchers.values().all(|seen| seen.events.is_empty()));
+    assert!(
+        synced
+            .ledger
+            .watchers
+            .values()
+            .all(|seen| seen.events.is_empty())
+    );
 }
 
 /// Location of the slow watcher relative to a thousand fast ones.
@@ -413,7 +507,9 @@ async fn one_slow_among_a_thousand(place: Place) {
     for _ in 0..FAST {
         let mut watching = Watching::open(channel.clone()).await;
         (0..1_000 / FAST).for_each(|_| watching.create(key("fast")));
-        watching.until(|ledger| ledger.watchers.len() == 1_000 / FAST).await;
+        watching
+            .until(|ledger| ledger.watchers.len() == 1_000 / FAST)
+            .await;
         fast.push(watching);
     }
     // This watcher has a large backlog. Only the stream that it shares with fast watchers is read. It must not delay
@@ -423,16 +519,32 @@ async fn one_slow_among_a_thousand(place: Place) {
         Place::SameConnection => Some(Watching::open(channel).await),
         Place::Another => Some(Watching::open(server.channel()).await),
     };
-    slow.as_mut().unwrap_or(&mut fast[0]).create(from(1, with_prev_kv(key("bulk"))));
+    slow.as_mut()
+        .unwrap_or(&mut fast[0])
+        .create(from(1, with_prev_kv(key("bulk"))));
     let mut most_ahead = 0;
     for n in 1..=30 {
         writer.put("fast", "v").await;
         for watching in &mut fast {
             let mut ahead = 0;
-            while watching.ledger.watchers.values().filter(|s| !s.request.prev_kv).any(|s| s.events.len() < n) {
+            while watching
+                .ledger
+                .watchers
+                .values()
+                .filter(|s| !s.request.prev_kv)
+                .any(|s| s.events.len() < n)
+            {
                 let response = watching.response().await;
-                let is_bulk = watching.ledger.watchers.get(&response.watch_id).is_some_and(|s| s.request.prev_kv);
-                ahead += if is_bulk { prost::Message::encoded_len(&response) } else { 0 };
+                let is_bulk = watching
+                    .ledger
+                    .watchers
+                    .get(&response.watch_id)
+                    .is_some_and(|s| s.request.prev_kv);
+                ahead += if is_bulk {
+                    prost::Message::encoded_len(&response)
+                } else {
+                    0
+                };
             }
             most_ahead = most_ahead.max(ahead);
         }
@@ -445,9 +557,17 @@ async fn one_slow_among_a_thousand(place: Place) {
         );
     }
     let watching = slow.as_mut().unwrap_or(&mut fast[0]);
-    let is_through = |seen: &stentor_checks::ledger::Seen| seen.request.prev_kv && seen.last() == newest;
-    watching.until(|ledger| ledger.watchers.values().any(is_through)).await;
-    let seen = watching.ledger.watchers.values().find(|seen| seen.request.prev_kv).unwrap();
+    let is_through =
+        |seen: &stentor_checks::ledger::Seen| seen.request.prev_kv && seen.last() == newest;
+    watching
+        .until(|ledger| ledger.watchers.values().any(is_through))
+        .await;
+    let seen = watching
+        .ledger
+        .watchers
+        .values()
+        .find(|seen| seen.request.prev_kv)
+        .unwrap();
     assert_eq!(seen.events.len(), 200);
 }
 

@@ -23,7 +23,12 @@ async fn history_precedes_live_events() {
     let created = watching.next().await.unwrap();
     assert!(created.created && created.watch_id == 0);
     let header = created.header.unwrap();
-    assert!(header.cluster_id != 0 && header.member_id != 0 && header.raft_term != 0 && header.revision == 3);
+    assert!(
+        header.cluster_id != 0
+            && header.member_id != 0
+            && header.raft_term != 0
+            && header.revision == 3
+    );
     assert_eq!(watching.events(2).await, [(0, 2), (0, 3)]);
     server.put("hello", "world3").await;
     assert_eq!(watching.events(1).await, [(0, 4)]);
@@ -51,7 +56,9 @@ async fn responses_keep_the_order_of_requests() {
     for _ in 0..500 {
         watching.create(key("a"));
     }
-    watching.ask(RequestUnion::CancelRequest(WatchCancelRequest { watch_id: 7 }));
+    watching.ask(RequestUnion::CancelRequest(WatchCancelRequest {
+        watch_id: 7,
+    }));
     watching.ask(RequestUnion::ProgressRequest(WatchProgressRequest {}));
     for id in 0..500 {
         let created = watching.next().await.unwrap();
@@ -61,7 +68,14 @@ async fn responses_keep_the_order_of_requests() {
     let cancelled = watching.next().await.unwrap();
     assert!(cancelled.canceled && cancelled.watch_id == 7);
     let notification = watching.next().await.unwrap();
-    assert_eq!((notification.watch_id, notification.header.unwrap().revision, notification.events.len()), (-1, 1, 0));
+    assert_eq!(
+        (
+            notification.watch_id,
+            notification.header.unwrap().revision,
+            notification.events.len()
+        ),
+        (-1, 1, 0)
+    );
     server.stop().await;
 }
 
@@ -70,14 +84,23 @@ async fn responses_keep_the_order_of_requests() {
 async fn shutdown_sends_final_progress_and_unavailable() {
     let server = TestMember::start(&[]).await;
     let mut watching = Watching::open(server.channel()).await;
-    watching.create(WatchCreateRequest { progress_notify: true, ..key("quiet") });
+    watching.create(WatchCreateRequest {
+        progress_notify: true,
+        ..key("quiet")
+    });
     assert!(watching.next().await.unwrap().created);
     let revision = server.put("other", "x").await;
     let stopping = tokio::spawn(server.stop());
     let notification = watching.next().await.unwrap();
-    assert_eq!((notification.watch_id, notification.header.unwrap().revision), (0, revision));
+    assert_eq!(
+        (notification.watch_id, notification.header.unwrap().revision),
+        (0, revision)
+    );
     let end = watching.next().await.unwrap_err();
-    assert_eq!((end.code(), end.message()), (Code::Unavailable, "etcdserver: server stopped"));
+    assert_eq!(
+        (end.code(), end.message()),
+        (Code::Unavailable, "etcdserver: server stopped")
+    );
     stopping.await.unwrap();
 }
 
@@ -85,7 +108,10 @@ async fn shutdown_sends_final_progress_and_unavailable() {
 async fn progress_notifications_use_the_configured_interval() {
     let server = TestMember::start_on_tcp(&["--watch-progress-notify-interval=100ms"]).await;
     let mut watching = Watching::open(server.channel()).await;
-    watching.create(WatchCreateRequest { progress_notify: true, ..key("quiet") });
+    watching.create(WatchCreateRequest {
+        progress_notify: true,
+        ..key("quiet")
+    });
     watching.create(key("mute"));
     assert!(watching.next().await.unwrap().created && watching.next().await.unwrap().created);
     let revision = server.put("other", "x").await;
@@ -104,16 +130,32 @@ async fn watch_metadata_is_validated() {
     let server = TestMember::start_on_tcp(&[]).await;
     let with = |name: &'static str, value: &'static [u8]| {
         move |request: &mut Request<UnboundedReceiverStream<WatchRequest>>| {
-            request.metadata_mut().insert(name, AsciiMetadataValue::try_from(value).unwrap());
+            request
+                .metadata_mut()
+                .insert(name, AsciiMetadataValue::try_from(value).unwrap());
         }
     };
     let channel = server.channel();
-    let refused = Watching::open_with(channel.clone(), with("client-api-version", b"\xff\xfe")).await.err().unwrap();
-    assert_eq!((refused.code(), refused.message()), (Code::InvalidArgument, "etcdserver: invalid client api version"));
-    for (name, value) in
-        [("client-api-version", &b"3.7.0"[..]), ("hasleader", b"true"), ("source", b"cache"), ("unknown", b"x")]
-    {
-        let mut watching = Watching::open_with(channel.clone(), with(name, value)).await.unwrap();
+    let refused = Watching::open_with(channel.clone(), with("client-api-version", b"\xff\xfe"))
+        .await
+        .err()
+        .unwrap();
+    assert_eq!(
+        (refused.code(), refused.message()),
+        (
+            Code::InvalidArgument,
+            "etcdserver: invalid client api version"
+        )
+    );
+    for (name, value) in [
+        ("client-api-version", &b"3.7.0"[..]),
+        ("hasleader", b"true"),
+        ("source", b"cache"),
+        ("unknown", b"x"),
+    ] {
+        let mut watching = Watching::open_with(channel.clone(), with(name, value))
+            .await
+            .unwrap();
         watching.create(key("a"));
         assert!(watching.next().await.unwrap().created, "{name}");
     }
@@ -158,7 +200,9 @@ async fn etcd_18879_a_vanished_client_frees_its_watchers() {
             tokio::time::sleep(Duration::from_millis(5)).await;
         }
     };
-    tokio::time::timeout(TIMEOUT, gone).await.expect("its watchers stay");
+    tokio::time::timeout(TIMEOUT, gone)
+        .await
+        .expect("its watchers stay");
     server.stop().await;
 }
 
@@ -173,5 +217,7 @@ async fn empty_requests_are_ignored() {
     let id = watching.watch(key("a")).await;
     watching.send(&[]);
     let revision = server.put("a", "v").await;
-    watching.until(|ledger| ledger.watchers[&id].last() == revision).await;
+    watching
+        .until(|ledger| ledger.watchers[&id].last() == revision)
+        .await;
 }

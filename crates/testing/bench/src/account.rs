@@ -27,17 +27,33 @@ impl Cpu {
         let directory = format!("/proc/{pid}/task");
         for entry in fs::read_dir(&directory).with_context(|| format!("cannot read {directory}"))? {
             let entry = entry?;
-            let Some(thread) = entry.file_name().to_str().and_then(|name| name.parse().ok()) else { continue };
+            let Some(thread) = entry
+                .file_name()
+                .to_str()
+                .and_then(|name| name.parse().ok())
+            else {
+                continue;
+            };
             // The thread may have ended meanwhile.
-            let Ok(text) = fs::read_to_string(entry.path().join("schedstat")) else { continue };
-            if let Some(used) = text.split_whitespace().next().and_then(|word| word.parse().ok()) {
+            let Ok(text) = fs::read_to_string(entry.path().join("schedstat")) else {
+                continue;
+            };
+            if let Some(used) = text
+                .split_whitespace()
+                .next()
+                .and_then(|word| word.parse().ok())
+            {
                 threads.insert(thread, used);
             }
         }
         let path = format!("/proc/{pid}/stat");
         let stat = fs::read_to_string(&path).with_context(|| format!("cannot read {path}"))?;
-        let ticks = process_ticks(&stat).with_context(|| format!("{path} is not as expected: {stat}"))?;
-        Ok(Cpu { threads, process: TICK * u32::try_from(ticks).unwrap_or(u32::MAX) })
+        let ticks =
+            process_ticks(&stat).with_context(|| format!("{path} is not as expected: {stat}"))?;
+        Ok(Cpu {
+            threads,
+            process: TICK * u32::try_from(ticks).unwrap_or(u32::MAX),
+        })
     }
 
     /// Reads the CPU time of this process.
@@ -55,7 +71,11 @@ impl Cpu {
         let living = Duration::from_nanos(used.sum());
         let process = self.process.saturating_sub(earlier.process);
         // User and system time may each be off by a tick.
-        if process > living + 2 * TICK { process } else { living.max(process.saturating_sub(2 * TICK)) }
+        if process > living + 2 * TICK {
+            process
+        } else {
+            living.max(process.saturating_sub(2 * TICK))
+        }
     }
 }
 
@@ -72,15 +92,23 @@ impl Steal {
     }
 
     fn parse(stat: &str) -> Option<Steal> {
-        let ticks = stat.split_whitespace().skip(1).take(8).map(|word| word.parse().ok());
+        let ticks = stat
+            .split_whitespace()
+            .skip(1)
+            .take(8)
+            .map(|word| word.parse().ok());
         let ticks: Vec<u64> = ticks.collect::<Option<_>>()?;
-        Some(Steal { stolen: *ticks.get(7)?, total: ticks.iter().sum() })
+        Some(Steal {
+            stolen: *ticks.get(7)?,
+            total: ticks.iter().sum(),
+        })
     }
 
     /// Returns the stolen share of all CPU time since the start.
     pub(crate) fn share(&self) -> Result<f64> {
         let now = Steal::start()?;
-        Ok(now.stolen.saturating_sub(self.stolen) as f64 / now.total.saturating_sub(self.total).max(1) as f64)
+        Ok(now.stolen.saturating_sub(self.stolen) as f64
+            / now.total.saturating_sub(self.total).max(1) as f64)
     }
 }
 
@@ -95,22 +123,32 @@ fn process_ticks(stat: &str) -> Option<u64> {
 /// Returns a field of `/proc/PID/stat` by its number in proc(5).
 fn stat_field(stat: &str, number: usize) -> Option<u64> {
     // The second field is the program name in parentheses, which may contain any character.
-    stat.rsplit_once(')')?.1.split_whitespace().nth(number - 3)?.parse().ok()
+    stat.rsplit_once(')')?
+        .1
+        .split_whitespace()
+        .nth(number - 3)?
+        .parse()
+        .ok()
 }
 
 /// Returns a process and its children.
 pub(crate) fn family(parent: u32) -> Result<Vec<u32>> {
     let is_child = |pid: &u32| {
-        fs::read_to_string(format!("/proc/{pid}/stat")).is_ok_and(|stat| stat_field(&stat, 4) == Some(parent.into()))
+        fs::read_to_string(format!("/proc/{pid}/stat"))
+            .is_ok_and(|stat| stat_field(&stat, 4) == Some(parent.into()))
     };
-    let all = fs::read_dir("/proc")?.flatten().filter_map(|entry| entry.file_name().to_str()?.parse().ok());
+    let all = fs::read_dir("/proc")?
+        .flatten()
+        .filter_map(|entry| entry.file_name().to_str()?.parse().ok());
     Ok(all.filter(is_child).chain([parent]).collect())
 }
 
 /// Returns the CPU time that a process and its children have used so far, including the children that have ended.
 pub(crate) fn family_cpu(parent: u32) -> Result<Duration> {
     // A child may have ended meanwhile.
-    let living = family(parent)?.into_iter().filter_map(|pid| Cpu::of(pid).ok());
+    let living = family(parent)?
+        .into_iter()
+        .filter_map(|pid| Cpu::of(pid).ok());
     let living: Duration = living.map(|cpu| cpu.since(&Cpu::default())).sum();
     Ok(living + ended_children_cpu(parent)?)
 }
@@ -118,7 +156,9 @@ pub(crate) fn family_cpu(parent: u32) -> Result<Duration> {
 /// Returns the CPU time of the children that have ended, and for which the process has waited.
 pub(crate) fn ended_children_cpu(parent: u32) -> Result<Duration> {
     let stat = fs::read_to_string(format!("/proc/{parent}/stat"))?;
-    let (user, system) = stat_field(&stat, 16).zip(stat_field(&stat, 17)).context("no times of children")?;
+    let (user, system) = stat_field(&stat, 16)
+        .zip(stat_field(&stat, 17))
+        .context("no times of children")?;
     Ok(TICK * u32::try_from(user + system)?)
 }
 
@@ -137,7 +177,13 @@ fn memory(pid: u32, label: &str) -> Result<u64> {
     let path = format!("/proc/{pid}/status");
     let status = fs::read_to_string(&path).with_context(|| format!("cannot read {path}"))?;
     let kilobytes = status.lines().find_map(|line| line.strip_prefix(label));
-    let kilobytes = kilobytes.and_then(|text| text.trim().trim_end_matches(" kB").trim().parse::<u64>().ok());
+    let kilobytes = kilobytes.and_then(|text| {
+        text.trim()
+            .trim_end_matches(" kB")
+            .trim()
+            .parse::<u64>()
+            .ok()
+    });
     Ok(kilobytes.with_context(|| format!("{path} has no line {label}"))? * 1024)
 }
 
@@ -151,7 +197,9 @@ pub(crate) fn sync_file_system(directory: &Path) -> Result<()> {
 
 /// Evicts the files of a directory from the page cache. No process may have them mapped.
 pub(crate) fn forget(directory: &Path) -> Result<()> {
-    for entry in fs::read_dir(directory).with_context(|| format!("cannot read {}", directory.display()))? {
+    for entry in
+        fs::read_dir(directory).with_context(|| format!("cannot read {}", directory.display()))?
+    {
         let path = entry?.path();
         if path.is_dir() {
             forget(&path)?;
@@ -198,7 +246,13 @@ mod tests {
         let script = "(ulimit -c 0; ulimit -t 1; while :; do :; done); echo; read line";
         let piped = std::process::Stdio::piped;
         let mut shell = std::process::Command::new("sh");
-        let mut shell = shell.args(["-c", script]).stdin(piped()).stdout(piped()).stderr(piped()).spawn().unwrap();
+        let mut shell = shell
+            .args(["-c", script])
+            .stdin(piped())
+            .stdout(piped())
+            .stderr(piped())
+            .spawn()
+            .unwrap();
         std::io::Read::read_exact(shell.stdout.as_mut().unwrap(), &mut [0]).unwrap();
         assert!(family(std::process::id()).unwrap().contains(&shell.id()));
         assert!(family_cpu(shell.id()).unwrap() >= Duration::from_millis(500));

@@ -23,10 +23,13 @@ pub(crate) struct Certificates {
 impl Certificates {
     /// Creates a new authority and both certificates.
     pub(crate) fn new() -> Result<Certificates> {
-        let directory = tempfile::tempdir().context("cannot create a directory for certificates")?;
+        let directory =
+            tempfile::tempdir().context("cannot create a directory for certificates")?;
         let authority = Authority::new();
         let mut roots = RootCertStore::empty();
-        roots.add(CertificateDer::from_pem_file(authority.write(directory.path(), "authority"))?)?;
+        roots.add(CertificateDer::from_pem_file(
+            authority.write(directory.path(), "authority"),
+        )?)?;
         // etcd's gateway uses the server certificate as a client, which must not have a common name: it would be a user.
         let [server, client] = ["", "bench"].map(|name| authority.sign(name, &["127.0.0.1"]));
         server.write(directory.path(), "server");
@@ -34,10 +37,21 @@ impl Certificates {
         let certificate = CertificateDer::from_pem_slice(client.certificate.as_bytes())?;
         let key = PrivateKeyDer::from_pem_slice(client.key.as_bytes())?;
         // One cipher, so that all servers use the same. etcd 3.5 doesn't support TLS 1.3.
-        let cipher_suites = vec![TLS13_AES_128_GCM_SHA256, TLS_ECDHE_ECDSA_WITH_AES_128_GCM_SHA256];
-        let provider = CryptoProvider { cipher_suites, ..aws_lc_rs::default_provider() };
-        let builder = ClientConfig::builder_with_provider(Arc::new(provider)).with_safe_default_protocol_versions()?;
-        let client = Arc::new(builder.with_root_certificates(roots).with_client_auth_cert(vec![certificate], key)?);
+        let cipher_suites = vec![
+            TLS13_AES_128_GCM_SHA256,
+            TLS_ECDHE_ECDSA_WITH_AES_128_GCM_SHA256,
+        ];
+        let provider = CryptoProvider {
+            cipher_suites,
+            ..aws_lc_rs::default_provider()
+        };
+        let builder = ClientConfig::builder_with_provider(Arc::new(provider))
+            .with_safe_default_protocol_versions()?;
+        let client = Arc::new(
+            builder
+                .with_root_certificates(roots)
+                .with_client_auth_cert(vec![certificate], key)?,
+        );
         Ok(Certificates { directory, client })
     }
 
@@ -48,7 +62,9 @@ impl Certificates {
 
     /// Returns the server's flags, which make client certificates mandatory.
     pub(crate) fn server_flags(&self) -> Vec<String> {
-        let file = |flag: &str, name: &str| format!("--{flag}={}", self.directory.path().join(name).display());
+        let file = |flag: &str, name: &str| {
+            format!("--{flag}={}", self.directory.path().join(name).display())
+        };
         vec![
             file("cert-file", "server.crt"),
             file("key-file", "server.key"),

@@ -12,7 +12,10 @@ use crate::target::QUOTA;
 
 /// By default, kine keeps only 20 idle connections, so 100 clients make it open new ones all the time. It also keeps
 /// them for two minutes, which would count against idle clusters.
-const KINE_FLAGS: [&str; 2] = ["--datastore-max-idle-connections=100", "--datastore-connection-max-idle-time=5s"];
+const KINE_FLAGS: [&str; 2] = [
+    "--datastore-max-idle-connections=100",
+    "--datastore-connection-max-idle-time=5s",
+];
 
 /// A new database for Stentor or kine.
 pub(crate) struct Database {
@@ -26,7 +29,12 @@ impl Database {
     pub(crate) fn start(binary: &Path, is_kine: bool) -> Result<Database> {
         let mut postgres = Postgres::start(&programs()?, &["max_connections = 400"])?;
         let pid = postgres.primary().pid().context("PostgreSQL has ended")?;
-        Ok(Database { postgres, pid, binary: binary.to_owned(), is_kine })
+        Ok(Database {
+            postgres,
+            pid,
+            binary: binary.to_owned(),
+            is_kine,
+        })
     }
 
     /// Starts a member of the cluster with this number.
@@ -34,8 +42,14 @@ impl Database {
         let url = format!("{}?sslmode=disable", self.postgres.url());
         if self.is_kine {
             // The name of kine's table is fixed.
-            self.postgres.sql(&format!("CREATE SCHEMA IF NOT EXISTS c{cluster} AUTHORIZATION stentor"))?;
-            return Server::start_kine(&self.binary, &format!("{url}&search_path=c{cluster}"), &KINE_FLAGS);
+            self.postgres.sql(&format!(
+                "CREATE SCHEMA IF NOT EXISTS c{cluster} AUTHORIZATION stentor"
+            ))?;
+            return Server::start_kine(
+                &self.binary,
+                &format!("{url}&search_path=c{cluster}"),
+                &KINE_FLAGS,
+            );
         }
         create_journal(&self.binary, &url, &format!("c{cluster}"))?;
         let flags = [QUOTA, &format!("--journal-cluster=c{cluster}")];
@@ -50,18 +64,26 @@ impl Database {
     /// Returns the resident memory of PostgreSQL's processes in bytes, without the shared buffers.
     pub(crate) fn resident(&self) -> Result<f64> {
         // A process may have ended meanwhile.
-        Ok(account::family(self.pid)?.into_iter().filter_map(|pid| account::resident(pid).ok()).sum::<u64>() as f64)
+        Ok(account::family(self.pid)?
+            .into_iter()
+            .filter_map(|pid| account::resident(pid).ok())
+            .sum::<u64>() as f64)
     }
 
     /// Counts the connections of all servers.
     pub(crate) fn connections(&self) -> Result<f64> {
-        Ok(self.postgres.sql("SELECT count(*) FROM pg_stat_activity WHERE usename = 'stentor'")?.parse()?)
+        Ok(self
+            .postgres
+            .sql("SELECT count(*) FROM pg_stat_activity WHERE usename = 'stentor'")?
+            .parse()?)
     }
 }
 
 fn programs() -> Result<PathBuf> {
     let directory = std::env::var_os("STENTOR_TEST_POSTGRESQL");
-    Ok(directory.context("set STENTOR_TEST_POSTGRESQL to the directory of PostgreSQL's programs")?.into())
+    Ok(directory
+        .context("set STENTOR_TEST_POSTGRESQL to the directory of PostgreSQL's programs")?
+        .into())
 }
 
 /// Returns the versions of kine and PostgreSQL.
@@ -71,7 +93,16 @@ pub(crate) fn describe(kine: &Path) -> Result<String> {
         let output = Command::new(program).arg("--version").output();
         let output = output.with_context(|| format!("cannot run {}", program.display()))?;
         let text = String::from_utf8_lossy(&output.stdout);
-        Ok(text.split_whitespace().nth(2).context("no version")?.trim_start_matches('v').to_owned())
+        Ok(text
+            .split_whitespace()
+            .nth(2)
+            .context("no version")?
+            .trim_start_matches('v')
+            .to_owned())
     };
-    Ok(format!("kine {}, both on PostgreSQL {}", version(kine)?, version(&programs()?.join("postgres"))?))
+    Ok(format!(
+        "kine {}, both on PostgreSQL {}",
+        version(kine)?,
+        version(&programs()?.join("postgres"))?
+    ))
 }

@@ -115,7 +115,17 @@ impl Driver {
     pub(crate) fn new(subject: Subject, peer: Peer, size: Size) -> Result<Driver> {
         let origin = Origin::here(subject.commit.clone(), peer.describe()?)?;
         println!("{origin}");
-        Ok(Driver { subject, peer, rounds: 1, json: None, run: Run { origin, size, outcomes: Vec::new() } })
+        Ok(Driver {
+            subject,
+            peer,
+            rounds: 1,
+            json: None,
+            run: Run {
+                origin,
+                size,
+                outcomes: Vec::new(),
+            },
+        })
     }
 
     /// Measures a benchmark. If its load depends on the speed of the server, measures it again at half of the peer's
@@ -135,9 +145,15 @@ impl Driver {
     /// Prints an outcome, and adds it to the run.
     pub(crate) fn record(&mut self, outcome: Outcome) -> Result<()> {
         println!("\n{}\n{}", outcome.row, report::figures(&outcome).aligned());
-        outcome.failures.iter().chain(&outcome.remarks).for_each(|note| println!("  {note}"));
+        outcome
+            .failures
+            .iter()
+            .chain(&outcome.remarks)
+            .for_each(|note| println!("  {note}"));
         self.run.outcomes.push(outcome);
-        self.json.iter().try_for_each(|path| report::write(path, &(serde_json::to_string(&self.run)? + "\n")))
+        self.json
+            .iter()
+            .try_for_each(|path| report::write(path, &(serde_json::to_string(&self.run)? + "\n")))
     }
 
     /// Runs rounds of a benchmark, each on newly started servers. Failed rounds don't affect the others.
@@ -145,8 +161,11 @@ impl Driver {
         let mut ours = Rounds::default();
         let mut theirs = Rounds::default();
         let mut sides = vec![("server", self.subject.server.as_deref(), &mut ours)];
-        let peer =
-            self.peer.peer.as_deref().or(self.peer.kine.as_deref().filter(|_| benchmark.setup() == Setup::Postgres));
+        let peer = self.peer.peer.as_deref().or(self
+            .peer
+            .kine
+            .as_deref()
+            .filter(|_| benchmark.setup() == Setup::Postgres));
         if peer.is_some() && benchmark.has_peer() {
             sides.push(("peer", peer, &mut theirs));
         }
@@ -154,7 +173,11 @@ impl Driver {
             for (side, binary, rounds) in &mut sides {
                 let start = Instant::now();
                 let result = self.round(benchmark, *binary, sustained).await;
-                eprintln!("{}, {side}, round {round}: {:.1?}", benchmark.name(), start.elapsed());
+                eprintln!(
+                    "{}, {side}, round {round}: {:.1?}",
+                    benchmark.name(),
+                    start.elapsed()
+                );
                 rounds.add(&format!("{side}, round {round}"), result, *side == "peer");
             }
             // Alternate the order, so that changes of the machine affect both servers.
@@ -163,13 +186,31 @@ impl Driver {
         let server = ours.median();
         let peer = theirs.median();
         let failures = [ours.failures, theirs.failures].concat();
-        Outcome { row: benchmark.name().to_owned(), server, peer, failures, remarks: theirs.remarks }
+        Outcome {
+            row: benchmark.name().to_owned(),
+            server,
+            peer,
+            failures,
+            remarks: theirs.remarks,
+        }
     }
 
-    async fn round(&self, benchmark: &impl Benchmark, binary: Option<&Path>, sustained: &Figures) -> Result<Figures> {
-        let mut target = match (binary.zip(self.subject.server.as_deref()), self.subject.endpoint) {
-            (Some((binary, _)), _) if self.peer.kine.as_deref() == Some(binary) => Target::on_database(binary, true)?,
-            (Some((binary, stentor)), _) => Target::start(binary, benchmark.setup(), stentor).await?,
+    async fn round(
+        &self,
+        benchmark: &impl Benchmark,
+        binary: Option<&Path>,
+        sustained: &Figures,
+    ) -> Result<Figures> {
+        let mut target = match (
+            binary.zip(self.subject.server.as_deref()),
+            self.subject.endpoint,
+        ) {
+            (Some((binary, _)), _) if self.peer.kine.as_deref() == Some(binary) => {
+                Target::on_database(binary, true)?
+            }
+            (Some((binary, stentor)), _) => {
+                Target::start(binary, benchmark.setup(), stentor).await?
+            }
             (None, Some(address)) => {
                 ensure!(
                     matches!(benchmark.setup(), Setup::Single | Setup::Large),
@@ -184,7 +225,11 @@ impl Driver {
         let mut figures = benchmark.run(&mut target, self.run.size).await?;
         // Some rows end with a killed server.
         if let Ok(bytes) = target.resident_with_files() {
-            figures.push("server RSS at the end, with mapped files", Unit::Bytes, bytes);
+            figures.push(
+                "server RSS at the end, with mapped files",
+                Unit::Bytes,
+                bytes,
+            );
         }
         figures.push(STOLEN, Unit::Ratio, steal.share()?);
         Ok(figures)
@@ -218,7 +263,11 @@ impl Rounds {
     }
 
     fn median(&self) -> Figures {
-        if self.passed.len() >= self.failures.len() { Figures::median(&self.passed) } else { Figures::default() }
+        if self.passed.len() >= self.failures.len() {
+            Figures::median(&self.passed)
+        } else {
+            Figures::default()
+        }
     }
 }
 
@@ -243,13 +292,28 @@ mod tests {
         let mut kept = rounds(&[(3.0, 0), (1.0, 0), (9.0, 1), (2.0, 0)], false);
         kept.add("another", Err(anyhow::anyhow!("it broke")), false);
         assert_eq!(kept.median().0[0].to_string(), "2/s (1/s to 3/s)");
-        assert_eq!(kept.failures, ["a round: lost: 1, not 0", "another: it broke"]);
-        assert!(rounds(&[(1.0, 1), (2.0, 0), (3.0, 2)], false).median().0.is_empty());
+        assert_eq!(
+            kept.failures,
+            ["a round: lost: 1, not 0", "another: it broke"]
+        );
+        assert!(
+            rounds(&[(1.0, 1), (2.0, 0), (3.0, 2)], false)
+                .median()
+                .0
+                .is_empty()
+        );
     }
 
     #[test]
     fn the_figures_of_a_peer_count_despite_faults() {
         let peer = rounds(&[(1.0, 3)], true);
-        assert_eq!((peer.median().get("rate"), peer.failures.len(), peer.remarks.len()), (Some(1.0), 0, 1));
+        assert_eq!(
+            (
+                peer.median().get("rate"),
+                peer.failures.len(),
+                peer.remarks.len()
+            ),
+            (Some(1.0), 0, 1)
+        );
     }
 }

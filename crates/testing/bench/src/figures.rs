@@ -59,7 +59,11 @@ impl Unit {
 
 fn two_digits(value: f64) -> String {
     let rounded = format!("{value:.1e}").parse().unwrap_or(value);
-    let decimals = if rounded == 0.0 { 0 } else { (1.0 - rounded.abs().log10().floor()) as usize };
+    let decimals = if rounded == 0.0 {
+        0
+    } else {
+        (1.0 - rounded.abs().log10().floor()) as usize
+    };
     format!("{rounded:.decimals$}")
 }
 
@@ -83,7 +87,14 @@ pub(crate) struct Figure {
 
 impl Figure {
     fn new(name: impl Into<String>, unit: Unit, value: f64) -> Figure {
-        Figure { name: name.into(), unit, value, spread: None, wanted: None, first_error: None }
+        Figure {
+            name: name.into(),
+            unit,
+            value,
+            spread: None,
+            wanted: None,
+            first_error: None,
+        }
     }
 }
 
@@ -91,7 +102,9 @@ impl fmt::Display for Figure {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(&self.unit.show(self.value))?;
         match self.spread {
-            Some([low, high]) if high > low => write!(f, " ({} to {})", self.unit.show(low), self.unit.show(high)),
+            Some([low, high]) if high > low => {
+                write!(f, " ({} to {})", self.unit.show(low), self.unit.show(high))
+            }
             _ => Ok(()),
         }
     }
@@ -113,13 +126,19 @@ impl Figures {
 
     /// Adds a count. Any value other than `wanted` means a server error.
     pub(crate) fn exactly(&mut self, name: impl Into<String>, count: u64, wanted: u64) {
-        self.0.push(Figure { wanted: Some(wanted as f64), ..Figure::new(name, Unit::Count, count as f64) });
+        self.0.push(Figure {
+            wanted: Some(wanted as f64),
+            ..Figure::new(name, Unit::Count, count as f64)
+        });
     }
 
     /// Adds a count of errors that don't fail the round.
     pub(crate) fn errors(&mut self, name: &str, count: u32, first: Option<anyhow::Error>) {
         let first_error = first.map(|error| format!("{error:#}"));
-        self.0.push(Figure { first_error, ..Figure::new(name, Unit::Count, count.into()) });
+        self.0.push(Figure {
+            first_error,
+            ..Figure::new(name, Unit::Count, count.into())
+        });
     }
 
     /// Adds p50 and p99 of a latency.
@@ -129,13 +148,23 @@ impl Figures {
 
     /// Adds five percentiles of a latency.
     pub(crate) fn percentiles(&mut self, name: &str, latency: &Latency) {
-        let all = [("p50", 50.0), ("p90", 90.0), ("p99", 99.0), ("p99.9", 99.9), ("max", 100.0)];
+        let all = [
+            ("p50", 50.0),
+            ("p90", 90.0),
+            ("p99", 99.0),
+            ("p99.9", 99.9),
+            ("max", 100.0),
+        ];
         self.some_percentiles(name, latency, &all);
     }
 
     fn some_percentiles(&mut self, name: &str, latency: &Latency, percentiles: &[(&str, f64)]) {
         for (label, percentile) in percentiles.iter().filter(|_| latency.count() > 0) {
-            self.push(format!("{name} {label}"), Unit::Micros, latency.micros(*percentile));
+            self.push(
+                format!("{name} {label}"),
+                Unit::Micros,
+                latency.micros(*percentile),
+            );
         }
     }
 
@@ -147,9 +176,17 @@ impl Figures {
 
     /// Adds the resource usage of the server and of this program.
     pub(crate) fn usage(&mut self, used: &Used) {
-        self.ratio("server CPUs", used.server().as_secs_f64(), used.elapsed.as_secs_f64());
+        self.ratio(
+            "server CPUs",
+            used.server().as_secs_f64(),
+            used.elapsed.as_secs_f64(),
+        );
         self.push("server RSS", Unit::Bytes, used.resident);
-        self.ratio("generator CPUs", used.own.as_secs_f64(), used.elapsed.as_secs_f64());
+        self.ratio(
+            "generator CPUs",
+            used.own.as_secs_f64(),
+            used.elapsed.as_secs_f64(),
+        );
     }
 
     /// Adds the number of responses, of wrong ones, and of refused calls.
@@ -168,10 +205,18 @@ impl Figures {
 
     /// Adds the figures of the same load at equal rates. Its latencies and memory take the place of those at full load.
     pub(crate) fn add_equal_rates(&mut self, mut equal: Figures) {
-        let is_replaced =
-            |figure: &Figure| matches!(figure.unit, Unit::Micros | Unit::Bytes) && !figure.name.contains("CPU");
-        self.0.iter_mut().filter(|figure| is_replaced(figure)).for_each(|figure| figure.name += AT_FULL_LOAD);
-        equal.0.iter_mut().filter(|figure| !is_replaced(figure)).for_each(|figure| figure.name += AT_EQUAL_RATES);
+        let is_replaced = |figure: &Figure| {
+            matches!(figure.unit, Unit::Micros | Unit::Bytes) && !figure.name.contains("CPU")
+        };
+        self.0
+            .iter_mut()
+            .filter(|figure| is_replaced(figure))
+            .for_each(|figure| figure.name += AT_FULL_LOAD);
+        equal
+            .0
+            .iter_mut()
+            .filter(|figure| !is_replaced(figure))
+            .for_each(|figure| figure.name += AT_EQUAL_RATES);
         self.0.append(&mut equal.0);
     }
 
@@ -200,12 +245,31 @@ impl Figures {
     /// Returns the median and the spread of each figure.
     pub(crate) fn median(rounds: &[Figures]) -> Figures {
         let of_all_rounds = |figure: &Figure| {
-            let mut values: Vec<f64> = rounds.iter().filter_map(|figures| figures.get(&figure.name)).collect();
+            let mut values: Vec<f64> = rounds
+                .iter()
+                .filter_map(|figures| figures.get(&figure.name))
+                .collect();
             values.sort_by(f64::total_cmp);
-            let spread = if let [low, .., high] = values[..] { Some([low, high]) } else { None };
-            Figure { value: median(values), spread, wanted: None, ..figure.clone() }
+            let spread = if let [low, .., high] = values[..] {
+                Some([low, high])
+            } else {
+                None
+            };
+            Figure {
+                value: median(values),
+                spread,
+                wanted: None,
+                ..figure.clone()
+            }
         };
-        Figures(rounds.iter().take(1).flat_map(|first| &first.0).map(of_all_rounds).collect())
+        Figures(
+            rounds
+                .iter()
+                .take(1)
+                .flat_map(|first| &first.0)
+                .map(of_all_rounds)
+                .collect(),
+        )
     }
 }
 
@@ -222,20 +286,41 @@ mod tests {
 
     #[test]
     fn documents_get_two_significant_digits() {
-        assert_eq!([0.0, 0.00614, 0.996, 9.96, 21_237.0].map(two_digits), ["0", "0.0061", "1.0", "10", "21000"]);
-        assert_eq!(Unit::Micros.round(2_720.0, Some([903.0, 28_966.0])), "2.7 ms (0.90–29)");
+        assert_eq!(
+            [0.0, 0.00614, 0.996, 9.96, 21_237.0].map(two_digits),
+            ["0", "0.0061", "1.0", "10", "21000"]
+        );
+        assert_eq!(
+            Unit::Micros.round(2_720.0, Some([903.0, 28_966.0])),
+            "2.7 ms (0.90–29)"
+        );
     }
 
     #[test]
     fn lost_or_disordered_events_and_wrong_responses_are_faults() {
         let faults = |received, disordered, wrong| {
             let mut figures = Figures::default();
-            figures.delivery(Delivery { expected: 100, received, disordered });
-            figures.responses(&Done { calls: 10, wrong, refused: 3, ..Done::default() });
+            figures.delivery(Delivery {
+                expected: 100,
+                received,
+                disordered,
+            });
+            figures.responses(&Done {
+                calls: 10,
+                wrong,
+                refused: 3,
+                ..Done::default()
+            });
             figures.faults()
         };
         assert!(faults(100, 0, 0).is_empty(), "refusals are no faults");
         assert_eq!(faults(99, 0, 0), ["events received: 99, not 100"]);
-        assert_eq!(faults(100, 2, 1), ["events out of order or twice: 2, not 0", "wrong responses: 1, not 0"]);
+        assert_eq!(
+            faults(100, 2, 1),
+            [
+                "events out of order or twice: 2, not 0",
+                "wrong responses: 1, not 0"
+            ]
+        );
     }
 }

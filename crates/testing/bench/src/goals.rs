@@ -69,7 +69,12 @@ mod tests {
             ("c", Limit::AtMostOr(20.0, "b"), Some(false)),
             ("d", Limit::AtMost(1.0), None),
         ] {
-            assert_eq!(Goal(figure, limit).is_reached(&ours, &theirs), expected, "{figure} {}", limit.describe("etcd"));
+            assert_eq!(
+                Goal(figure, limit).is_reached(&ours, &theirs),
+                expected,
+                "{figure} {}",
+                limit.describe("etcd")
+            );
         }
     }
 }

@@ -32,7 +32,12 @@ use crate::target::Setup;
 
 /// Measures the performance and resource usage of etcd v3 servers
 #[derive(Parser)]
-#[command(name = "stentor-bench", version, args_conflicts_with_subcommands = true, subcommand_negates_reqs = true)]
+#[command(
+    name = "stentor-bench",
+    version,
+    args_conflicts_with_subcommands = true,
+    subcommand_negates_reqs = true
+)]
 struct Cli {
     #[command(subcommand)]
     command: Option<Command>,
@@ -103,19 +108,40 @@ impl Cli {
     fn select(&self) -> Result<(Suite, Vec<&'static Row>)> {
         let suite = self.suite.context("choose a suite")?;
         if self.rows.is_empty() || suite == Suite::Sweep {
-            ensure!(self.subject.endpoint.is_none(), "--endpoint works only with rows that you name");
-            return Ok((suite, ROWS.iter().filter(|row| suite.includes(row)).collect()));
+            ensure!(
+                self.subject.endpoint.is_none(),
+                "--endpoint works only with rows that you name"
+            );
+            return Ok((
+                suite,
+                ROWS.iter().filter(|row| suite.includes(row)).collect(),
+            ));
         }
-        Ok((suite, self.rows.iter().map(|name| Row::named(name)).collect::<Result<_>>()?))
+        Ok((
+            suite,
+            self.rows
+                .iter()
+                .map(|name| Row::named(name))
+                .collect::<Result<_>>()?,
+        ))
     }
 }
 
 fn main() -> Result<()> {
     let cli = Cli::parse();
-    ensure!(cfg!(target_os = "linux"), "the benchmark needs Linux: it reads CPU time and memory from /proc");
+    ensure!(
+        cfg!(target_os = "linux"),
+        "the benchmark needs Linux: it reads CPU time and memory from /proc"
+    );
     // Thousands of connections exceed the usual limit. The servers inherit the new one.
     let maximum = getrlimit(Resource::Nofile).maximum;
-    setrlimit(Resource::Nofile, Rlimit { current: maximum, maximum })?;
+    setrlimit(
+        Resource::Nofile,
+        Rlimit {
+            current: maximum,
+            maximum,
+        },
+    )?;
     load::block_on(async {
         let mut interrupt = signal(SignalKind::interrupt())?;
         let mut terminate = signal(SignalKind::terminate())?;
@@ -135,17 +161,32 @@ async fn run(cli: Cli) -> Result<()> {
         Some(Command::Large(options)) => return large::run(options, Size::Full).await,
         Some(Command::Render { root }) => return page::render(root),
         Some(Command::List) => {
-            ROWS.iter().for_each(|row| println!("{:<24}{}", row.name, row.load));
+            ROWS.iter()
+                .for_each(|row| println!("{:<24}{}", row.name, row.load));
             sweep::list();
             return Ok(());
         }
         None => {}
     }
     let (suite, rows) = cli.select()?;
-    let size = cli.size.unwrap_or(if suite == Suite::Quick { Size::Quick } else { Size::Full });
-    let saved = cli.docs.as_ref().map(|root| page::saved(root, suite)).transpose()?;
+    let size = cli.size.unwrap_or(if suite == Suite::Quick {
+        Size::Quick
+    } else {
+        Size::Full
+    });
+    let saved = cli
+        .docs
+        .as_ref()
+        .map(|root| page::saved(root, suite))
+        .transpose()?;
     let mut driver = Driver::new(cli.subject, cli.peer, size)?;
-    driver.rounds = cli.rounds.unwrap_or(if matches!(suite, Suite::Headline | Suite::Full) { 3 } else { 1 });
+    driver.rounds = cli
+        .rounds
+        .unwrap_or(if matches!(suite, Suite::Headline | Suite::Full) {
+            3
+        } else {
+            1
+        });
     driver.json = saved.or(cli.json);
     if suite == Suite::Sweep {
         return sweep::run(&mut driver, &cli.rows).await;
@@ -157,8 +198,16 @@ async fn run(cli: Cli) -> Result<()> {
     let outcomes = &driver.run.outcomes;
     println!("\n{}", rows::goals(outcomes, size)?.aligned());
     cli.docs.iter().try_for_each(|root| page::render(root))?;
-    let failed: Vec<_> = outcomes.iter().filter(|outcome| !outcome.failures.is_empty()).map(|o| &*o.row).collect();
-    ensure!(failed.is_empty(), "rounds of these rows have failed: {}", failed.join(", "));
+    let failed: Vec<_> = outcomes
+        .iter()
+        .filter(|outcome| !outcome.failures.is_empty())
+        .map(|o| &*o.row)
+        .collect();
+    ensure!(
+        failed.is_empty(),
+        "rounds of these rows have failed: {}",
+        failed.join(", ")
+    );
     Ok(())
 }
 
@@ -169,7 +218,15 @@ mod tests {
     #[test]
     fn running_servers_need_named_rows() {
         let parse = |line: &str| Cli::try_parse_from(format!("stentor-bench {line}").split(' '));
-        assert_eq!(parse("quick get page --endpoint 127.0.0.1:1").unwrap().select().unwrap().1.len(), 2);
+        assert_eq!(
+            parse("quick get page --endpoint 127.0.0.1:1")
+                .unwrap()
+                .select()
+                .unwrap()
+                .1
+                .len(),
+            2
+        );
         assert!(parse("headline --server a --peer b --docs c --commit d").is_ok());
         assert!(parse("headline get --server a --peer b --docs c --commit d").is_err());
         assert!(parse("postgres --server a --kine b").is_ok());
@@ -184,7 +241,10 @@ mod tests {
             "quick --server a --peer b --kine c",
             "sweep lock --endpoint 127.0.0.1:1",
         ] {
-            assert!(!parse(line).is_ok_and(|cli| cli.command.is_some() || cli.select().is_ok()), "{line}");
+            assert!(
+                !parse(line).is_ok_and(|cli| cli.command.is_some() || cli.select().is_ok()),
+                "{line}"
+            );
         }
     }
 }

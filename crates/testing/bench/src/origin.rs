@@ -31,10 +31,13 @@ impl Origin {
         let read = |path| fs::read_to_string(path).with_context(|| format!("cannot read {path}"));
         let memory = read("/proc/meminfo")?;
         let processors = read("/proc/cpuinfo")?;
-        let kilobytes: f64 = field(&memory, "MemTotal").context("no MemTotal")?.trim_end_matches(" kB").parse()?;
+        let kilobytes: f64 = field(&memory, "MemTotal")
+            .context("no MemTotal")?
+            .trim_end_matches(" kB")
+            .parse()?;
         let mounts = read("/proc/self/mounts")?;
-        let file_system =
-            file_system(&mounts, &std::env::temp_dir().canonicalize()?).unwrap_or("an unknown file system");
+        let file_system = file_system(&mounts, &std::env::temp_dir().canonicalize()?)
+            .unwrap_or("an unknown file system");
         if matches!(file_system, "tmpfs" | "ramfs") {
             eprintln!(
                 "warning: the servers' data is in memory, where syncs are free: set TMPDIR to a directory on a disk"
@@ -49,28 +52,53 @@ impl Origin {
             read("/proc/sys/kernel/osrelease")?.trim(),
         );
         let date = jiff::Timestamp::now().strftime("%F").to_string();
-        Ok(Origin { date, machine, sync_micros: sync_micros()?, commit, peer })
+        Ok(Origin {
+            date,
+            machine,
+            sync_micros: sync_micros()?,
+            commit,
+            peer,
+        })
     }
 }
 
 impl fmt::Display for Origin {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(&self.date)?;
-        self.commit.iter().try_for_each(|commit| write!(f, " at commit {commit}"))?;
-        write!(f, ": {}, where a synced write takes {}", self.machine, Unit::Micros.round(self.sync_micros, None))?;
-        self.peer.iter().try_for_each(|peer| write!(f, ". Compared with {peer}"))
+        self.commit
+            .iter()
+            .try_for_each(|commit| write!(f, " at commit {commit}"))?;
+        write!(
+            f,
+            ": {}, where a synced write takes {}",
+            self.machine,
+            Unit::Micros.round(self.sync_micros, None)
+        )?;
+        self.peer
+            .iter()
+            .try_for_each(|peer| write!(f, ". Compared with {peer}"))
     }
 }
 
 /// Returns the value of the first line `name: value`.
 fn field<'a>(text: &'a str, name: &str) -> Option<&'a str> {
-    text.lines().filter_map(|line| line.split_once(':')).find(|(key, _)| key.trim() == name).map(|line| line.1.trim())
+    text.lines()
+        .filter_map(|line| line.split_once(':'))
+        .find(|(key, _)| key.trim() == name)
+        .map(|line| line.1.trim())
 }
 
 /// Finds the file system of a path in the table of mounts.
 fn file_system<'a>(mounts: &'a str, path: &Path) -> Option<&'a str> {
-    let mounts = mounts.lines().filter_map(|line| line.split(' ').nth(1).zip(line.split(' ').nth(2)));
-    Some(mounts.filter(|(point, _)| path.starts_with(point)).max_by_key(|(point, _)| point.len())?.1)
+    let mounts = mounts
+        .lines()
+        .filter_map(|line| line.split(' ').nth(1).zip(line.split(' ').nth(2)));
+    Some(
+        mounts
+            .filter(|(point, _)| path.starts_with(point))
+            .max_by_key(|(point, _)| point.len())?
+            .1,
+    )
 }
 
 fn sync_micros() -> Result<f64> {
@@ -100,6 +128,9 @@ mod tests {
     #[cfg_attr(not(target_os = "linux"), ignore = "reads /proc")]
     fn describes_this_machine() {
         let origin = Origin::here(Some("abc".into()), None).unwrap();
-        assert!(origin.sync_micros > 0.0 && origin.to_string().contains("commit abc: "), "{origin}");
+        assert!(
+            origin.sync_micros > 0.0 && origin.to_string().contains("commit abc: "),
+            "{origin}"
+        );
     }
 }

@@ -15,8 +15,16 @@ use crate::rows::{ROWS, Row};
 const PAGE: &str = "docs/reference/benchmarks.md";
 /// The suites that the documents show, with their commands and files. Either can be measured without the other.
 const SUITES: [(Suite, &str, &str); 2] = [
-    (Suite::Kwok, "cargo xtask bench kwok", "docs/reference/benchmarks-kwok.json"),
-    (Suite::Headline, "cargo xtask bench headline", "docs/reference/benchmarks.json"),
+    (
+        Suite::Kwok,
+        "cargo xtask bench kwok",
+        "docs/reference/benchmarks-kwok.json",
+    ),
+    (
+        Suite::Headline,
+        "cargo xtask bench headline",
+        "docs/reference/benchmarks.json",
+    ),
 ];
 
 /// The runs of those [`SUITES`] that have been measured, with their commands.
@@ -49,10 +57,20 @@ impl Kind {
 type Shown = &'static [(Kind, &'static str)];
 
 const RSS: (Kind, &str) = (Memory, "server RSS");
-const PUTS: Shown =
-    &[(Cpu, "server CPU per put"), RSS, (Median, "put p50"), (P99, "put p99"), (Rate, "puts per second")];
-const EVENTS: Shown =
-    &[(Cpu, "server CPU per event"), RSS, (Median, "event p50"), (P99, "event p99"), (Rate, "events per second")];
+const PUTS: Shown = &[
+    (Cpu, "server CPU per put"),
+    RSS,
+    (Median, "put p50"),
+    (P99, "put p99"),
+    (Rate, "puts per second"),
+];
+const EVENTS: Shown = &[
+    (Cpu, "server CPU per event"),
+    RSS,
+    (Median, "event p50"),
+    (P99, "event p99"),
+    (Rate, "events per second"),
+];
 
 /// What the page shows: a row, a label, its figures, and the kinds that the README shows too.
 #[rustfmt::skip]
@@ -89,7 +107,11 @@ const CONTENTS: &[(&str, &str, Shown, &[Kind])] = &[
 
 /// Returns the names of the figures of a row that the page shows.
 pub(crate) fn figures_of(row: &Row) -> impl Iterator<Item = &'static str> {
-    CONTENTS.iter().filter(|(name, ..)| *name == row.name).flat_map(|(_, _, shown, _)| *shown).map(|(_, name)| *name)
+    CONTENTS
+        .iter()
+        .filter(|(name, ..)| *name == row.name)
+        .flat_map(|(_, _, shown, _)| *shown)
+        .map(|(_, name)| *name)
 }
 
 /// A figure of both servers.
@@ -105,7 +127,11 @@ impl Line<'_> {
     fn ratio(&self) -> Option<f64> {
         let [ours, theirs] = self.figures;
         let ratio = ours?.value / theirs?.value;
-        Some(if self.kind == Rate { ratio.recip() } else { ratio })
+        Some(if self.kind == Rate {
+            ratio.recip()
+        } else {
+            ratio
+        })
     }
 }
 
@@ -113,10 +139,17 @@ fn lines(runs: &Runs) -> Vec<Line<'_>> {
     let mut lines = Vec::new();
     for (row, label, shown, in_readme) in CONTENTS {
         let mut outcomes = runs.iter().flat_map(|(_, run)| &run.outcomes);
-        let Some(outcome) = outcomes.find(|outcome| outcome.row == *row) else { continue };
+        let Some(outcome) = outcomes.find(|outcome| outcome.row == *row) else {
+            continue;
+        };
         for &(kind, name) in *shown {
             let figures = [outcome.server.find(name), outcome.peer.find(name)];
-            lines.push(Line { label, kind, is_in_readme: in_readme.contains(&kind), figures });
+            lines.push(Line {
+                label,
+                kind,
+                is_in_readme: in_readme.contains(&kind),
+                figures,
+            });
         }
     }
     lines
@@ -126,21 +159,44 @@ fn table<'a>(lines: impl IntoIterator<Item = &'a Line<'a>>, with_spread: bool) -
     let mut table = Table::new(&["Load", "Stentor", "etcd", "Ratio"]);
     for line in lines {
         let show = |figure: &Figure| {
-            let unit = if matches!(figure.unit, Unit::Ratio) { " cores" } else { "" };
-            figure.unit.round(figure.value, figure.spread.filter(|_| with_spread)) + unit
+            let unit = if matches!(figure.unit, Unit::Ratio) {
+                " cores"
+            } else {
+                ""
+            };
+            figure
+                .unit
+                .round(figure.value, figure.spread.filter(|_| with_spread))
+                + unit
         };
-        let [ours, theirs] = line.figures.map(|figure| figure.map_or("no result".into(), show));
-        let ratio = line.ratio().map(|ratio| Unit::Ratio.round(ratio, None)).unwrap_or_default();
-        table.0.push(vec![format!("{}: {}", line.label, line.kind.name()), ours, theirs, ratio]);
+        let [ours, theirs] = line
+            .figures
+            .map(|figure| figure.map_or("no result".into(), show));
+        let ratio = line
+            .ratio()
+            .map(|ratio| Unit::Ratio.round(ratio, None))
+            .unwrap_or_default();
+        table.0.push(vec![
+            format!("{}: {}", line.label, line.kind.name()),
+            ours,
+            theirs,
+            ratio,
+        ]);
     }
     table.markdown()
 }
 
 /// Says where and when a run was measured, and lists its errors.
 fn describe(command: &str, run: &Run) -> String {
-    let stolen = run.outcomes.iter().flat_map(|outcome| [&outcome.server, &outcome.peer]);
+    let stolen = run
+        .outcomes
+        .iter()
+        .flat_map(|outcome| [&outcome.server, &outcome.peer]);
     let highest = |figure: &Figure| figure.spread.map_or(figure.value, |[_, high]| high);
-    let stolen = stolen.filter_map(|figures| figures.find(STOLEN)).map(highest).fold(0.0, f64::max);
+    let stolen = stolen
+        .filter_map(|figures| figures.find(STOLEN))
+        .map(highest)
+        .fold(0.0, f64::max);
     let mut text = format!(
         "Measured with `{command}` on {}. The machine's host took at most {} % of the CPU time in any round.\n",
         run.origin,
@@ -148,7 +204,11 @@ fn describe(command: &str, run: &Run) -> String {
     );
     for outcome in &run.outcomes {
         // Further lines may be the log of a failed server.
-        let notes = outcome.failures.iter().chain(&outcome.remarks).filter_map(|note| note.lines().next());
+        let notes = outcome
+            .failures
+            .iter()
+            .chain(&outcome.remarks)
+            .filter_map(|note| note.lines().next());
         text.extend(notes.map(|note| format!("\nError in `{}`, {note}\n", outcome.row)));
     }
     text
@@ -158,30 +218,54 @@ fn describe(command: &str, run: &Run) -> String {
 fn parts(runs: &Runs) -> [String; 2] {
     let lines = lines(runs);
     let mut ranked: Vec<_> = lines.iter().collect();
-    ranked.sort_by(|a, b| b.ratio().unwrap_or(0.0).total_cmp(&a.ratio().unwrap_or(0.0)));
+    ranked.sort_by(|a, b| {
+        b.ratio()
+            .unwrap_or(0.0)
+            .total_cmp(&a.ratio().unwrap_or(0.0))
+    });
     let worst = ranked[0];
     let is_lost = |line: &&Line<'_>| line.ratio() > Some(1.0);
 
-    let mut page = runs.iter().map(|(command, run)| describe(command, run)).collect::<Vec<_>>().join("\n");
-    page += &format!("\n## Where Stentor is worse\n\n{}", table(ranked.into_iter().filter(is_lost), true));
+    let mut page = runs
+        .iter()
+        .map(|(command, run)| describe(command, run))
+        .collect::<Vec<_>>()
+        .join("\n");
+    page += &format!(
+        "\n## Where Stentor is worse\n\n{}",
+        table(ranked.into_iter().filter(is_lost), true)
+    );
     page += "\n## Where Stentor is better\n";
-    for (title, kinds) in
-        [("Server CPU", &[Cpu][..]), ("Memory", &[Memory]), ("Latency and throughput", &[Median, Mean, P99, Rate])]
-    {
-        let lines = lines.iter().filter(|line| kinds.contains(&line.kind) && line.ratio().is_some() && !is_lost(line));
+    for (title, kinds) in [
+        ("Server CPU", &[Cpu][..]),
+        ("Memory", &[Memory]),
+        ("Latency and throughput", &[Median, Mean, P99, Rate]),
+    ] {
+        let lines = lines
+            .iter()
+            .filter(|line| kinds.contains(&line.kind) && line.ratio().is_some() && !is_lost(line));
         page += &format!("\n### {title}\n\n{}", table(lines, true));
     }
     if lines.iter().any(|line| line.ratio().is_none()) {
-        page += &format!("\n## Not compared\n\n{}", table(lines.iter().filter(|line| line.ratio().is_none()), true));
+        page += &format!(
+            "\n## Not compared\n\n{}",
+            table(lines.iter().filter(|line| line.ratio().is_none()), true)
+        );
     }
     page += "\n## The loads\n\n";
     let rows = ROWS.iter().filter(|row| figures_of(row).next().is_some());
     page.extend(rows.map(|row| format!("- `{}`: {}.\n", row.name, row.load)));
 
-    let chosen = lines.iter().filter(|line| line.is_in_readme && !std::ptr::eq(*line, worst));
+    let chosen = lines
+        .iter()
+        .filter(|line| line.is_in_readme && !std::ptr::eq(*line, worst));
     let sources = runs.iter().map(|(command, Run { origin, .. })| {
         let processors = origin.machine.split(" (").next().unwrap_or_default();
-        format!("`{command}` ({}, {processors}, {})", origin.date, origin.peer.as_deref().unwrap_or_default())
+        format!(
+            "`{command}` ({}, {processors}, {})",
+            origin.date,
+            origin.peer.as_deref().unwrap_or_default()
+        )
     });
     let readme = format!(
         "{}\nA ratio below 1 favours Stentor. The last row is the worst of [these runs]({PAGE}).\nMeasured with {}.\n",
@@ -194,13 +278,21 @@ fn parts(runs: &Runs) -> [String; 2] {
 /// Returns the file of a clone in which the figures of a suite are saved.
 pub(crate) fn saved(root: &Path, suite: Suite) -> Result<PathBuf> {
     let shown = SUITES.iter().find(|(shown, ..)| *shown == suite);
-    Ok(root.join(shown.context("the documents show only the suites `headline` and `kwok`")?.2))
+    Ok(root.join(
+        shown
+            .context("the documents show only the suites `headline` and `kwok`")?
+            .2,
+    ))
 }
 
 fn load(root: &Path) -> Result<Vec<(&'static str, Run)>> {
     let mut runs = Vec::new();
-    for (_, command, file) in SUITES.into_iter().filter(|(.., file)| root.join(file).exists()) {
-        let run = serde_json::from_str(&read(&root.join(file))?).with_context(|| format!("{file} is invalid"))?;
+    for (_, command, file) in SUITES
+        .into_iter()
+        .filter(|(.., file)| root.join(file).exists())
+    {
+        let run = serde_json::from_str(&read(&root.join(file))?)
+            .with_context(|| format!("{file} is invalid"))?;
         runs.push((command, run));
     }
     ensure!(!runs.is_empty(), "{} has no saved figures", root.display());
@@ -210,12 +302,18 @@ fn load(root: &Path) -> Result<Vec<(&'static str, Run)>> {
 /// Returns the path and the new text of both documents.
 fn documents(root: &Path, runs: &Runs) -> Result<Vec<(PathBuf, String)>> {
     let paths = [PAGE, "README.md"].map(|name| root.join(name));
-    paths.iter().zip(parts(runs)).map(|(path, part)| Ok((path.clone(), with_generated_part(path, &part)?))).collect()
+    paths
+        .iter()
+        .zip(parts(runs))
+        .map(|(path, part)| Ok((path.clone(), with_generated_part(path, &part)?)))
+        .collect()
 }
 
 /// Updates the documents of a clone from its saved figures.
 pub(crate) fn render(root: &Path) -> Result<()> {
-    documents(root, &load(root)?)?.iter().try_for_each(|(path, text)| write(path, text))
+    documents(root, &load(root)?)?
+        .iter()
+        .try_for_each(|(path, text)| write(path, text))
 }
 
 #[cfg(test)]
@@ -236,8 +334,12 @@ mod tests {
         for (command, run) in &runs {
             let (suite, _, file) = SUITES.iter().find(|suite| suite.1 == *command).unwrap();
             let mut rows = ROWS.iter().filter(|row| suite.includes(row));
-            let is_complete = rows.all(|row| run.outcomes.iter().any(|outcome| outcome.row == row.name));
-            assert!(is_complete && run.size == Size::Full, "{file} must come from a whole run of `{command}`");
+            let is_complete =
+                rows.all(|row| run.outcomes.iter().any(|outcome| outcome.row == row.name));
+            assert!(
+                is_complete && run.size == Size::Full,
+                "{file} must come from a whole run of `{command}`"
+            );
         }
     }
 
@@ -245,17 +347,47 @@ mod tests {
     fn losses_and_failures_are_shown() {
         let [server, peer] = [[2.0, 9.0, 20.0], [1.0; 3]].map(|values| {
             let mut figures = Figures::default();
-            for (name, value) in ["put p50", "put p99", "puts per second"].into_iter().zip(values) {
+            for (name, value) in ["put p50", "put p99", "puts per second"]
+                .into_iter()
+                .zip(values)
+            {
                 figures.push(name, Unit::Count, value);
             }
             figures
         });
         let failures = vec!["it broke\nits log".into()];
-        let outcomes = vec![Outcome { row: "put-1".into(), server, peer, failures, remarks: Vec::new() }];
-        let runs = [("measure", Run { origin: Origin::default(), size: Size::Full, outcomes })];
+        let outcomes = vec![Outcome {
+            row: "put-1".into(),
+            server,
+            peer,
+            failures,
+            remarks: Vec::new(),
+        }];
+        let runs = [(
+            "measure",
+            Run {
+                origin: Origin::default(),
+                size: Size::Full,
+                outcomes,
+            },
+        )];
         let [page, readme] = parts(&runs);
-        assert!(readme.contains("| Put, one client: p99 latency | 9.0 | 1.0 | 9.0 |\n\n"), "{readme}");
-        let order = ["it broke", "is worse", "| 9.0 |", "| 2.0 |", "is better", "| 0.050 |", "no result"];
-        assert!(order.map(|text| page.find(text).unwrap()).is_sorted() && !page.contains("its log"), "{page}");
+        assert!(
+            readme.contains("| Put, one client: p99 latency | 9.0 | 1.0 | 9.0 |\n\n"),
+            "{readme}"
+        );
+        let order = [
+            "it broke",
+            "is worse",
+            "| 9.0 |",
+            "| 2.0 |",
+            "is better",
+            "| 0.050 |",
+            "no result",
+        ];
+        assert!(
+            order.map(|text| page.find(text).unwrap()).is_sorted() && !page.contains("its log"),
+            "{page}"
+        );
     }
 }

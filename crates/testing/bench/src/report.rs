@@ -21,15 +21,28 @@ impl Table {
     }
 
     pub(crate) fn markdown(&self) -> String {
-        let mut lines: Vec<String> = self.0.iter().map(|cells| format!("| {} |\n", cells.join(" | "))).collect();
+        let mut lines: Vec<String> = self
+            .0
+            .iter()
+            .map(|cells| format!("| {} |\n", cells.join(" | ")))
+            .collect();
         lines.insert(1, format!("|{}\n", "---|".repeat(self.0[0].len())));
         lines.concat()
     }
 
     pub(crate) fn aligned(&self) -> String {
-        let width = |column: usize| self.0.iter().map(|cells| cells[column].len()).max().unwrap_or(0);
+        let width = |column: usize| {
+            self.0
+                .iter()
+                .map(|cells| cells[column].len())
+                .max()
+                .unwrap_or(0)
+        };
         let line = |cells: &Vec<String>| {
-            let padded = cells.iter().enumerate().map(|(column, cell)| format!("  {cell:<0$}", width(column)));
+            let padded = cells
+                .iter()
+                .enumerate()
+                .map(|(column, cell)| format!("  {cell:<0$}", width(column)));
             padded.collect::<String>().trim_end().to_owned() + "\n"
         };
         self.0.iter().map(line).collect()
@@ -38,25 +51,52 @@ impl Table {
 
 /// Returns the cells for a figure: its name, the values of both servers, and their ratio.
 pub(crate) fn cells(outcome: &Outcome, name: &str) -> [String; 4] {
-    let show = |figures: &Figures| figures.find(name).map(ToString::to_string).unwrap_or_default();
-    let ratio =
-        outcome.server.compared_with(&outcome.peer, name).map(|ratio| format!("{ratio:.3}")).unwrap_or_default();
-    [name.to_owned(), show(&outcome.server), show(&outcome.peer), ratio]
+    let show = |figures: &Figures| {
+        figures
+            .find(name)
+            .map(ToString::to_string)
+            .unwrap_or_default()
+    };
+    let ratio = outcome
+        .server
+        .compared_with(&outcome.peer, name)
+        .map(|ratio| format!("{ratio:.3}"))
+        .unwrap_or_default();
+    [
+        name.to_owned(),
+        show(&outcome.server),
+        show(&outcome.peer),
+        ratio,
+    ]
 }
 
 /// Lists all figures of a row.
 pub(crate) fn figures(outcome: &Outcome) -> Table {
     let mut table = Table::new(&["figure", "server", "peer", "ratio"]);
-    table.0.extend(outcome.server.0.iter().map(|figure| cells(outcome, &figure.name).to_vec()));
+    table.0.extend(
+        outcome
+            .server
+            .0
+            .iter()
+            .map(|figure| cells(outcome, &figure.name).to_vec()),
+    );
     table
 }
 
 /// Returns the text of a page in which `part` has replaced the generated part.
 pub(crate) fn with_generated_part(page: &Path, part: &str) -> Result<String> {
     let old = read(page)?;
-    let begin = old.lines().find(|line| line.starts_with(BEGIN)).unwrap_or(BEGIN);
-    let ((before, _), (_, after)) = (old.split_once(begin).zip(old.split_once(END)))
-        .with_context(|| format!("{} doesn't contain the lines\n{BEGIN} ...\n{END}", page.display()))?;
+    let begin = old
+        .lines()
+        .find(|line| line.starts_with(BEGIN))
+        .unwrap_or(BEGIN);
+    let ((before, _), (_, after)) =
+        (old.split_once(begin).zip(old.split_once(END))).with_context(|| {
+            format!(
+                "{} doesn't contain the lines\n{BEGIN} ...\n{END}",
+                page.display()
+            )
+        })?;
     Ok(format!("{before}{begin}\n\n{part}\n{END}{after}"))
 }
 

@@ -34,7 +34,11 @@ impl Size {
 
     /// Like [`Size::phase`], for rows that need more seconds at full size.
     pub(crate) fn long_phase(self, seconds: u64) -> Duration {
-        if self == Size::Full { Duration::from_secs(seconds) } else { self.phase() }
+        if self == Size::Full {
+            Duration::from_secs(seconds)
+        } else {
+            self.phase()
+        }
     }
 
     pub(crate) fn warm_up(self) -> Duration {

@@ -11,7 +11,9 @@ use stentor_harness::cluster::Cluster as _;
 use stentor_harness::network::Mode;
 use stentor_harness::process::{Processes, Server, disk};
 use stentor_harness::programs::Version;
-use stentor_proto::etcdserverpb::{MemberAddRequest, MemberRemoveRequest, StatusRequest, StatusResponse};
+use stentor_proto::etcdserverpb::{
+    MemberAddRequest, MemberRemoveRequest, StatusRequest, StatusResponse,
+};
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::TcpStream;
 
@@ -78,19 +80,42 @@ pub(crate) struct Target {
 impl Target {
     /// Uses a running server, which can't be restarted.
     pub(crate) fn running(address: SocketAddr, pid: Option<u32>) -> Target {
-        Target { endpoints: vec![Endpoint { address, tls: None, token: None }], pid, ..Target::default() }
+        Target {
+            endpoints: vec![Endpoint {
+                address,
+                tls: None,
+                token: None,
+            }],
+            pid,
+            ..Target::default()
+        }
     }
 
     /// Starts servers of `binary` with empty data directories. Their relays will be those of `stentor`.
     pub(crate) async fn start(binary: &Path, setup: Setup, stentor: &Path) -> Result<Target> {
-        let certificates = matches!(setup, Setup::Tls | Setup::Kwok).then(Certificates::new).transpose()?;
-        let tls_flags = certificates.as_ref().map(Certificates::server_flags).unwrap_or_default();
-        let flags: Vec<&str> = tls_flags.iter().map(String::as_str).chain([QUOTA]).collect();
+        let certificates = matches!(setup, Setup::Tls | Setup::Kwok)
+            .then(Certificates::new)
+            .transpose()?;
+        let tls_flags = certificates
+            .as_ref()
+            .map(Certificates::server_flags)
+            .unwrap_or_default();
+        let flags: Vec<&str> = tls_flags
+            .iter()
+            .map(String::as_str)
+            .chain([QUOTA])
+            .collect();
         let mut target = Target::of_servers(match setup {
             Setup::Single | Setup::Auth => vec![Server::start(binary, &flags)?],
-            Setup::Tls => vec![Server::start_with(binary, &flags, |server| server.https = true)?],
+            Setup::Tls => vec![Server::start_with(binary, &flags, |server| {
+                server.https = true
+            })?],
             Setup::Kwok => {
-                vec![Server::start_with(binary, &[&flags[..], &[KUBEADM]].concat(), |server| server.https = true)?]
+                vec![Server::start_with(
+                    binary,
+                    &[&flags[..], &[KUBEADM]].concat(),
+                    |server| server.https = true,
+                )?]
             }
             Setup::Cluster => Server::start_cluster(binary, 3, &flags)?,
             Setup::Large => vec![Server::start(binary, &[LARGE_QUOTA])?],
@@ -101,26 +126,43 @@ impl Target {
         target.endpoints[0].tls = certificates.as_ref().map(Certificates::client);
         if setup == Setup::Auth {
             let administrator = Administrator::create(target.endpoint()).await?;
-            administrator.add_role("app", [("\0".into(), "\0".into())]).await?;
+            administrator
+                .add_role("app", [("\0".into(), "\0".into())])
+                .await?;
             administrator.add_user("app", "app").await?;
             target.endpoints[0].token = Some(administrator.enable("app").await?);
         }
         let relay_binary = Some(stentor.to_owned());
         let is_stentor = Version::of(binary)?.stentor;
-        Ok(Target { relay_binary, is_stentor, certificates, ..target })
+        Ok(Target {
+            relay_binary,
+            is_stentor,
+            certificates,
+            ..target
+        })
     }
 
     async fn apart(binary: &Path, distance: Duration) -> Result<Target> {
-        let mut cluster = Processes::new(binary, 3, &[QUOTA])?.with_network()?.start()?;
-        cluster.network().set_all(&cluster.members(), Mode::Slow(distance / 2));
+        let mut cluster = Processes::new(binary, 3, &[QUOTA])?
+            .with_network()?
+            .start()?;
+        cluster
+            .network()
+            .set_all(&cluster.members(), Mode::Slow(distance / 2));
         let mut target = Target::of_servers(std::mem::take(&mut cluster.servers))?;
         target.lead_first().await?;
-        Ok(Target { _links: Some(cluster), ..target })
+        Ok(Target {
+            _links: Some(cluster),
+            ..target
+        })
     }
 
     /// Starts PostgreSQL, and one server of cluster 0 on it: Stentor or kine.
     pub(crate) fn on_database(binary: &Path, is_kine: bool) -> Result<Target> {
-        let mut target = Target { database: Some(Database::start(binary, is_kine)?), ..Target::default() };
+        let mut target = Target {
+            database: Some(Database::start(binary, is_kine)?),
+            ..Target::default()
+        };
         target.add_to_database(0)?;
         Ok(target)
     }
@@ -128,29 +170,53 @@ impl Target {
     /// Starts another server on the database, as a member of the cluster with this number.
     pub(crate) fn add_to_database(&mut self, cluster: usize) -> Result<()> {
         let server = self.database()?.start_server(cluster)?;
-        self.endpoints.push(Endpoint { address: server.address().parse()?, tls: None, token: None });
+        self.endpoints.push(Endpoint {
+            address: server.address().parse()?,
+            tls: None,
+            token: None,
+        });
         self.servers.push(server);
         Ok(())
     }
 
     pub(crate) fn database(&self) -> Result<&Database> {
-        self.database.as_ref().context("this row starts PostgreSQL, and needs --server")
+        self.database
+            .as_ref()
+            .context("this row starts PostgreSQL, and needs --server")
     }
 
     /// Starts a relay of this server that keeps its copy in memory.
     pub(crate) fn start_relay(&self) -> Result<Target> {
-        let binary = self.relay_binary.as_ref().context("this row starts relays, and needs --server")?;
+        let binary = self
+            .relay_binary
+            .as_ref()
+            .context("this row starts relays, and needs --server")?;
         let source = format!("http://{}", self.endpoint().address);
-        Target::of_servers(vec![Server::start_relay(binary, &source, &["--data-dir="])?])
+        Target::of_servers(vec![Server::start_relay(
+            binary,
+            &source,
+            &["--data-dir="],
+        )?])
     }
 
     pub(crate) fn of_servers(servers: Vec<Server>) -> Result<Target> {
         let endpoint = |server: &Server| {
-            let address = server.endpoint().trim_start_matches(|c: char| !c.is_ascii_digit()).parse()?;
-            Ok(Endpoint { address, tls: None, token: None })
+            let address = server
+                .endpoint()
+                .trim_start_matches(|c: char| !c.is_ascii_digit())
+                .parse()?;
+            Ok(Endpoint {
+                address,
+                tls: None,
+                token: None,
+            })
         };
         let endpoints = servers.iter().map(endpoint).collect::<Result<_>>()?;
-        Ok(Target { endpoints, servers, ..Target::default() })
+        Ok(Target {
+            endpoints,
+            servers,
+            ..Target::default()
+        })
     }
 
     /// Returns the endpoint of the first member.
@@ -172,7 +238,10 @@ impl Target {
         for member in 0..self.endpoints.len() {
             let call = Call::connect(&self.endpoints[member], "Maintenance/Status").await?;
             let status: StatusResponse = call.send(&StatusRequest::default()).await?;
-            if status.header.is_some_and(|header| header.member_id == status.leader) {
+            if status
+                .header
+                .is_some_and(|header| header.member_id == status.leader)
+            {
                 self.endpoints.swap(0, member);
                 self.servers.swap(0, member);
                 return Ok(());
@@ -182,12 +251,18 @@ impl Target {
     }
 
     /// Changes the membership. A server refuses that until its members have been in sync for a while.
-    pub(crate) async fn change_members<R: Message + Default>(&self, method: &str, request: impl Message) -> Result<R> {
+    pub(crate) async fn change_members<R: Message + Default>(
+        &self,
+        method: &str,
+        request: impl Message,
+    ) -> Result<R> {
         let call = Call::connect(self.endpoint(), method).await?;
         let start = Instant::now();
         loop {
             match call.send(&request).await {
-                Err(_) if start.elapsed() < TIMEOUT => tokio::time::sleep(Duration::from_millis(100)).await,
+                Err(_) if start.elapsed() < TIMEOUT => {
+                    tokio::time::sleep(Duration::from_millis(100)).await
+                }
                 result => return result,
             }
         }
@@ -203,13 +278,21 @@ impl Target {
         let status = Call::connect(&self.endpoints[1], "Maintenance/Status").await?;
         let status: StatusResponse = status.send(&StatusRequest::default()).await?;
         let id = status.header.context("no header")?.member_id;
-        self.change_members::<()>("Cluster/MemberRemove", MemberRemoveRequest { id }).await?;
+        self.change_members::<()>("Cluster/MemberRemove", MemberRemoveRequest { id })
+            .await?;
         let server = &mut self.servers[1];
         server.kill();
         server.set_data_dir(server.path("replaced"));
         server.set_variable("ETCD_INITIAL_CLUSTER_STATE", Some("existing"));
         let peer_ur_ls = vec![server.peer.as_ref().context("no peer URL")?.url.clone()];
-        self.change_members::<()>("Cluster/MemberAdd", MemberAddRequest { peer_ur_ls, is_learner: false }).await?;
+        self.change_members::<()>(
+            "Cluster/MemberAdd",
+            MemberAddRequest {
+                peer_ur_ls,
+                is_learner: false,
+            },
+        )
+        .await?;
         self.servers[1].restart()
     }
 
@@ -218,20 +301,30 @@ impl Target {
         let mut text = String::new();
         for endpoint in &self.endpoints {
             let mut socket = TcpStream::connect(endpoint.address).await?;
-            socket.write_all(b"GET /metrics HTTP/1.0\r\nHost: 127.0.0.1\r\n\r\n").await?;
+            socket
+                .write_all(b"GET /metrics HTTP/1.0\r\nHost: 127.0.0.1\r\n\r\n")
+                .await?;
             socket.read_to_string(&mut text).await?;
         }
-        let values = text.lines().filter_map(|line| line.strip_prefix(name)?.rsplit(' ').next()?.parse().ok());
-        values.reduce(f64::max).with_context(|| format!("there is no metric {name}"))
+        let values = text
+            .lines()
+            .filter_map(|line| line.strip_prefix(name)?.rsplit(' ').next()?.parse().ok());
+        values
+            .reduce(f64::max)
+            .with_context(|| format!("there is no metric {name}"))
     }
 
     /// Returns the first member.
     pub(crate) fn server(&self) -> Result<&Server> {
-        self.servers.first().context("this row reads the server's files, and needs --server")
+        self.servers
+            .first()
+            .context("this row reads the server's files, and needs --server")
     }
 
     pub(crate) fn first(&mut self) -> Result<&mut Server> {
-        self.servers.first_mut().context("this row restarts the server, and needs --server")
+        self.servers
+            .first_mut()
+            .context("this row restarts the server, and needs --server")
     }
 
     /// Kills the first member. Nothing can be measured until it is restarted.
@@ -273,7 +366,10 @@ impl Target {
     }
 
     fn pids(&self) -> Result<Vec<u32>> {
-        let started = self.servers.iter().map(|server| server.pid().context("a server has ended"));
+        let started = self
+            .servers
+            .iter()
+            .map(|server| server.pid().context("a server has ended"));
         started.chain(self.pid.map(Ok)).collect()
     }
 
@@ -292,12 +388,20 @@ impl Target {
 
     /// Returns the resident memory of all members in bytes.
     pub(crate) fn resident(&self) -> Result<f64> {
-        Ok(self.pids()?.into_iter().map(account::resident).sum::<Result<u64>>()? as f64)
+        Ok(self
+            .pids()?
+            .into_iter()
+            .map(account::resident)
+            .sum::<Result<u64>>()? as f64)
     }
 
     /// Like [`Target::resident`], with mapped files.
     pub(crate) fn resident_with_files(&self) -> Result<f64> {
-        Ok(self.pids()?.into_iter().map(account::resident_with_files).sum::<Result<u64>>()? as f64)
+        Ok(self
+            .pids()?
+            .into_iter()
+            .map(account::resident_with_files)
+            .sum::<Result<u64>>()? as f64)
     }
 
     fn cpu(&self) -> Result<Vec<Cpu>> {
@@ -305,17 +409,38 @@ impl Target {
     }
 
     /// Runs `work`, and returns its result with the resources that were used meanwhile.
-    pub(crate) async fn measure<T>(&self, work: impl Future<Output = Result<T>>) -> Result<(T, Used)> {
-        let database_cpu = || self.database.as_ref().map_or(Ok(Duration::ZERO), Database::cpu);
+    pub(crate) async fn measure<T>(
+        &self,
+        work: impl Future<Output = Result<T>>,
+    ) -> Result<(T, Used)> {
+        let database_cpu = || {
+            self.database
+                .as_ref()
+                .map_or(Ok(Duration::ZERO), Database::cpu)
+        };
         let before = self.cpu()?;
         let database = database_cpu()?;
         let own = Cpu::own()?;
         let start = Instant::now();
         let result = work.await?;
-        let members = self.cpu()?.iter().zip(&before).map(|(now, before)| now.since(before)).collect();
+        let members = self
+            .cpu()?
+            .iter()
+            .zip(&before)
+            .map(|(now, before)| now.since(before))
+            .collect();
         let own = Cpu::own()?.since(&own);
         let database = database_cpu()?.saturating_sub(database);
-        Ok((result, Used { members, database, own, elapsed: start.elapsed(), resident: self.resident()? }))
+        Ok((
+            result,
+            Used {
+                members,
+                database,
+                own,
+                elapsed: start.elapsed(),
+                resident: self.resident()?,
+            },
+        ))
     }
 
     /// Waits until the server has been idle for `time`. Gives up after 20 times as long plus ten seconds.
@@ -327,11 +452,15 @@ impl Target {
                 Ok(())
             };
             // Idle servers still have timers, and members send heartbeats.
-            if self.measure(pause).await?.1.server() <= time.mul_f64(0.03 * self.endpoints.len() as f64) {
+            if self.measure(pause).await?.1.server()
+                <= time.mul_f64(0.03 * self.endpoints.len() as f64)
+            {
                 return Ok(());
             }
         }
-        eprintln!("the server doesn't become idle, so its background work is included in the next figures");
+        eprintln!(
+            "the server doesn't become idle, so its background work is included in the next figures"
+        );
         Ok(())
     }
 }

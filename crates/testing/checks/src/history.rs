@@ -40,7 +40,12 @@ pub enum ClientRequest {
 impl ClientRequest {
     /// Returns a transaction whose comparison always holds.
     pub fn unconditional_txn(writes: Vec<(String, Option<Bytes>)>) -> ClientRequest {
-        ClientRequest::Txn { key: "/none".to_owned(), unless_changed_after: 0, writes, lease: 0 }
+        ClientRequest::Txn {
+            key: "/none".to_owned(),
+            unless_changed_after: 0,
+            writes,
+            lease: 0,
+        }
     }
 
     /// Attaches the keys that the request puts to a lease.
@@ -120,15 +125,28 @@ const SLACK: Duration = Duration::from_millis(10);
 impl History {
     /// Records a request and returns its index.
     pub fn record_request(&mut self, name: String, request: ClientRequest) -> usize {
-        self.operations.push(Operation { name, request, known: self.known, response: None });
+        self.operations.push(Operation {
+            name,
+            request,
+            known: self.known,
+            response: None,
+        });
         self.operations.len() - 1
     }
 
     /// Records the response to a request.
     pub fn record_response(&mut self, at: usize, revision: i64, response: ClientResponse) {
-        let Some(operation) = self.operations.get_mut(at) else { return };
+        let Some(operation) = self.operations.get_mut(at) else {
+            return;
+        };
         operation.response = Some((revision, response));
-        if !matches!(operation.request, ClientRequest::Read { serializable: true, .. }) {
+        if !matches!(
+            operation.request,
+            ClientRequest::Read {
+                serializable: true,
+                ..
+            }
+        ) {
             self.record_revision(revision);
         }
     }
@@ -160,32 +178,49 @@ impl History {
                 by_revision.entry(revision).or_default().push(operation);
             }
         }
-        let mut causes = Causes { unconfirmed: self.unconfirmed_deletes(), ..Causes::default() };
+        let mut causes = Causes {
+            unconfirmed: self.unconfirmed_deletes(),
+            ..Causes::default()
+        };
         for (lineage, log) in logs.iter().enumerate() {
             let mut state = StoreAt::base(log, lineage);
             let mut before = state.pairs.clone();
             for revision in log.base..=log.revision {
                 state.revision = revision;
-                log.at(revision - 1).iter().for_each(|change| change.apply(&mut before));
-                log.at(revision).iter().for_each(|change| change.apply(&mut state.pairs));
+                log.at(revision - 1)
+                    .iter()
+                    .for_each(|change| change.apply(&mut before));
+                log.at(revision)
+                    .iter()
+                    .for_each(|change| change.apply(&mut state.pairs));
                 let mut claims = 0;
                 for operation in by_revision.remove(&revision).unwrap_or_default() {
                     match state.check_response(&before, operation) {
                         Ok(claimed) => claims += usize::from(claimed),
-                        Err(error) => wrong.push(format!("{operation:.400?} at {revision}: {error}")),
+                        Err(error) => {
+                            wrong.push(format!("{operation:.400?} at {revision}: {error}"))
+                        }
                     }
                 }
                 if claims > 1 {
-                    wrong.push(format!("{claims} writes were acknowledged with revision {revision}"));
+                    wrong.push(format!(
+                        "{claims} writes were acknowledged with revision {revision}"
+                    ));
                 }
                 match self.check_cause(&state, &before, claims == 1, &mut causes) {
                     Ok(has_expired) => expiries += u64::from(has_expired),
-                    Err(error) => wrong.push(format!("revision {revision}: {error}: {:.400?}", log.at(revision))),
+                    Err(error) => wrong.push(format!(
+                        "revision {revision}: {error}: {:.400?}",
+                        log.at(revision)
+                    )),
                 }
             }
         }
         for (revision, operations) in by_revision {
-            wrong.push(format!("{:.400?} has a response at revision {revision}, which no log has", operations.first()));
+            wrong.push(format!(
+                "{:.400?} has a response at revision {revision}, which no log has",
+                operations.first()
+            ));
         }
         Checked { wrong, expiries }
     }
@@ -197,7 +232,11 @@ impl History {
             ClientRequest::Revoke(_) => true,
             ClientRequest::Put { .. } | ClientRequest::Read { .. } => false,
         };
-        self.operations.iter().enumerate().filter(|(_, operation)| is_unconfirmed(operation)).collect()
+        self.operations
+            .iter()
+            .enumerate()
+            .filter(|(_, operation)| is_unconfirmed(operation))
+            .collect()
     }
 
     /// Checks that the effect of a revision was requested before, and only once. Returns true if an expired lease
@@ -210,15 +249,30 @@ impl History {
         causes: &mut Causes<'_>,
     ) -> Result<bool, String> {
         let changes = state.log.at(state.revision);
-        let values: BTreeSet<_> = changes.iter().filter_map(|c| c.after.as_ref()).map(|p| writer(&p.value)).collect();
+        let values: BTreeSet<_> = changes
+            .iter()
+            .filter_map(|c| c.after.as_ref())
+            .map(|p| writer(&p.value))
+            .collect();
         for at in values {
             let at = at.ok_or("no request has written this value")?;
-            let operation = self.operations.get(at).ok_or("no request has written this value")?;
-            if !causes.puts.insert(at) || operation.response.as_ref().is_some_and(|(at, _)| *at != state.revision) {
+            let operation = self
+                .operations
+                .get(at)
+                .ok_or("no request has written this value")?;
+            if !causes.puts.insert(at)
+                || operation
+                    .response
+                    .as_ref()
+                    .is_some_and(|(at, _)| *at != state.revision)
+            {
                 return Err(format!("{} took effect twice", operation.name));
             }
             if operation.known >= state.revision {
-                return Err(format!("{} took effect before it was requested", operation.name));
+                return Err(format!(
+                    "{} took effect before it was requested",
+                    operation.name
+                ));
             }
             state.check_effect(before, &operation.request)?;
         }
@@ -232,7 +286,10 @@ impl History {
                 && at.is_none_or(|at| at == state.revision)
                 && state.check_effect(before, &operation.request).is_ok()
         };
-        let possible = causes.unconfirmed.iter().filter(|(_, operation)| is_possible(operation));
+        let possible = causes
+            .unconfirmed
+            .iter()
+            .filter(|(_, operation)| is_possible(operation));
         let candidates: Vec<_> = possible.map(|(at, _)| *at).collect();
         let expiry = self.check_expiry(state, before);
         if candidates.is_empty() {
@@ -246,16 +303,33 @@ impl History {
 
     /// Checks that a revision was caused by an expired lease.
     fn check_expiry(&self, state: &StoreAt<'_>, before: &Pairs) -> Result<(), String> {
-        let leases: BTreeSet<_> =
-            state.log.at(state.revision).iter().filter_map(|c| c.before.as_ref()).map(|p| p.lease).collect();
-        let lease = leases.first().copied().filter(|lease| leases.len() == 1 && *lease != 0);
+        let leases: BTreeSet<_> = state
+            .log
+            .at(state.revision)
+            .iter()
+            .filter_map(|c| c.before.as_ref())
+            .map(|p| p.lease)
+            .collect();
+        let lease = leases
+            .first()
+            .copied()
+            .filter(|lease| leases.len() == 1 && *lease != 0);
         let lease = lease.ok_or("no request and no expired lease has deleted these keys")?;
         state.check_effect(before, &ClientRequest::Revoke(lease))?;
         // If the response to the grant was lost, no client renews the lease.
-        let Some(life) = self.leases.get(&lease).filter(|life| life.lineage == state.lineage) else { return Ok(()) };
+        let Some(life) = self
+            .leases
+            .get(&lease)
+            .filter(|life| life.lineage == state.lineage)
+        else {
+            return Ok(());
+        };
         let at = state.log.first_seen(state.revision).unwrap_or_default();
         if at + SLACK < life.renewed_at + life.ttl {
-            return Err(format!("lease {lease} expired too early, at {} ms: {life:?}", at.as_millis()));
+            return Err(format!(
+                "lease {lease} expired too early, at {} ms: {life:?}",
+                at.as_millis()
+            ));
         }
         Ok(())
     }
@@ -277,7 +351,13 @@ impl Causes<'_> {
     /// in a bipartite matching). Returns false if there are more revisions than operations.
     fn assign_delete(&mut self, candidates: Vec<usize>, tried: &mut BTreeSet<usize>) -> bool {
         for &at in &candidates {
-            if tried.insert(at) && self.deletes.get(&at).cloned().is_none_or(|other| self.assign_delete(other, tried)) {
+            if tried.insert(at)
+                && self
+                    .deletes
+                    .get(&at)
+                    .cloned()
+                    .is_none_or(|other| self.assign_delete(other, tried))
+            {
                 self.deletes.insert(at, candidates);
                 return true;
             }
@@ -305,24 +385,54 @@ struct StoreAt<'a> {
 impl StoreAt<'_> {
     fn base(log: &Log, lineage: usize) -> StoreAt<'_> {
         let pairs = log.pairs_at(log.base);
-        let written = log.changes.iter().filter_map(|change| Some((&change.key, change.after.as_ref()?)));
-        let leased = pairs.iter().chain(written).filter(|(_, pair)| pair.lease != 0);
+        let written = log
+            .changes
+            .iter()
+            .filter_map(|change| Some((&change.key, change.after.as_ref()?)));
+        let leased = pairs
+            .iter()
+            .chain(written)
+            .filter(|(_, pair)| pair.lease != 0);
         let leased = leased.map(|(key, _)| key.clone()).collect();
-        StoreAt { log, lineage, pairs, leased, revision: log.base }
+        StoreAt {
+            log,
+            lineage,
+            pairs,
+            leased,
+            revision: log.base,
+        }
     }
 
     /// Checks that a response is correct at this revision. Returns whether the operation caused the revision.
     fn check_response(&self, before: &Pairs, operation: &Operation) -> Result<bool, String> {
-        let Some((revision, response)) = &operation.response else { return Ok(false) };
-        let is_serializable = matches!(operation.request, ClientRequest::Read { serializable: true, .. });
+        let Some((revision, response)) = &operation.response else {
+            return Ok(false);
+        };
+        let is_serializable = matches!(
+            operation.request,
+            ClientRequest::Read {
+                serializable: true,
+                ..
+            }
+        );
         if *revision < operation.known && !is_serializable {
-            return Err(format!("revision {} was known before the request", operation.known));
+            return Err(format!(
+                "revision {} was known before the request",
+                operation.known
+            ));
         }
         let writes = match (&operation.request, response) {
             (ClientRequest::Put { .. }, ClientResponse::Done) => true,
             (ClientRequest::Delete(_), ClientResponse::Deleted(deleted)) => *deleted > 0,
             (ClientRequest::Txn { .. }, ClientResponse::Txn(Ok(did))) => *did,
-            (ClientRequest::Txn { key, unless_changed_after, .. }, ClientResponse::Txn(Err(read))) => {
+            (
+                ClientRequest::Txn {
+                    key,
+                    unless_changed_after,
+                    ..
+                },
+                ClientResponse::Txn(Err(read)),
+            ) => {
                 if modified(&self.pairs, key) == *unless_changed_after {
                     return Err("the transaction should have had an effect".to_owned());
                 }
@@ -342,9 +452,12 @@ impl StoreAt<'_> {
                 ClientRequest::Delete(keys) if keys.select(&self.pairs).next().is_some() => {
                     Err("the request should have deleted keys".to_owned())
                 }
-                ClientRequest::Txn { key, unless_changed_after, .. }
-                    if matches!(response, ClientResponse::Txn(Ok(_)))
-                        && modified(&self.pairs, key) != *unless_changed_after =>
+                ClientRequest::Txn {
+                    key,
+                    unless_changed_after,
+                    ..
+                } if matches!(response, ClientResponse::Txn(Ok(_)))
+                    && modified(&self.pairs, key) != *unless_changed_after =>
                 {
                     Err("the transaction should have had no effect".to_owned())
                 }
@@ -373,18 +486,36 @@ impl StoreAt<'_> {
     /// Checks that a revision has the effect of this request on the previous state.
     fn check_effect(&self, before: &Pairs, request: &ClientRequest) -> Result<(), String> {
         let writes: Vec<(String, Option<(Bytes, i64)>)> = match request {
-            ClientRequest::Put { key, value, lease } => vec![(key.clone(), Some((value.clone(), *lease)))],
-            ClientRequest::Delete(keys) => keys.select(before).map(|(key, _)| (key.clone(), None)).collect(),
-            ClientRequest::Txn { key, unless_changed_after, writes, lease } => {
+            ClientRequest::Put { key, value, lease } => {
+                vec![(key.clone(), Some((value.clone(), *lease)))]
+            }
+            ClientRequest::Delete(keys) => keys
+                .select(before)
+                .map(|(key, _)| (key.clone(), None))
+                .collect(),
+            ClientRequest::Txn {
+                key,
+                unless_changed_after,
+                writes,
+                lease,
+            } => {
                 if modified(before, key) != *unless_changed_after {
                     return Err("the transaction should have had no effect".to_owned());
                 }
-                let kept = writes.iter().filter(|(key, value)| value.is_some() || before.contains_key(key));
-                kept.map(|(key, value)| (key.clone(), value.clone().map(|value| (value, *lease)))).collect()
+                let kept = writes
+                    .iter()
+                    .filter(|(key, value)| value.is_some() || before.contains_key(key));
+                kept.map(|(key, value)| (key.clone(), value.clone().map(|value| (value, *lease))))
+                    .collect()
             }
             ClientRequest::Revoke(lease) => {
-                let is_attached = |key: &&String| before.get(*key).is_some_and(|pair| pair.lease == *lease);
-                self.leased.iter().filter(is_attached).map(|key| (key.clone(), None)).collect()
+                let is_attached =
+                    |key: &&String| before.get(*key).is_some_and(|pair| pair.lease == *lease);
+                self.leased
+                    .iter()
+                    .filter(is_attached)
+                    .map(|key| (key.clone(), None))
+                    .collect()
             }
             ClientRequest::Read { .. } => return Err("a read has no effect".to_owned()),
         };
@@ -392,12 +523,24 @@ impl StoreAt<'_> {
             .log
             .at(self.revision)
             .iter()
-            .map(|change| (change.key.clone(), change.after.as_ref().map(|pair| (pair.value.clone(), pair.lease))))
+            .map(|change| {
+                (
+                    change.key.clone(),
+                    change
+                        .after
+                        .as_ref()
+                        .map(|pair| (pair.value.clone(), pair.lease)),
+                )
+            })
             .collect();
         let mut writes = writes;
         did.sort();
         writes.sort();
-        if did == writes { Ok(()) } else { Err("the changes don't match the request".to_owned()) }
+        if did == writes {
+            Ok(())
+        } else {
+            Err("the changes don't match the request".to_owned())
+        }
     }
 }
 

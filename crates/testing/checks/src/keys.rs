@@ -24,18 +24,24 @@ impl Keys {
         match self {
             Keys::One(one) => key == one,
             Keys::Prefix(prefix) => key.starts_with(prefix),
-            Keys::Segment(above) => {
-                key.strip_prefix(above.as_str()).is_some_and(|r| r.is_empty() || r.starts_with('/'))
-            }
+            Keys::Segment(above) => key
+                .strip_prefix(above.as_str())
+                .is_some_and(|r| r.is_empty() || r.starts_with('/')),
             Keys::Interval(start, end) => start.as_str() <= key && key < end.as_str(),
             Keys::All => true,
         }
     }
 
     /// Returns the selected entries of a map, without visiting all others.
-    pub(crate) fn select<'a, V>(&'a self, map: &'a BTreeMap<String, V>) -> impl Iterator<Item = (&'a String, &'a V)> {
+    pub(crate) fn select<'a, V>(
+        &'a self,
+        map: &'a BTreeMap<String, V>,
+    ) -> impl Iterator<Item = (&'a String, &'a V)> {
         let first = match self {
-            Keys::One(first) | Keys::Prefix(first) | Keys::Segment(first) | Keys::Interval(first, _) => first,
+            Keys::One(first)
+            | Keys::Prefix(first)
+            | Keys::Segment(first)
+            | Keys::Interval(first, _) => first,
             Keys::All => "",
         };
         let is_near = move |key: &str| match self {
@@ -44,7 +50,9 @@ impl Keys {
             _ => self.contains(key),
         };
         let later = map.range::<str, _>((Bound::Included(first), Bound::Unbounded));
-        later.take_while(move |(key, _)| is_near(key)).filter(|(key, _)| self.contains(key))
+        later
+            .take_while(move |(key, _)| is_near(key))
+            .filter(|(key, _)| self.contains(key))
     }
 
     /// Returns the fields `key` and `range_end` of a request. No single range expresses a segment, so it is widened to
@@ -74,7 +82,11 @@ mod tests {
             let interval = Keys::Interval(first.clone(), "/b/1".to_owned());
             let kinds = [Keys::One, Keys::Prefix, Keys::Segment].map(|kind| kind(first.clone()));
             for keys in kinds.into_iter().chain([interval, Keys::All]) {
-                assert!(keys.select(&map).eq(map.iter().filter(|(key, _)| keys.contains(key))), "{keys:?}");
+                assert!(
+                    keys.select(&map)
+                        .eq(map.iter().filter(|(key, _)| keys.contains(key))),
+                    "{keys:?}"
+                );
             }
         }
     }

@@ -51,7 +51,11 @@ pub struct Seen {
 impl Seen {
     /// Returns the first revision for which the watcher can receive events.
     pub fn start(&self) -> i64 {
-        if self.request.start_revision == 0 { self.created_at + 1 } else { self.request.start_revision }
+        if self.request.start_revision == 0 {
+            self.created_at + 1
+        } else {
+            self.request.start_revision
+        }
     }
 
     /// Returns the revision of the last event, or 0.
@@ -66,53 +70,103 @@ impl Seen {
 
     /// Selects the events that this watcher must receive.
     pub fn owed(&self, all: &[Event]) -> Vec<Event> {
-        let due = all.iter().filter(|event| revision_of(event) >= self.start() && self.selects_event(event));
+        let due = all
+            .iter()
+            .filter(|event| revision_of(event) >= self.start() && self.selects_event(event));
         let shown = due.map(|event| match self.request.prev_kv {
             true => event.clone(),
-            false => Event { prev_kv: None, ..event.clone() },
+            false => Event {
+                prev_kv: None,
+                ..event.clone()
+            },
         });
         shown.collect()
     }
 
     /// Returns the next revision that the watcher needs, as clients compute it.
     pub fn next(&self) -> i64 {
-        let last_complete = self.events.iter().take(self.complete).next_back().map_or(0, revision_of);
+        let last_complete = self
+            .events
+            .iter()
+            .take(self.complete)
+            .next_back()
+            .map_or(0, revision_of);
         self.start().max(last_complete + 1).max(self.noted + 1)
     }
 
     /// Returns whether a compaction has cancelled this watcher, although its range had no change that it was yet to pass.
     pub fn is_canceled_needlessly(&self, log: &Log) -> bool {
-        let Some(cancel) = self.cancel.as_ref().filter(|cancel| cancel.compact_revision != 0) else { return false };
+        let Some(cancel) = self
+            .cancel
+            .as_ref()
+            .filter(|cancel| cancel.compact_revision != 0)
+        else {
+            return false;
+        };
         let compacted = self.next()..cancel.compact_revision;
-        let mut missed = log.changes.iter().filter(|change| compacted.contains(&change.revision));
+        let mut missed = log
+            .changes
+            .iter()
+            .filter(|change| compacted.contains(&change.revision));
         // A start at the first revision is always cancelled.
         self.next() > 1 && !missed.any(|change| contains(&self.request, change.key.as_bytes()))
     }
 
     fn selects_event(&self, event: &Event) -> bool {
-        event.kv.as_ref().is_some_and(|kv| selects(&self.request, &kv.key, is_put(event)))
+        event
+            .kv
+            .as_ref()
+            .is_some_and(|kv| selects(&self.request, &kv.key, is_put(event)))
     }
 
     /// Checks that a progress notification is neither below a delivered event nor below `least`.
     fn note(&mut self, revision: i64, least: i64) -> Result<(), String> {
-        ensure!(revision >= self.last(), "progress at {revision} after an event at {}", self.last());
-        ensure!(revision >= least, "progress at {revision}, below the start at {least}");
+        ensure!(
+            revision >= self.last(),
+            "progress at {revision} after an event at {}",
+            self.last()
+        );
+        ensure!(
+            revision >= least,
+            "progress at {revision}, below the start at {least}"
+        );
         self.noted = self.noted.max(revision);
         Ok(())
     }
 
     /// Checks that events are in order, in whole revisions, as requested, and not covered by earlier progress.
     fn take(&mut self, response: &WatchResponse, header: i64) -> Result<(), String> {
-        ensure!(!response.fragment || self.request.fragment, "a fragment that was not requested");
+        ensure!(
+            !response.fragment || self.request.fragment,
+            "a fragment that was not requested"
+        );
         for event in &response.events {
             let revision = revision_of(event);
             let before = self.last();
             let may_be_same = self.events.len() > self.complete;
-            ensure!(revision > before || may_be_same && revision == before, "revision {revision} after {before}");
-            ensure!(revision >= self.start(), "revision {revision}, below the start at {}", self.start());
-            ensure!(revision > self.noted, "revision {revision} after progress at {}", self.noted);
-            ensure!(revision <= header, "a header at {header} with an event at {revision}");
-            ensure!(self.selects_event(event), "{event:?} for {:?}", self.request);
+            ensure!(
+                revision > before || may_be_same && revision == before,
+                "revision {revision} after {before}"
+            );
+            ensure!(
+                revision >= self.start(),
+                "revision {revision}, below the start at {}",
+                self.start()
+            );
+            ensure!(
+                revision > self.noted,
+                "revision {revision} after progress at {}",
+                self.noted
+            );
+            ensure!(
+                revision <= header,
+                "a header at {header} with an event at {revision}"
+            );
+            ensure!(
+                self.selects_event(event),
+                "{event:?} for {:?}",
+                self.request
+            );
             self.check_pairs(event)?;
             self.events.push(event.clone());
         }
@@ -125,12 +179,23 @@ impl Seen {
 
     fn check_pairs(&self, event: &Event) -> Result<(), String> {
         let kv = event.kv.as_ref().ok_or("an event without a pair")?;
-        let tombstone = || KeyValue { key: kv.key.clone(), mod_revision: kv.mod_revision, ..KeyValue::default() };
-        ensure!(is_put(event) || *kv == tombstone(), "a delete with more than key and revision: {event:?}");
+        let tombstone = || KeyValue {
+            key: kv.key.clone(),
+            mod_revision: kv.mod_revision,
+            ..KeyValue::default()
+        };
+        ensure!(
+            is_put(event) || *kv == tombstone(),
+            "a delete with more than key and revision: {event:?}"
+        );
         let is_creation = is_put(event) && kv.create_revision == kv.mod_revision;
         // A key that is created and deleted in one revision has no previous pair.
         let may_be_new = || {
-            let mut same_revision = self.events.iter().rev().take_while(|seen| revision_of(seen) == kv.mod_revision);
+            let mut same_revision = self
+                .events
+                .iter()
+                .rev()
+                .take_while(|seen| revision_of(seen) == kv.mod_revision);
             !selects(&self.request, &kv.key, true)
                 || same_revision.any(|seen| seen.kv.as_ref().is_some_and(|p| p.key == kv.key))
         };
@@ -145,13 +210,21 @@ impl Seen {
     /// Compares the events with the log, and checks a cancellation by compaction.
     fn check(&self, log: &Log, is_settled: bool) -> Result<(), String> {
         let later = log.changes_from(self.start()).iter();
-        let due = later.filter(|change| selects(&self.request, change.key.as_bytes(), change.after.is_some()));
+        let due = later
+            .filter(|change| selects(&self.request, change.key.as_bytes(), change.after.is_some()));
         let mut checker = WatchChecker::new(due, self.request.prev_kv);
-        let complete = self.events.get(..self.complete).ok_or("more complete events than events")?;
+        let complete = self
+            .events
+            .get(..self.complete)
+            .ok_or("more complete events than events")?;
         if let Some(last) = complete.last() {
-            let events = complete.iter().map(|event| WatchEvent::of(event, self.request.prev_kv));
-            checker
-                .check_batch(&WatchBatch { revision: revision_of(last), events: events.collect::<Result<_, _>>()? })?;
+            let events = complete
+                .iter()
+                .map(|event| WatchEvent::of(event, self.request.prev_kv));
+            checker.check_batch(&WatchBatch {
+                revision: revision_of(last),
+                events: events.collect::<Result<_, _>>()?,
+            })?;
         }
         checker.check_progress(self.noted, "a progress notification")?;
         match &self.cancel {
@@ -159,9 +232,18 @@ impl Seen {
             Some(cancel) if cancel.compact_revision != 0 => {
                 let at = cancel.compact_revision;
                 let next = self.next();
-                ensure!(log.may_have_compacted_at(at), "cancelled by a compaction at {at} that never happened");
-                ensure!(next < at, "cancelled by a compaction at {at}, but it needed only {next}");
-                ensure!(cancel.cancel_reason.is_empty(), "a compaction with a reason: {cancel:?}");
+                ensure!(
+                    log.may_have_compacted_at(at),
+                    "cancelled by a compaction at {at} that never happened"
+                );
+                ensure!(
+                    next < at,
+                    "cancelled by a compaction at {at}, but it needed only {next}"
+                );
+                ensure!(
+                    cancel.cancel_reason.is_empty(),
+                    "a compaction with a reason: {cancel:?}"
+                );
                 Ok(())
             }
             _ => Ok(()),
@@ -199,13 +281,19 @@ impl Ledger {
 
     /// Iterates over the watchers of the current stream that were not cancelled, with their ids.
     pub fn live(&self) -> impl Iterator<Item = (i64, &Seen)> {
-        self.watchers.iter().filter(|(_, seen)| seen.cancel.is_none()).map(|(id, seen)| (*id, seen))
+        self.watchers
+            .iter()
+            .filter(|(_, seen)| seen.cancel.is_none())
+            .map(|(id, seen)| (*id, seen))
     }
 
     /// Iterates over all watchers that were ever created.
     pub fn all(&self) -> impl Iterator<Item = &Seen> {
         let resuming = self.creates.iter().filter_map(|(_, seen)| seen.as_ref());
-        self.ended.iter().chain(self.watchers.values()).chain(resuming)
+        self.ended
+            .iter()
+            .chain(self.watchers.values())
+            .chain(resuming)
     }
 
     /// Counts the events of all watchers.
@@ -223,12 +311,20 @@ impl Ledger {
                 continue;
             }
             seen.events.truncate(seen.complete);
-            let request = WatchCreateRequest { start_revision: seen.next(), ..seen.request.clone() };
+            let request = WatchCreateRequest {
+                start_revision: seen.next(),
+                ..seen.request.clone()
+            };
             self.creates.push_back((request, Some(seen)));
         }
         self.creates.extend(pending);
-        self.creates.iter_mut().for_each(|(request, _)| request.watch_id = 0);
-        self.creates.iter().map(|(request, _)| request.clone()).collect()
+        self.creates
+            .iter_mut()
+            .for_each(|(request, _)| request.watch_id = 0);
+        self.creates
+            .iter()
+            .map(|(request, _)| request.clone())
+            .collect()
     }
 
     /// Checks and records a response.
@@ -236,25 +332,43 @@ impl Ledger {
     /// # Errors
     /// Description of the violation.
     pub fn took(&mut self, response: &WatchResponse) -> Result<(), String> {
-        let header = response.header.ok_or("a response without a header")?.revision;
+        let header = response
+            .header
+            .ok_or("a response without a header")?
+            .revision;
         let id = response.watch_id;
         let has_events = !response.events.is_empty();
         if let Some(open) = self.fragment_of {
-            ensure!(open == id && has_events, "{response:?} between fragments of {open}");
+            ensure!(
+                open == id && has_events,
+                "{response:?} between fragments of {open}"
+            );
         }
-        ensure!(!(has_events && (response.created || response.canceled)), "unexpected events in {response:?}");
+        ensure!(
+            !(has_events && (response.created || response.canceled)),
+            "unexpected events in {response:?}"
+        );
         if response.created {
             return self.created(response, header);
         }
         if id == NOBODY && !has_events && !response.canceled {
-            let mut live = self.watchers.values_mut().filter(|seen| seen.cancel.is_none());
+            let mut live = self
+                .watchers
+                .values_mut()
+                .filter(|seen| seen.cancel.is_none());
             // The response to a request may report the revision just before the start.
             return live.try_for_each(|seen| seen.note(header, seen.next() - 1));
         }
         // The client's request gets a response even if the server has cancelled the watcher before.
-        let confirms = response.canceled && response.compact_revision == 0 && response.cancel_reason.is_empty();
-        let seen = self.watchers.get_mut(&id).filter(|seen| seen.cancel.is_none() || (confirms && !seen.is_confirmed));
-        let seen = seen.ok_or_else(|| format!("{response:?} for an unknown or cancelled watcher"))?;
+        let confirms = response.canceled
+            && response.compact_revision == 0
+            && response.cancel_reason.is_empty();
+        let seen = self
+            .watchers
+            .get_mut(&id)
+            .filter(|seen| seen.cancel.is_none() || (confirms && !seen.is_confirmed));
+        let seen =
+            seen.ok_or_else(|| format!("{response:?} for an unknown or cancelled watcher"))?;
         if response.canceled {
             seen.is_confirmed = confirms;
             seen.cancel.get_or_insert_with(|| response.clone());
@@ -264,24 +378,47 @@ impl Ledger {
             self.fragments += usize::from(response.fragment);
             seen.take(response, header)
         } else {
-            ensure!(seen.request.progress_notify, "unexpected progress notification for watcher {id}");
+            ensure!(
+                seen.request.progress_notify,
+                "unexpected progress notification for watcher {id}"
+            );
             seen.note(header, seen.least_progress)
         }
     }
 
     fn created(&mut self, response: &WatchResponse, header: i64) -> Result<(), String> {
-        let (request, resumed) = self.creates.pop_front().ok_or("a created response without a request")?;
+        let (request, resumed) = self
+            .creates
+            .pop_front()
+            .ok_or("a created response without a request")?;
         let id = response.watch_id;
         if response.canceled {
             ensure!(id == NOBODY, "a refusal must not have the id of a watcher");
-            ensure!(resumed.is_none(), "a resumed watcher was refused: {response:?}");
+            ensure!(
+                resumed.is_none(),
+                "a resumed watcher was refused: {response:?}"
+            );
             self.refused += 1;
             return Ok(());
         }
         // Without a start revision, events up to the created revision are not expected.
-        let least_progress = if request.start_revision == 0 { header } else { request.start_revision };
-        let seen = resumed.unwrap_or(Seen { request, created_at: header, ..Seen::default() });
-        if let Some(before) = self.watchers.insert(id, Seen { least_progress, ..seen }) {
+        let least_progress = if request.start_revision == 0 {
+            header
+        } else {
+            request.start_revision
+        };
+        let seen = resumed.unwrap_or(Seen {
+            request,
+            created_at: header,
+            ..Seen::default()
+        });
+        if let Some(before) = self.watchers.insert(
+            id,
+            Seen {
+                least_progress,
+                ..seen
+            },
+        ) {
             ensure!(before.cancel.is_some(), "id {id} was in use");
             self.ended.push(before);
         }
@@ -294,7 +431,8 @@ impl Ledger {
     /// Description of the first violation.
     pub fn check(&self, log: &Log, is_settled: bool) -> Result<(), String> {
         self.all().try_for_each(|seen| {
-            seen.check(log, is_settled).map_err(|error| format!("{error}, for {:?}", seen.request))
+            seen.check(log, is_settled)
+                .map_err(|error| format!("{error}, for {:?}", seen.request))
         })
     }
 }
@@ -305,7 +443,11 @@ pub fn selects(request: &WatchCreateRequest, key: &[u8], is_put: bool) -> bool {
 }
 
 fn contains(request: &WatchCreateRequest, key: &[u8]) -> bool {
-    let least: &[u8] = if request.key.is_empty() { &[0] } else { &request.key };
+    let least: &[u8] = if request.key.is_empty() {
+        &[0]
+    } else {
+        &request.key
+    };
     match &request.range_end[..] {
         [] => key == least,
         [0] => key >= least,

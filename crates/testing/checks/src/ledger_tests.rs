@@ -5,10 +5,24 @@ use super::*;
 /// `a` is put at 2 and 3, `b` also at 3, and `a` is deleted at 4.
 fn events() -> Vec<Event> {
     let pair = |key: &'static str, create_revision, mod_revision, version| {
-        Some(KeyValue { key: key.into(), create_revision, mod_revision, version, ..KeyValue::default() })
+        Some(KeyValue {
+            key: key.into(),
+            create_revision,
+            mod_revision,
+            version,
+            ..KeyValue::default()
+        })
     };
-    let put = |kv, prev_kv| Event { r#type: EventType::Put.into(), kv, prev_kv };
-    let delete = Event { r#type: EventType::Delete.into(), kv: pair("a", 0, 4, 0), prev_kv: pair("a", 2, 3, 2) };
+    let put = |kv, prev_kv| Event {
+        r#type: EventType::Put.into(),
+        kv,
+        prev_kv,
+    };
+    let delete = Event {
+        r#type: EventType::Delete.into(),
+        kv: pair("a", 0, 4, 0),
+        prev_kv: pair("a", 2, 3, 2),
+    };
     vec![
         put(pair("a", 2, 2, 1), None),
         put(pair("a", 2, 3, 2), pair("a", 2, 2, 1)),
@@ -26,20 +40,37 @@ fn log() -> Log {
 }
 
 fn response(revision: i64, events: &[Event]) -> WatchResponse {
-    let header = Some(ResponseHeader { revision, ..ResponseHeader::default() });
-    WatchResponse { header, events: events.to_vec(), ..WatchResponse::default() }
+    let header = Some(ResponseHeader {
+        revision,
+        ..ResponseHeader::default()
+    });
+    WatchResponse {
+        header,
+        events: events.to_vec(),
+        ..WatchResponse::default()
+    }
 }
 
 fn fragment(events: &[Event]) -> WatchResponse {
-    WatchResponse { fragment: true, ..response(4, events) }
+    WatchResponse {
+        fragment: true,
+        ..response(4, events)
+    }
 }
 
 fn created(revision: i64) -> WatchResponse {
-    WatchResponse { created: true, ..response(revision, &[]) }
+    WatchResponse {
+        created: true,
+        ..response(revision, &[])
+    }
 }
 
 fn compacted(at: i64) -> WatchResponse {
-    WatchResponse { canceled: true, compact_revision: at, ..response(4, &[]) }
+    WatchResponse {
+        canceled: true,
+        compact_revision: at,
+        ..response(4, &[])
+    }
 }
 
 /// Returns the ledger of a watcher of all keys that was created at a revision, and has received these responses.
@@ -52,7 +83,10 @@ fn received(created_at: i64, responses: &[WatchResponse]) -> Result<Ledger, Stri
         fragment: true,
         ..Default::default()
     });
-    [created(created_at)].iter().chain(responses).try_for_each(|response| ledger.took(response))?;
+    [created(created_at)]
+        .iter()
+        .chain(responses)
+        .try_for_each(|response| ledger.took(response))?;
     Ok(ledger)
 }
 
@@ -61,11 +95,19 @@ fn correct_streams_pass() {
     let e = events();
     for responses in [
         vec![response(4, &e)],
-        vec![response(2, &e[..1]), response(2, &[]), response(4, &e[1..]), response(4, &[])],
+        vec![
+            response(2, &e[..1]),
+            response(2, &[]),
+            response(4, &e[1..]),
+            response(4, &[]),
+        ],
         vec![fragment(&e[..2]), response(4, &e[2..]), response(5, &[])],
         vec![compacted(3)],
     ] {
-        received(1, &responses).unwrap().check(&log(), true).unwrap();
+        received(1, &responses)
+            .unwrap()
+            .check(&log(), true)
+            .unwrap();
     }
 }
 
@@ -73,28 +115,76 @@ fn correct_streams_pass() {
 fn violations_are_detected() {
     let e = events();
     let swapped = [e[0].clone(), e[2].clone(), e[1].clone(), e[3].clone()];
-    let without_previous_pair = [e[0].clone(), Event { prev_kv: None, ..e[1].clone() }, e[2].clone()];
+    let without_previous_pair = [
+        e[0].clone(),
+        Event {
+            prev_kv: None,
+            ..e[1].clone()
+        },
+        e[2].clone(),
+    ];
     for (what, responses) in [
         ("missing", vec![response(4, &e[1..])]),
-        ("missing in between", vec![response(2, &e[..1]), response(4, &e[3..])]),
-        ("missing in a revision", vec![response(3, &e[..2]), response(4, &e[3..])]),
+        (
+            "missing in between",
+            vec![response(2, &e[..1]), response(4, &e[3..])],
+        ),
+        (
+            "missing in a revision",
+            vec![response(3, &e[..2]), response(4, &e[3..])],
+        ),
         ("an incomplete revision", vec![response(3, &e[..2])]),
-        ("a split revision", vec![response(3, &e[..2]), response(4, &e[2..])]),
+        (
+            "a split revision",
+            vec![response(3, &e[..2]), response(4, &e[2..])],
+        ),
         ("repeated", vec![response(2, &e[..1]), response(4, &e)]),
-        ("the last event repeated", vec![response(4, &e), response(4, &e[3..])]),
-        ("reordered", vec![response(4, &e[1..]), response(2, &e[..1])]),
+        (
+            "the last event repeated",
+            vec![response(4, &e), response(4, &e[3..])],
+        ),
+        (
+            "reordered",
+            vec![response(4, &e[1..]), response(2, &e[..1])],
+        ),
         ("reordered in a revision", vec![response(4, &swapped)]),
-        ("no previous pair", vec![response(4, &without_previous_pair)]),
+        (
+            "no previous pair",
+            vec![response(4, &without_previous_pair)],
+        ),
         ("ahead of its header", vec![response(3, &e)]),
-        ("progress ahead of later events", vec![response(2, &[]), response(4, &e)]),
-        ("progress ahead of missing events", vec![response(2, &e[..1]), response(3, &[])]),
-        ("progress between fragments", vec![fragment(&e[..2]), response(3, &[]), response(4, &e[2..])]),
-        ("events after a cancellation", vec![compacted(3), response(4, &e)]),
-        ("a needless cancellation", vec![response(2, &e[..1]), compacted(3)]),
-        ("a cancellation after the compacted revision", vec![response(3, &e[..3]), compacted(3)]),
+        (
+            "progress ahead of later events",
+            vec![response(2, &[]), response(4, &e)],
+        ),
+        (
+            "progress ahead of missing events",
+            vec![response(2, &e[..1]), response(3, &[])],
+        ),
+        (
+            "progress between fragments",
+            vec![fragment(&e[..2]), response(3, &[]), response(4, &e[2..])],
+        ),
+        (
+            "events after a cancellation",
+            vec![compacted(3), response(4, &e)],
+        ),
+        (
+            "a needless cancellation",
+            vec![response(2, &e[..1]), compacted(3)],
+        ),
+        (
+            "a cancellation after the compacted revision",
+            vec![response(3, &e[..3]), compacted(3)],
+        ),
         ("an invented compaction", vec![compacted(4)]),
     ] {
-        assert!(received(1, &responses).and_then(|ledger| ledger.check(&log(), false)).is_err(), "{what}");
+        assert!(
+            received(1, &responses)
+                .and_then(|ledger| ledger.check(&log(), false))
+                .is_err(),
+            "{what}"
+        );
     }
 }
 
@@ -112,7 +202,10 @@ fn only_a_settled_stream_must_be_complete() {
 fn watchers_resume_after_their_last_complete_response() {
     let e = events();
     // The second watcher has no events yet, so it resumes after the revision at which it was first created.
-    for ledger in [received(1, &[response(2, &e[..1]), fragment(&e[1..2])]), received(2, &[])] {
+    for ledger in [
+        received(1, &[response(2, &e[..1]), fragment(&e[1..2])]),
+        received(2, &[]),
+    ] {
         let mut ledger = ledger.unwrap();
         assert_eq!(ledger.resume()[0].start_revision, 3);
         ledger.took(&created(3)).unwrap();

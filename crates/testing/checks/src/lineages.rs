@@ -41,7 +41,10 @@ impl Lineages {
 
     /// Returns the number of the lineage that has a revision, or would have it if it continued.
     pub fn number(&self, revision: i64) -> usize {
-        self.0.iter().rposition(|log| log.base <= revision).unwrap_or_default()
+        self.0
+            .iter()
+            .rposition(|log| log.base <= revision)
+            .unwrap_or_default()
     }
 
     /// Returns the log of [that lineage](Lineages::number).
@@ -62,13 +65,21 @@ impl Lineages {
     pub fn begin(&mut self, origin: Origin, base: i64, pairs: Pairs) -> Result<(), String> {
         let newest = self.of(i64::MAX).revision;
         if base <= newest {
-            return Err(format!("a lineage begins at revision {base}, but an earlier one has reached {newest}"));
+            return Err(format!(
+                "a lineage begins at revision {base}, but an earlier one has reached {newest}"
+            ));
         }
         let is_right = self.is_from(origin, &pairs);
         let mut log = Log::with_pairs(base, pairs);
         log.compactions.insert(base);
         self.0.push(log);
-        if is_right { Ok(()) } else { Err(format!("the lineage at revision {base} lacks the data of {origin:?}")) }
+        if is_right {
+            Ok(())
+        } else {
+            Err(format!(
+                "the lineage at revision {base} lacks the data of {origin:?}"
+            ))
+        }
     }
 
     fn is_from(&self, origin: Origin, pairs: &Pairs) -> bool {
@@ -81,13 +92,15 @@ impl Lineages {
                 let is_first = state == *pairs;
                 is_first
                     || (revision + 1..=log.revision).any(|later| {
-                        log.at(later).iter().for_each(|change| change.apply(&mut state));
+                        log.at(later)
+                            .iter()
+                            .for_each(|change| change.apply(&mut state));
                         state == *pairs
                     })
             }
-            Origin::Beyond(_) => {
-                pairs.iter().all(|(key, pair)| pair.modified > revision || state.get(key) == Some(pair))
-            }
+            Origin::Beyond(_) => pairs
+                .iter()
+                .all(|(key, pair)| pair.modified > revision || state.get(key) == Some(pair)),
         }
     }
 }
@@ -104,30 +117,65 @@ mod tests {
     fn a_lineage_must_begin_above_all_earlier_ones() {
         let mut lineages = Lineages::from(log());
         assert!(lineages.begin(Origin::At(3), 4, log().pairs_at(3)).is_err());
-        assert_eq!(lineages.begin(Origin::At(3), 100, log().pairs_at(3)), Ok(()));
-        assert!(lineages.begin(Origin::At(2), 99, log().pairs_at(2)).is_err());
-        assert_eq!([0, 99, 100, 101].map(|revision| lineages.number(revision)), [0, 0, 1, 1]);
+        assert_eq!(
+            lineages.begin(Origin::At(3), 100, log().pairs_at(3)),
+            Ok(())
+        );
+        assert!(
+            lineages
+                .begin(Origin::At(2), 99, log().pairs_at(2))
+                .is_err()
+        );
+        assert_eq!(
+            [0, 99, 100, 101].map(|revision| lineages.number(revision)),
+            [0, 0, 1, 1]
+        );
     }
 
     #[test]
     fn a_lineage_must_begin_with_the_data_of_its_origin() {
-        let is_valid = |origin, at| Lineages::from(log()).begin(origin, 100, log().pairs_at(at)).is_ok();
-        assert_eq!([2, 3, 4].map(|at| is_valid(Origin::At(3), at)), [false, true, false]);
-        assert_eq!([2, 3, 4].map(|at| is_valid(Origin::Since(3), at)), [false, true, true]);
-        assert_eq!([2, 3, 4].map(|at| is_valid(Origin::Beyond(3), at)), [false, true, true]);
+        let is_valid = |origin, at| {
+            Lineages::from(log())
+                .begin(origin, 100, log().pairs_at(at))
+                .is_ok()
+        };
+        assert_eq!(
+            [2, 3, 4].map(|at| is_valid(Origin::At(3), at)),
+            [false, true, false]
+        );
+        assert_eq!(
+            [2, 3, 4].map(|at| is_valid(Origin::Since(3), at)),
+            [false, true, true]
+        );
+        assert_eq!(
+            [2, 3, 4].map(|at| is_valid(Origin::Beyond(3), at)),
+            [false, true, true]
+        );
     }
 
     #[test]
     fn a_write_takes_effect_in_one_lineage_only() {
         let mut history = History::default();
-        let at = history
-            .record_request("w".to_owned(), ClientRequest::Put { key: "a".to_owned(), value: "0.".into(), lease: 0 });
+        let at = history.record_request(
+            "w".to_owned(),
+            ClientRequest::Put {
+                key: "a".to_owned(),
+                value: "0.".into(),
+                lease: 0,
+            },
+        );
         history.record_response(at, 2, ClientResponse::Done);
         let mut lineages = Lineages::default();
-        lineages.of_mut(2).publish(2, &[put(2, "a", "0.", 2, 1)], Duration::ZERO).unwrap();
+        lineages
+            .of_mut(2)
+            .publish(2, &[put(2, "a", "0.", 2, 1)], Duration::ZERO)
+            .unwrap();
         lineages.begin(Origin::At(1), 100, Pairs::new()).unwrap();
         assert_eq!(history.check_lineages(lineages.logs()).wrong, [""; 0]);
-        lineages.of_mut(101).publish(101, &[put(101, "a", "0.", 101, 1)], Duration::ZERO).unwrap();
+        lineages
+            .of_mut(101)
+            .publish(101, &[put(101, "a", "0.", 101, 1)], Duration::ZERO)
+            .unwrap();
         assert_eq!(history.check_lineages(lineages.logs()).wrong.len(), 1);
     }
 }

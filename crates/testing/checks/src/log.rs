@@ -72,7 +72,11 @@ impl Published {
         let pair = event.kv.as_ref().ok_or("an event without a pair")?;
         let key = String::from_utf8(pair.key.to_vec()).map_err(|error| error.to_string())?;
         let after = (event.r#type == EventType::Put as i32).then(|| Pair::from(pair));
-        Ok(Published { revision: pair.mod_revision, key, after })
+        Ok(Published {
+            revision: pair.mod_revision,
+            key,
+            after,
+        })
     }
 }
 
@@ -127,7 +131,11 @@ impl Log {
 
     /// Creates the log of a store that has these pairs at this revision.
     pub fn with_pairs(base: i64, pairs: BTreeMap<String, Pair>) -> Log {
-        Log { initial: pairs.clone(), pairs, ..Log::after(base) }
+        Log {
+            initial: pairs.clone(),
+            pairs,
+            ..Log::after(base)
+        }
     }
 
     /// Returns the part of the log after a revision.
@@ -138,7 +146,11 @@ impl Log {
             log.changes.extend_from_slice(self.at(revision));
             log.published_at.extend(self.first_seen(revision));
         }
-        Log { revision: self.revision, pairs: self.pairs.clone(), ..log }
+        Log {
+            revision: self.revision,
+            pairs: self.pairs.clone(),
+            ..log
+        }
     }
 
     /// The last compacted revision, or 0.
@@ -159,7 +171,12 @@ impl Log {
 
     /// The changes of a revision and of all later ones.
     pub fn changes_from(&self, revision: i64) -> &[Change] {
-        self.changes.split_at(self.changes.partition_point(|change| change.revision < revision)).1
+        self.changes
+            .split_at(
+                self.changes
+                    .partition_point(|change| change.revision < revision),
+            )
+            .1
     }
 
     /// Current state of a key.
@@ -188,10 +205,18 @@ impl Log {
     /// Description of the first key that differs.
     pub fn check_pairs(&self, revision: i64, found: &BTreeMap<String, Pair>) -> Result<(), String> {
         let expected = self.pairs_at(revision);
-        let Some(key) = found.keys().chain(expected.keys()).find(|key| found.get(*key) != expected.get(*key)) else {
+        let Some(key) = found
+            .keys()
+            .chain(expected.keys())
+            .find(|key| found.get(*key) != expected.get(*key))
+        else {
             return Ok(());
         };
-        Err(format!("{key} is {:?} at {revision}, but the history says {:?}", found.get(key), expected.get(key)))
+        Err(format!(
+            "{key} is {:?} at {revision}, but the history says {:?}",
+            found.get(key),
+            expected.get(key)
+        ))
     }
 
     /// Time at which a revision was first published.
@@ -200,9 +225,18 @@ impl Log {
     }
 
     fn places(&self, revision: i64) -> Range<usize> {
-        let Some(number) = self.number(revision) else { return 0..0 };
-        let Some(begin) = self.begins.get(number).copied() else { return 0..0 };
-        begin..self.begins.get(number + 1).copied().unwrap_or(self.changes.len())
+        let Some(number) = self.number(revision) else {
+            return 0..0;
+        };
+        let Some(begin) = self.begins.get(number).copied() else {
+            return 0..0;
+        };
+        begin
+            ..self
+                .begins
+                .get(number + 1)
+                .copied()
+                .unwrap_or(self.changes.len())
     }
 
     /// Returns the number of revisions between the base and this one.
@@ -215,19 +249,32 @@ impl Log {
     /// # Errors
     /// The changes differ from what others have published, the revision is not the next one, or the changes don't
     /// follow from the previous state.
-    pub fn publish(&mut self, revision: i64, changes: &[Published], at: Duration) -> Result<(), String> {
+    pub fn publish(
+        &mut self,
+        revision: i64,
+        changes: &[Published],
+        at: Duration,
+    ) -> Result<(), String> {
         if revision <= self.revision {
             let known = self.at(revision);
             let is_same = known.len() == changes.len()
-                && known.iter().zip(changes).all(|(a, b)| a.key == b.key && a.after == b.after);
+                && known
+                    .iter()
+                    .zip(changes)
+                    .all(|(a, b)| a.key == b.key && a.after == b.after);
             return if is_same {
                 Ok(())
             } else {
-                Err(format!("revision {revision} has different changes on two members: {changes:?} and {known:?}"))
+                Err(format!(
+                    "revision {revision} has different changes on two members: {changes:?} and {known:?}"
+                ))
             };
         }
         if revision != self.revision + 1 {
-            return Err(format!("revision {revision} was published after {}", self.revision));
+            return Err(format!(
+                "revision {revision} was published after {}",
+                self.revision
+            ));
         }
         self.begins.push(self.changes.len());
         self.published_at.push(at);
@@ -240,11 +287,22 @@ impl Log {
     ///
     /// # Errors
     /// A revision is missing or repeated. Also returns the errors of [`Published::of_event`] and [`Log::publish`].
-    pub fn publish_from(&mut self, mut next: i64, events: &[Event], at: Duration) -> Result<i64, String> {
-        let changes = events.iter().map(Published::of_event).collect::<Result<Vec<_>, _>>()?;
+    pub fn publish_from(
+        &mut self,
+        mut next: i64,
+        events: &[Event],
+        at: Duration,
+    ) -> Result<i64, String> {
+        let changes = events
+            .iter()
+            .map(Published::of_event)
+            .collect::<Result<Vec<_>, _>>()?;
         for changes in changes.chunk_by(|a, b| a.revision == b.revision) {
             if let Some(change) = changes.first().filter(|change| change.revision != next) {
-                return Err(format!("received {} at {} instead of revision {next}", change.key, change.revision));
+                return Err(format!(
+                    "received {} at {} instead of revision {next}",
+                    change.key, change.revision
+                ));
             }
             self.publish(next, changes, at)?;
             next += 1;
@@ -257,11 +315,16 @@ impl Log {
     /// # Errors
     /// Returns the errors of that method.
     pub fn publish_events(&mut self, events: &[Event]) -> Result<(), String> {
-        self.publish_from(self.revision + 1, events, Duration::ZERO).map(drop)
+        self.publish_from(self.revision + 1, events, Duration::ZERO)
+            .map(drop)
     }
 
     fn append(&mut self, change: &Published) -> Result<(), String> {
-        let Published { revision, key, after } = change.clone();
+        let Published {
+            revision,
+            key,
+            after,
+        } = change.clone();
         let before = self.pairs.get(&key).cloned();
         match &after {
             Some(pair) => {
@@ -277,12 +340,19 @@ impl Log {
         }
         // A transaction can put a key, and then delete it with an open-ended range.
         let before = match before {
-            Some(pair) if pair.modified == revision => {
-                self.at(revision).iter().find(|first| first.key == key).and_then(|first| first.before.clone())
-            }
+            Some(pair) if pair.modified == revision => self
+                .at(revision)
+                .iter()
+                .find(|first| first.key == key)
+                .and_then(|first| first.before.clone()),
             other => other,
         };
-        self.changes.push(Change { revision, key, after, before });
+        self.changes.push(Change {
+            revision,
+            key,
+            after,
+            before,
+        });
         Ok(())
     }
 }
@@ -291,13 +361,33 @@ impl Log {
 pub(crate) mod tests {
     use super::*;
 
-    pub(crate) fn put(revision: i64, key: &str, value: &str, created: i64, version: u64) -> Published {
-        let pair = Pair { value: value.to_owned().into(), created, modified: revision, version, lease: 0 };
-        Published { revision, key: key.to_owned(), after: Some(pair) }
+    pub(crate) fn put(
+        revision: i64,
+        key: &str,
+        value: &str,
+        created: i64,
+        version: u64,
+    ) -> Published {
+        let pair = Pair {
+            value: value.to_owned().into(),
+            created,
+            modified: revision,
+            version,
+            lease: 0,
+        };
+        Published {
+            revision,
+            key: key.to_owned(),
+            after: Some(pair),
+        }
     }
 
     pub(crate) fn delete(revision: i64, key: &str) -> Published {
-        Published { revision, key: key.to_owned(), after: None }
+        Published {
+            revision,
+            key: key.to_owned(),
+            after: None,
+        }
     }
 
     /// Puts `a` twice, then `a` and `b`, then deletes both.
@@ -318,26 +408,68 @@ pub(crate) mod tests {
     fn diverging_members_are_detected() {
         let mut log = log();
         let again = [put(3, "a", "2.", 2, 2), put(3, "b", "2.", 3, 1)];
-        assert_eq!(log.publish(3, &again, Duration::ZERO), Ok(()), "the same changes from another member");
-        assert!(log.publish(3, &again[..1], Duration::ZERO).is_err(), "an event is missing");
-        assert!(log.publish(3, &[again[1].clone(), again[0].clone()], Duration::ZERO).is_err(), "another order");
-        assert!(log.publish(3, &[put(3, "a", "3.", 2, 2), again[1].clone()], Duration::ZERO).is_err());
+        assert_eq!(
+            log.publish(3, &again, Duration::ZERO),
+            Ok(()),
+            "the same changes from another member"
+        );
+        assert!(
+            log.publish(3, &again[..1], Duration::ZERO).is_err(),
+            "an event is missing"
+        );
+        assert!(
+            log.publish(3, &[again[1].clone(), again[0].clone()], Duration::ZERO)
+                .is_err(),
+            "another order"
+        );
+        assert!(
+            log.publish(
+                3,
+                &[put(3, "a", "3.", 2, 2), again[1].clone()],
+                Duration::ZERO
+            )
+            .is_err()
+        );
         assert!(log.publish(4, &[delete(4, "a")], Duration::ZERO).is_err());
-        assert!(log.publish(6, &[put(6, "a", "4.", 6, 1)], Duration::ZERO).is_err(), "a revision is missing");
-        assert_eq!(log.publish(5, &[put(5, "a", "4.", 5, 1)], Duration::ZERO), Ok(()));
+        assert!(
+            log.publish(6, &[put(6, "a", "4.", 6, 1)], Duration::ZERO)
+                .is_err(),
+            "a revision is missing"
+        );
+        assert_eq!(
+            log.publish(5, &[put(5, "a", "4.", 5, 1)], Duration::ZERO),
+            Ok(())
+        );
     }
 
     /// Publishes the events of a second member, whose watcher expects revision `next`. The first member has already
     /// published revisions 2 to 4.
     fn publish_second(next: i64, events: &[(i64, &'static str)]) -> Result<i64, String> {
         let creation = |&(at, key): &(i64, &'static str)| {
-            let kv =
-                KeyValue { key: key.into(), create_revision: at, mod_revision: at, version: 1, ..Default::default() };
-            Event { kv: Some(kv), ..Event::default() }
+            let kv = KeyValue {
+                key: key.into(),
+                create_revision: at,
+                mod_revision: at,
+                version: 1,
+                ..Default::default()
+            };
+            Event {
+                kv: Some(kv),
+                ..Event::default()
+            }
         };
         let mut log = Log::new();
-        log.publish_events(&[(2, "a"), (3, "b"), (3, "c"), (4, "d")].each_ref().map(creation)).unwrap();
-        log.publish_from(next, &events.iter().map(creation).collect::<Vec<_>>(), Duration::ZERO)
+        log.publish_events(
+            &[(2, "a"), (3, "b"), (3, "c"), (4, "d")]
+                .each_ref()
+                .map(creation),
+        )
+        .unwrap();
+        log.publish_from(
+            next,
+            &events.iter().map(creation).collect::<Vec<_>>(),
+            Duration::ZERO,
+        )
     }
 
     #[test]
@@ -362,9 +494,19 @@ pub(crate) mod tests {
     #[test]
     fn a_log_can_begin_at_a_later_revision() {
         let mut log = Log::after(40);
-        assert!(log.publish(42, &[put(42, "a", "1.", 42, 1)], Duration::ZERO).is_err(), "a revision is missing");
-        assert_eq!(log.publish(41, &[put(41, "a", "1.", 41, 1)], Duration::from_secs(3)), Ok(()));
-        assert_eq!((log.at(40).len(), log.at(41).len(), log.at(42).len()), (0, 1, 0));
+        assert!(
+            log.publish(42, &[put(42, "a", "1.", 42, 1)], Duration::ZERO)
+                .is_err(),
+            "a revision is missing"
+        );
+        assert_eq!(
+            log.publish(41, &[put(41, "a", "1.", 41, 1)], Duration::from_secs(3)),
+            Ok(())
+        );
+        assert_eq!(
+            (log.at(40).len(), log.at(41).len(), log.at(42).len()),
+            (0, 1, 0)
+        );
         assert_eq!(log.first_seen(41), Some(Duration::from_secs(3)));
     }
 
@@ -372,7 +514,10 @@ pub(crate) mod tests {
     fn a_part_of_a_log_has_its_later_changes() {
         let part = log().since(2);
         assert_eq!((part.base, part.revision, part.at(2).len()), (2, 4, 0));
-        assert_eq!((part.at(3), part.pairs_at(3)), (log().at(3), log().pairs_at(3)));
+        assert_eq!(
+            (part.at(3), part.pairs_at(3)),
+            (log().at(3), log().pairs_at(3))
+        );
     }
 
     #[test]
@@ -380,15 +525,24 @@ pub(crate) mod tests {
         let log = log();
         assert_eq!(log.check_pairs(2, &log.pairs_at(2)), Ok(()));
         assert!(log.check_pairs(2, &BTreeMap::new()).is_err(), "a lost key");
-        assert!(log.check_pairs(4, &log.pairs_at(2)).is_err(), "an additional key");
+        assert!(
+            log.check_pairs(4, &log.pairs_at(2)).is_err(),
+            "an additional key"
+        );
         let mut changed = log.pairs_at(2);
-        changed.values_mut().for_each(|pair| pair.value = "other".into());
+        changed
+            .values_mut()
+            .for_each(|pair| pair.value = "other".into());
         assert!(log.check_pairs(2, &changed).is_err(), "another value");
     }
 
     #[test]
     fn inconsistent_changes_are_detected() {
-        for wrong in [put(5, "a", "4.", 2, 1), put(5, "a", "4.", 5, 3), delete(5, "a")] {
+        for wrong in [
+            put(5, "a", "4.", 2, 1),
+            put(5, "a", "4.", 5, 3),
+            delete(5, "a"),
+        ] {
             assert!(log().publish(5, &[wrong], Duration::ZERO).is_err());
         }
     }

@@ -21,13 +21,19 @@ pub struct Selection {
 impl Selection {
     /// Returns whether the watch selects a change.
     pub fn matches(&self, change: &Change) -> bool {
-        let skipped = if change.after.is_some() { self.skip_puts } else { self.skip_deletes };
+        let skipped = if change.after.is_some() {
+            self.skip_puts
+        } else {
+            self.skip_deletes
+        };
         !skipped && self.keys.contains(&change.key)
     }
 
     /// Returns the changes that a watch must deliver, starting at a revision.
     pub fn due<'a>(&'a self, log: &'a Log, start: i64) -> impl Iterator<Item = &'a Change> {
-        log.changes_from(start).iter().filter(|change| self.matches(change))
+        log.changes_from(start)
+            .iter()
+            .filter(|change| self.matches(change))
     }
 }
 
@@ -56,13 +62,22 @@ impl WatchEvent {
     /// # Errors
     /// Returns the errors of [`Published::of_event`].
     pub fn of(event: &Event, prev_kv: bool) -> Result<WatchEvent, String> {
-        let Published { revision, key, after } = Published::of_event(event)?;
+        let Published {
+            revision,
+            key,
+            after,
+        } = Published::of_event(event)?;
         let before = match &event.prev_kv {
             Some(kv) => PreviousPair::Pair(kv.key.to_vec(), Pair::from(kv)),
             None if prev_kv => PreviousPair::Nothing,
             None => PreviousPair::NotRequested,
         };
-        Ok(WatchEvent { key: key.into(), revision, after, before })
+        Ok(WatchEvent {
+            key: key.into(),
+            revision,
+            after,
+            before,
+        })
     }
 }
 
@@ -88,7 +103,10 @@ pub struct WatchChecker<I: Iterator> {
 impl<'a, I: Iterator<Item = &'a Change>> WatchChecker<I> {
     /// Creates a checker for a watch that must deliver the changes `due`.
     pub fn new(due: I, prev_kv: bool) -> WatchChecker<I> {
-        WatchChecker { due: due.peekable(), prev_kv }
+        WatchChecker {
+            due: due.peekable(),
+            prev_kv,
+        }
     }
 
     /// Checks a received batch.
@@ -97,9 +115,14 @@ impl<'a, I: Iterator<Item = &'a Change>> WatchChecker<I> {
     /// Description of the violation.
     pub fn check_batch(&mut self, batch: &WatchBatch) -> Result<(), String> {
         for event in &batch.events {
-            let Some(change) = self.due.next() else { return Err(format!("unexpected event: {event:?}")) };
+            let Some(change) = self.due.next() else {
+                return Err(format!("unexpected event: {event:?}"));
+            };
             if let Some(what) = differs(event, change, self.prev_kv) {
-                return Err(format!("{what}: {event:.300?} instead of {}", describe(change)));
+                return Err(format!(
+                    "{what}: {event:.300?} instead of {}",
+                    describe(change)
+                ));
             }
         }
         if batch.events.is_empty() {
@@ -114,9 +137,10 @@ impl<'a, I: Iterator<Item = &'a Change>> WatchChecker<I> {
     /// Description of the violation.
     pub fn check_progress(&mut self, revision: i64, source: &str) -> Result<(), String> {
         match self.due.peek() {
-            Some(change) if change.revision <= revision => {
-                Err(format!("{source} reports revision {revision}, but {} was not delivered", describe(change)))
-            }
+            Some(change) if change.revision <= revision => Err(format!(
+                "{source} reports revision {revision}, but {} was not delivered",
+                describe(change)
+            )),
             _ => Ok(()),
         }
     }
@@ -135,14 +159,20 @@ fn differs(event: &WatchEvent, change: &Change, prev_kv: bool) -> Option<&'stati
         (PreviousPair::Nothing, before) => prev_kv && before.is_none(),
         // Stentor keeps the previous pair as long as the event itself.
         (PreviousPair::Unknown, _) => false,
-        (PreviousPair::Pair(key, pair), Some(before)) => prev_kv && key == change.key.as_bytes() && pair == before,
+        (PreviousPair::Pair(key, pair), Some(before)) => {
+            prev_kv && key == change.key.as_bytes() && pair == before
+        }
         (PreviousPair::Pair(..), None) => false,
     };
     (!right).then_some("wrong previous pair")
 }
 
 fn describe(change: &Change) -> String {
-    let what = if change.after.is_some() { "put" } else { "delete" };
+    let what = if change.after.is_some() {
+        "put"
+    } else {
+        "delete"
+    };
     format!("{what} {} at {}", change.key, change.revision)
 }
 

@@ -11,7 +11,9 @@ use crate::random::Random;
 use crate::watch::Selection;
 
 /// Keys that test boundaries: parents, siblings, and the character before the slash.
-pub const KEYS: [&str; 10] = ["/a/1", "/a/1-x", "/a/1/x", "/a/1/y", "/a/10", "/a/2", "/a/2/x", "/b/1", "/b/1/x", "/c"];
+pub const KEYS: [&str; 10] = [
+    "/a/1", "/a/1-x", "/a/1/x", "/a/1/y", "/a/10", "/a/2", "/a/2/x", "/b/1", "/b/1/x", "/c",
+];
 
 /// Common prefix of all keys.
 pub const ROOT: &str = "/";
@@ -37,12 +39,22 @@ impl Workload {
     /// Creates a workload. One in six has occasional large values.
     pub fn new(mut random: Random) -> Workload {
         let with_large = random.one_in(6);
-        Workload { random, with_large, everything: "", large_due: 0 }
+        Workload {
+            random,
+            with_large,
+            everything: "",
+            large_due: 0,
+        }
     }
 
     /// Creates a workload with small values only, for a store that may hold other keys outside of [`ROOT`].
     pub fn of_small_values(random: Random) -> Workload {
-        Workload { random, with_large: false, everything: ROOT, large_due: 0 }
+        Workload {
+            random,
+            with_large: false,
+            everything: ROOT,
+            large_due: 0,
+        }
     }
 
     /// Generates operation `number`. Its values start with that number.
@@ -53,7 +65,11 @@ impl Workload {
         if self.large_due > 0 {
             self.large_due -= 1;
             let value = value(number, LARGE);
-            let writes = KEYS.iter().take(3).map(|key| (key.to_string(), Some(value.clone()))).collect();
+            let writes = KEYS
+                .iter()
+                .take(3)
+                .map(|key| (key.to_string(), Some(value.clone())))
+                .collect();
             return ClientRequest::unconditional_txn(writes);
         }
         match self.random.below(40) {
@@ -62,7 +78,11 @@ impl Workload {
             2..=9 => self.txn(log, number),
             10..=14 => ClientRequest::Delete(Keys::One(self.key())),
             15..=24 => self.read(),
-            _ => ClientRequest::Put { key: self.key(), value: self.small(number), lease: 0 },
+            _ => ClientRequest::Put {
+                key: self.key(),
+                value: self.small(number),
+                lease: 0,
+            },
         }
     }
 
@@ -71,8 +91,14 @@ impl Workload {
         if !self.random.one_in(60) {
             return None;
         }
-        let kept = u64::try_from(log.revision - log.compacted()).ok().filter(|kept| *kept > 0)?;
-        let back = if self.random.one_in(3) { self.random.below(kept) } else { self.random.below(kept.min(10)) };
+        let kept = u64::try_from(log.revision - log.compacted())
+            .ok()
+            .filter(|kept| *kept > 0)?;
+        let back = if self.random.one_in(3) {
+            self.random.below(kept)
+        } else {
+            self.random.below(kept.min(10))
+        };
         Some(log.revision - i64::try_from(back).ok()?)
     }
 
@@ -82,14 +108,23 @@ impl Workload {
             1 => Keys::Prefix(self.key()),
             _ => Keys::Prefix(self.everything.to_owned()),
         };
-        ClientRequest::Read { keys, serializable: self.random.one_in(3) }
+        ClientRequest::Read {
+            keys,
+            serializable: self.random.one_in(3),
+        }
     }
 
     fn txn(&mut self, log: &Log, number: usize) -> ClientRequest {
         // A transaction may write each key only once.
         let first = self.random.below(KEYS.len() as u64) as usize;
         let many = self.random.between(1, 5) as usize;
-        let keys: Vec<_> = KEYS.iter().cycle().skip(first).take(many).map(|key| key.to_string()).collect();
+        let keys: Vec<_> = KEYS
+            .iter()
+            .cycle()
+            .skip(first)
+            .take(many)
+            .map(|key| key.to_string())
+            .collect();
         let value = self.small(number);
         let mut write = |key| (key, (!self.random.one_in(4)).then(|| value.clone()));
         let writes = keys.into_iter().map(&mut write).collect();
@@ -99,8 +134,17 @@ impl Workload {
         // Mostly the key's current revision.
         let key = self.key();
         let modified = log.pair(&key).map_or(0, |pair| pair.modified);
-        let unless_changed_after = if self.random.one_in(8) { modified + 1 } else { modified };
-        ClientRequest::Txn { key, unless_changed_after, writes, lease: 0 }
+        let unless_changed_after = if self.random.one_in(8) {
+            modified + 1
+        } else {
+            modified
+        };
+        ClientRequest::Txn {
+            key,
+            unless_changed_after,
+            writes,
+            lease: 0,
+        }
     }
 
     fn key(&mut self) -> String {
@@ -152,7 +196,11 @@ impl WatchOptions {
             2 | 3 => Keys::Segment(key),
             4 => {
                 let other = pick_key(random, &KEYS);
-                if key == other { Keys::All } else { Keys::Interval(key.clone().min(other.clone()), key.max(other)) }
+                if key == other {
+                    Keys::All
+                } else {
+                    Keys::Interval(key.clone().min(other.clone()), key.max(other))
+                }
             }
             _ => Keys::All,
         };
@@ -165,22 +213,42 @@ impl WatchOptions {
             3 => Start::From((log.revision + max_offset as i64 * 2 / 3 - back * 2).max(1)),
             _ => Start::After((log.revision - back).max(log.compacted()).max(1)),
         };
-        let selection =
-            Selection { keys, prev_kv: random.one_in(2), skip_puts: random.one_in(8), skip_deletes: random.one_in(6) };
-        WatchOptions { selection, start, progress: random.one_in(2), fragment: !random.one_in(4) }
+        let selection = Selection {
+            keys,
+            prev_kv: random.one_in(2),
+            skip_puts: random.one_in(8),
+            skip_deletes: random.one_in(6),
+        };
+        WatchOptions {
+            selection,
+            start,
+            progress: random.one_in(2),
+            fragment: !random.one_in(4),
+        }
     }
 
     /// Returns the request of the protocol.
     pub fn request(&self) -> WatchCreateRequest {
-        let Selection { ref keys, prev_kv, skip_puts, skip_deletes } = self.selection;
+        let Selection {
+            ref keys,
+            prev_kv,
+            skip_puts,
+            skip_deletes,
+        } = self.selection;
         let (key, range_end) = keys.range();
-        let filters = [(skip_puts, FilterType::Noput), (skip_deletes, FilterType::Nodelete)];
+        let filters = [
+            (skip_puts, FilterType::Noput),
+            (skip_deletes, FilterType::Nodelete),
+        ];
         WatchCreateRequest {
             key,
             range_end,
             start_revision: self.start.first().unwrap_or(0),
             progress_notify: self.progress,
-            filters: filters.into_iter().filter_map(|(skips, filter)| skips.then_some(filter.into())).collect(),
+            filters: filters
+                .into_iter()
+                .filter_map(|(skips, filter)| skips.then_some(filter.into()))
+                .collect(),
             prev_kv,
             fragment: self.fragment,
             watch_id: 0,

@@ -46,8 +46,13 @@ impl Client {
     /// An invalid address, or no response within a minute.
     pub async fn connect(endpoint: &str) -> Result<Client> {
         let address = Endpoint::from_shared(endpoint.to_owned()).context("invalid address")?;
-        let channel = address.connect_timeout(Duration::from_secs(60)).connect().await;
-        Ok(Client::on(channel.with_context(|| format!("cannot connect to {endpoint}"))?))
+        let channel = address
+            .connect_timeout(Duration::from_secs(60))
+            .connect()
+            .await;
+        Ok(Client::on(channel.with_context(|| {
+            format!("cannot connect to {endpoint}")
+        })?))
     }
 
     /// Creates a client that connects on first use, and reconnects as needed.
@@ -56,7 +61,11 @@ impl Client {
     /// The address is invalid.
     pub fn lazy(endpoint: &str) -> Result<Client> {
         let address = Endpoint::from_shared(endpoint.to_owned()).context("invalid address")?;
-        Ok(Client::on(address.connect_timeout(Duration::from_secs(1)).connect_lazy()))
+        Ok(Client::on(
+            address
+                .connect_timeout(Duration::from_secs(1))
+                .connect_lazy(),
+        ))
     }
 
     /// Logs in as a user of [`auth::set_up`], for all clones of this client.
@@ -72,18 +81,32 @@ impl Client {
 
     /// Returns the store's revision, by a linearizable read.
     pub(crate) async fn revision(&self) -> Result<i64, Status> {
-        let range = RangeRequest { key: "none".into(), ..RangeRequest::default() };
+        let range = RangeRequest {
+            key: "none".into(),
+            ..RangeRequest::default()
+        };
         let header = self.kv.clone().range(range).await?.into_inner().header;
-        Ok(header.ok_or_else(|| Status::data_loss("a response without a header"))?.revision)
+        Ok(header
+            .ok_or_else(|| Status::data_loss("a response without a header"))?
+            .revision)
     }
 
     /// Returns the server's own revision, and its pairs at `revision`, or the current ones if that is 0. The read is
     /// serializable, so that no other member is involved.
     pub(crate) async fn read(&self, keys: &Keys, revision: i64) -> Result<(i64, Pairs)> {
         let (key, range_end) = keys.range();
-        let request = RangeRequest { key, range_end, revision, serializable: true, ..RangeRequest::default() };
+        let request = RangeRequest {
+            key,
+            range_end,
+            revision,
+            serializable: true,
+            ..RangeRequest::default()
+        };
         let response = self.kv.clone().range(request).await?.into_inner();
-        Ok((response.header.context("no header")?.revision, pairs(&response.kvs)?))
+        Ok((
+            response.header.context("no header")?.revision,
+            pairs(&response.kvs)?,
+        ))
     }
 
     fn on(channel: Channel) -> Client {

@@ -147,40 +147,88 @@ fn main() -> ExitCode {
 
 /// Runs a command on a single thread, because servers end with the thread that started them.
 fn begin(command: Command) -> Result<()> {
-    if !cfg!(target_os = "linux") && matches!(command, Command::Chaos { .. } | Command::Soak(_) | Command::Endurance(_))
+    if !cfg!(target_os = "linux")
+        && matches!(
+            command,
+            Command::Chaos { .. } | Command::Soak(_) | Command::Endurance(_)
+        )
     {
-        stentor_harness::skip(&format!("{} needs Linux", std::env::args().collect::<Vec<_>>().join(" ")));
+        stentor_harness::skip(&format!(
+            "{} needs Linux",
+            std::env::args().collect::<Vec<_>>().join(" ")
+        ));
         return Ok(());
     }
-    if let Command::Chaos { cluster: args, postgres: None } | Command::Soak(Soak { cluster: args, .. }) = &command
+    if let Command::Chaos {
+        cluster: args,
+        postgres: None,
+    }
+    | Command::Soak(Soak { cluster: args, .. }) = &command
         && !args.own_mounts
     {
         let again = std::env::args_os().skip(1).chain(["--own-mounts".into()]);
         chaos::enter_mount_namespace(again)?;
     }
-    tokio::runtime::Builder::new_current_thread().enable_all().build()?.block_on(run_command(command))
+    tokio::runtime::Builder::new_current_thread()
+        .enable_all()
+        .build()?
+        .block_on(run_command(command))
 }
 
 async fn run_command(command: Command) -> Result<()> {
     match command {
         Command::Differential(args) => differential(args).await,
         Command::Crash(args) => {
-            let options = crash::Options { server: args.server, rounds: args.rounds, seed: args.seed };
+            let options = crash::Options {
+                server: args.server,
+                rounds: args.rounds,
+                seed: args.seed,
+            };
             crash::run(&options).await.map(|report| print!("{report}"))
         }
-        Command::Chaos { cluster, postgres } => chaos::run(&chaos::Options { postgres, ..cluster.options() }).await,
-        Command::Soak(args) => chaos::soak::run(&args.cluster.options(), args.only.as_deref(), args.max_slowdown).await,
+        Command::Chaos { cluster, postgres } => {
+            chaos::run(&chaos::Options {
+                postgres,
+                ..cluster.options()
+            })
+            .await
+        }
+        Command::Soak(args) => {
+            chaos::soak::run(
+                &args.cluster.options(),
+                args.only.as_deref(),
+                args.max_slowdown,
+            )
+            .await
+        }
         Command::Endurance(options) => endurance::run(&options).await,
         Command::Failpoints(args) => {
-            let options = failpoints::Options { server: args.server, seed: args.seed };
-            failpoints::run(&options).await.map(|report| print!("{report}"))
+            let options = failpoints::Options {
+                server: args.server,
+                seed: args.seed,
+            };
+            failpoints::run(&options)
+                .await
+                .map(|report| print!("{report}"))
         }
-        Command::WithPostgres { programs, program, arguments } => {
+        Command::WithPostgres {
+            programs,
+            program,
+            arguments,
+        } => {
             let postgres = Postgres::start(&programs, &["max_connections = 400"])?;
             let mut command = std::process::Command::new(&program);
-            command.args(arguments).env("STENTOR_TEST_JOURNAL", postgres.url());
-            let status = command.status().with_context(|| format!("cannot start {}", program.display()))?;
-            ensure!(status.success(), "{} has ended with {status}", program.display());
+            command
+                .args(arguments)
+                .env("STENTOR_TEST_JOURNAL", postgres.url());
+            let status = command
+                .status()
+                .with_context(|| format!("cannot start {}", program.display()))?;
+            ensure!(
+                status.success(),
+                "{} has ended with {status}",
+                program.display()
+            );
             Ok(())
         }
         Command::Document => {
@@ -222,9 +270,15 @@ async fn differential(args: Differential) -> Result<()> {
         for difference in &report.differences {
             println!("{difference}\n");
         }
-        println!("seed {seed}: {} requests, {} differences", report.coverage.requests(), report.differences.len());
+        println!(
+            "seed {seed}: {} requests, {} differences",
+            report.coverage.requests(),
+            report.differences.len()
+        );
         if report.stalled && !report.differences.is_empty() {
-            println!("seed {seed}: the machine was too busy, so leases may have expired: repeat the run");
+            println!(
+                "seed {seed}: the machine was too busy, so leases may have expired: repeat the run"
+            );
         }
         if found > 0 && !args.keep_going {
             break;

@@ -20,6 +20,8 @@ impl Report {
 
 impl fmt::Display for Report {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        self.0.iter().try_for_each(|(what, count)| writeln!(f, "{count:>8}  {what}"))
+        self.0
+            .iter()
+            .try_for_each(|(what, count)| writeln!(f, "{count:>8}  {what}"))
     }
 }

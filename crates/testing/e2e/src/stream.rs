@@ -71,7 +71,11 @@ impl Stream {
     pub fn open_with(client: &Client, metadata: MetadataMap) -> Stream {
         let (requests, to_send) = mpsc::channel(1024);
         let mut client = client.watch.clone();
-        let request = Request::from_parts(metadata, Extensions::default(), ReceiverStream::new(to_send));
+        let request = Request::from_parts(
+            metadata,
+            Extensions::default(),
+            ReceiverStream::new(to_send),
+        );
         let responses = spawn_call(async move { client.watch(request).await });
         Stream {
             requests,
@@ -103,7 +107,10 @@ impl Stream {
         if self.ended_by_server.remove(&watch_id) {
             self.twice.insert(watch_id);
         }
-        self.send(Some(RequestUnion::CancelRequest(WatchCancelRequest { watch_id }))).await
+        self.send(Some(RequestUnion::CancelRequest(WatchCancelRequest {
+            watch_id,
+        })))
+        .await
     }
 
     /// Sends a progress request.
@@ -111,7 +118,8 @@ impl Stream {
     /// # Errors
     /// The stream has ended.
     pub async fn progress(&self) -> Result<()> {
-        self.send(Some(RequestUnion::ProgressRequest(WatchProgressRequest {}))).await
+        self.send(Some(RequestUnion::ProgressRequest(WatchProgressRequest {})))
+            .await
     }
 
     /// Sends an empty request.
@@ -123,7 +131,10 @@ impl Stream {
     }
 
     async fn send(&self, request_union: Option<RequestUnion>) -> Result<()> {
-        self.requests.send(WatchRequest { request_union }).await.map_err(|_| anyhow!("the watch stream has ended"))
+        self.requests
+            .send(WatchRequest { request_union })
+            .await
+            .map_err(|_| anyhow!("the watch stream has ended"))
     }
 
     /// Returns the next response to a create or cancel request.
@@ -136,7 +147,9 @@ impl Stream {
             if let Some(confirmation) = self.confirmations.pop_front() {
                 return Ok(confirmation);
             }
-            self.receive(deadline).await.context("waiting for the response to a create or cancel request")?;
+            self.receive(deadline)
+                .await
+                .context("waiting for the response to a create or cancel request")?;
         }
     }
 
@@ -147,11 +160,19 @@ impl Stream {
     /// The stream ends.
     pub async fn await_events(&mut self, watch_id: i64, revision: i64, count: usize) -> Result<()> {
         let has_come = |events: &Vec<Event>| {
-            let newest = events.iter().rev().take_while(|event| revision_of(event) == revision).count();
+            let newest = events
+                .iter()
+                .rev()
+                .take_while(|event| revision_of(event) == revision)
+                .count();
             last_revision(events) > revision || newest >= count
         };
         let deadline = Instant::now() + TIMEOUT;
-        while self.live.get(&watch_id).is_some_and(|events| !has_come(events)) {
+        while self
+            .live
+            .get(&watch_id)
+            .is_some_and(|events| !has_come(events))
+        {
             if Instant::now() >= deadline {
                 return Ok(());
             }
@@ -166,8 +187,14 @@ impl Stream {
     /// There is no such event in time, or the stream ends.
     pub async fn await_revision(&mut self, watch_id: i64, revision: i64) -> Result<()> {
         let deadline = Instant::now() + TIMEOUT;
-        while self.live.get(&watch_id).is_some_and(|events| last_revision(events) < revision) {
-            self.receive(deadline).await.with_context(|| format!("waiting for an event of revision {revision}"))?;
+        while self
+            .live
+            .get(&watch_id)
+            .is_some_and(|events| last_revision(events) < revision)
+        {
+            self.receive(deadline)
+                .await
+                .with_context(|| format!("waiting for an event of revision {revision}"))?;
         }
         Ok(())
     }
@@ -192,7 +219,9 @@ impl Stream {
 
     /// Processes one response. Returns false if there is none before the deadline.
     async fn receive_until(&mut self, deadline: Instant) -> Result<bool> {
-        let Ok(response) = timeout_at(deadline, self.responses.recv()).await else { return Ok(false) };
+        let Ok(response) = timeout_at(deadline, self.responses.recv()).await else {
+            return Ok(false);
+        };
         match response {
             Some(Ok(response)) => self.take(response),
             Some(Err(status)) => bail!("the watch stream ended: {status}"),
@@ -202,7 +231,11 @@ impl Stream {
     }
 
     async fn receive(&mut self, deadline: Instant) -> Result<()> {
-        if self.receive_until(deadline).await? { Ok(()) } else { bail!("no response within {TIMEOUT:?}") }
+        if self.receive_until(deadline).await? {
+            Ok(())
+        } else {
+            bail!("no response within {TIMEOUT:?}")
+        }
     }
 
     /// Processes all responses that have arrived, without waiting.
@@ -217,7 +250,9 @@ impl Stream {
         if let Some(open) = self.fragment_of
             && (open != id || response.events.is_empty())
         {
-            self.violations.push(format!("a response for watcher {id} between two fragments for watcher {open}"));
+            self.violations.push(format!(
+                "a response for watcher {id} between two fragments for watcher {open}"
+            ));
         }
         if response.created || response.canceled {
             self.take_confirmation(&response);
@@ -230,7 +265,11 @@ impl Stream {
 
     fn take_confirmation(&mut self, response: &WatchResponse) {
         let id = response.watch_id;
-        if response.canceled && !response.created && !self.live.contains_key(&id) && self.twice.remove(&id) {
+        if response.canceled
+            && !response.created
+            && !self.live.contains_key(&id)
+            && self.twice.remove(&id)
+        {
             return;
         }
         if response.created && !response.canceled {
@@ -244,7 +283,9 @@ impl Stream {
         let header = response.header.unwrap_or_default();
         self.confirmations.push_back(Confirmation {
             watch_id: id,
-            has_full_header: header.cluster_id != 0 && header.member_id != 0 && header.raft_term != 0,
+            has_full_header: header.cluster_id != 0
+                && header.member_id != 0
+                && header.raft_term != 0,
             revision: header.revision,
             created: response.created,
             canceled: response.canceled,
@@ -255,10 +296,14 @@ impl Stream {
 
     fn take_notification(&mut self, response: &WatchResponse) {
         // A notification with a watcher's own id applies to that watcher only.
-        let watchers = self.live.iter().filter(|(id, _)| response.watch_id == -1 || response.watch_id == **id);
+        let watchers = self
+            .live
+            .iter()
+            .filter(|(id, _)| response.watch_id == -1 || response.watch_id == **id);
         let seen = watchers.map(|(id, events)| (*id, events.len())).collect();
         let revision = response.header.unwrap_or_default().revision;
-        self.notifications.push(ProgressNotification { revision, seen });
+        self.notifications
+            .push(ProgressNotification { revision, seen });
         if response.watch_id == -1 {
             self.last_requested = revision;
         }
@@ -269,18 +314,23 @@ impl Stream {
         let continued = self.fragment_of == Some(id);
         self.fragment_of = response.fragment.then_some(id);
         let Some(events) = self.live.get_mut(&id) else {
-            self.violations.push(format!("events for watcher {id}, which doesn't exist"));
+            self.violations
+                .push(format!("events for watcher {id}, which doesn't exist"));
             return;
         };
         let first = response.events.first().map_or(0, revision_of);
         let before = last_revision(events);
         if first < before || first == before && !continued {
-            self.violations.push(format!("watcher {id}: revision {first} was received after {before}"));
+            self.violations.push(format!(
+                "watcher {id}: revision {first} was received after {before}"
+            ));
         }
         events.append(&mut response.events);
         let header = response.header.unwrap_or_default().revision;
         if header < last_revision(events) {
-            self.violations.push(format!("watcher {id}: the header revision {header} is below that of an event"));
+            self.violations.push(format!(
+                "watcher {id}: the header revision {header} is below that of an event"
+            ));
         }
     }
 

@@ -31,38 +31,68 @@ impl Stream {
 }
 
 /// Opens a stream and creates a watcher. `needs_leader` makes the member end the stream if it has no leader.
-pub(crate) async fn open(client: &Client, create: WatchCreateRequest, needs_leader: bool) -> Result<Stream, Status> {
-    let create = WatchRequest { request_union: Some(RequestUnion::CreateRequest(create)) };
+pub(crate) async fn open(
+    client: &Client,
+    create: WatchCreateRequest,
+    needs_leader: bool,
+) -> Result<Stream, Status> {
+    let create = WatchRequest {
+        request_union: Some(RequestUnion::CreateRequest(create)),
+    };
     let (requests, to_send) = mpsc::channel(1);
     // The channel has room, and its receiver exists until the end of this function.
     let _ = requests.try_send(create);
     let mut request = Request::new(ReceiverStream::new(to_send));
     if needs_leader {
-        request.metadata_mut().insert("hasleader", "true".parse().map_err(|_| Status::internal("no metadata"))?);
+        request.metadata_mut().insert(
+            "hasleader",
+            "true"
+                .parse()
+                .map_err(|_| Status::internal("no metadata"))?,
+        );
     }
     let responses = client.watch.clone().watch(request).await?.into_inner();
-    Ok(Stream { responses, _requests: requests })
+    Ok(Stream {
+        responses,
+        _requests: requests,
+    })
 }
 
 /// Returns a request to watch all keys from a revision on.
 pub(crate) fn all_keys(start_revision: i64) -> WatchCreateRequest {
     let (key, range_end) = Keys::All.range();
-    WatchCreateRequest { key, range_end, start_revision, ..WatchCreateRequest::default() }
+    WatchCreateRequest {
+        key,
+        range_end,
+        start_revision,
+        ..WatchCreateRequest::default()
+    }
 }
 
 /// Replays the history of all keys with previous pairs, until the watcher has revision `newest` or is cancelled.
 pub(crate) async fn replay(client: &Client, from: i64, newest: i64) -> Result<Ledger> {
-    let create = WatchCreateRequest { prev_kv: true, fragment: true, ..all_keys(from) };
+    let create = WatchCreateRequest {
+        prev_kv: true,
+        fragment: true,
+        ..all_keys(from)
+    };
     let mut ledger = Ledger::default();
     ledger.requested(create.clone());
     let mut stream = open(client, create, false).await?;
     let deadline = Instant::now() + REPLAY_TIMEOUT;
     while ledger.is_creating() || ledger.live().any(|(_, seen)| seen.next() <= newest) {
-        let response =
-            timeout_at(deadline, stream.message()).await.context("the replay of history has timed out")??;
+        let response = timeout_at(deadline, stream.message())
+            .await
+            .context("the replay of history has timed out")??;
         let response = response.context("the stream of the replay has ended")?;
-        ledger.took(&response).map_err(Error::msg).context("the replay of history")?;
-        ensure!(ledger.refused == 0, "the replay of history was refused: {response:?}");
+        ledger
+            .took(&response)
+            .map_err(Error::msg)
+            .context("the replay of history")?;
+        ensure!(
+            ledger.refused == 0,
+            "the replay of history was refused: {response:?}"
+        );
     }
     Ok(ledger)
 }

@@ -57,28 +57,51 @@ pub fn run(target: &Target, budget: Budget) -> Tally {
     let samples = (target.samples)();
     for sample in &samples {
         let outcome = run_input(target, sample, "a sample");
-        assert_eq!(outcome, Outcome::Accepted, "{}: a sample is refused: {}", target.name, sample.escape_ascii());
+        assert_eq!(
+            outcome,
+            Outcome::Accepted,
+            "{}: a sample is refused: {}",
+            target.name,
+            sample.escape_ascii()
+        );
     }
     let mut inputs = Inputs::new(seed, samples);
     let start = Instant::now();
     let mut tally = Tally::default();
     while budget.is_left(tally.accepted + tally.refused, target.cost, start) {
         let input = inputs.next_input();
-        match run_input(target, &input, &format!("seed {seed}, input {}", tally.accepted + tally.refused)) {
+        match run_input(
+            target,
+            &input,
+            &format!("seed {seed}, input {}", tally.accepted + tally.refused),
+        ) {
             Outcome::Accepted => tally.accepted += 1,
             Outcome::Refused => tally.refused += 1,
         }
     }
-    println!("{}: {} accepted, {} refused, seed {seed}", target.name, tally.accepted, tally.refused);
+    println!(
+        "{}: {} accepted, {} refused, seed {seed}",
+        target.name, tally.accepted, tally.refused
+    );
     assert!(tally.accepted > 0, "{}: nothing was accepted", target.name);
-    assert_eq!(tally.refused > 0, target.refuses, "{}: {} inputs were refused", target.name, tally.refused);
+    assert_eq!(
+        tally.refused > 0,
+        target.refuses,
+        "{}: {} inputs were refused",
+        target.name,
+        tally.refused
+    );
     tally
 }
 
 /// Runs one input. If the target panics, prints the input first.
 fn run_input(target: &Target, input: &[u8], which: &str) -> Outcome {
     catch_unwind(AssertUnwindSafe(|| (target.decode)(input))).unwrap_or_else(|panic| {
-        eprintln!("{} fails on {which}: b\"{}\"", target.name, input.escape_ascii());
+        eprintln!(
+            "{} fails on {which}: b\"{}\"",
+            target.name,
+            input.escape_ascii()
+        );
         resume_unwind(panic)
     })
 }
@@ -105,7 +128,13 @@ mod tests {
     #[test]
     #[should_panic(expected = "inputs were refused")]
     fn targets_that_never_refuse_must_declare_it() {
-        run(&Target { decode: |_| Outcome::Accepted, ..UTF8 }, Budget::Cases(100));
+        run(
+            &Target {
+                decode: |_| Outcome::Accepted,
+                ..UTF8
+            },
+            Budget::Cases(100),
+        );
     }
 
     #[test]

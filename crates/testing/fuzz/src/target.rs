@@ -12,7 +12,11 @@ pub enum Outcome {
 impl Outcome {
     /// Converts a result; `Ok` means accepted.
     pub fn of<T, E>(result: &Result<T, E>) -> Outcome {
-        if result.is_ok() { Outcome::Accepted } else { Outcome::Refused }
+        if result.is_ok() {
+            Outcome::Accepted
+        } else {
+            Outcome::Refused
+        }
     }
 }
 

@@ -29,15 +29,18 @@ const MAX_BODY: usize = 64 << 10;
 pub fn serve(registry: &'static Registry, address: &str) -> io::Result<SocketAddr> {
     let listener = TcpListener::bind(address)?;
     let address = listener.local_addr()?;
-    std::thread::Builder::new().name("failpoints".into()).spawn(move || {
-        for stream in listener.incoming().filter_map(Result::ok) {
-            // Use a thread per connection, so that a silent client doesn't block others.
-            let thread = std::thread::Builder::new().name("failpoint".into());
-            if let Err(error) = thread.spawn(move || drop(handle_connection(registry, &stream))) {
-                tracing::warn!(%error, "a request for failpoints can't be served");
+    std::thread::Builder::new()
+        .name("failpoints".into())
+        .spawn(move || {
+            for stream in listener.incoming().filter_map(Result::ok) {
+                // Use a thread per connection, so that a silent client doesn't block others.
+                let thread = std::thread::Builder::new().name("failpoint".into());
+                if let Err(error) = thread.spawn(move || drop(handle_connection(registry, &stream)))
+                {
+                    tracing::warn!(%error, "a request for failpoints can't be served");
+                }
             }
-        }
-    })?;
+        })?;
     Ok(address)
 }
 
@@ -55,7 +58,10 @@ const NOT_ALLOWED: &str = "405 Method Not Allowed";
 
 impl Response {
     fn new(status: &'static str, body: impl Into<String>) -> Response {
-        Response { status, body: body.into() }
+        Response {
+            status,
+            body: body.into(),
+        }
     }
 
     fn bytes(&self) -> Vec<u8> {
@@ -65,7 +71,10 @@ impl Response {
             head += "Allow: DELETE, GET, PUT\r\n";
         }
         if *status != NO_CONTENT {
-            head += &format!("Content-Type: text/plain; charset=utf-8\r\nContent-Length: {}\r\n", body.len());
+            head += &format!(
+                "Content-Type: text/plain; charset=utf-8\r\nContent-Length: {}\r\n",
+                body.len()
+            );
         }
         [head.as_bytes(), b"\r\n", body.as_bytes()].concat()
     }
@@ -114,10 +123,14 @@ fn read(stream: &mut impl BufRead) -> io::Result<Option<Request>> {
             return Ok(None);
         }
     }
-    let Ok(head) = String::from_utf8(head) else { return Ok(None) };
+    let Ok(head) = String::from_utf8(head) else {
+        return Ok(None);
+    };
     let mut lines = head.lines();
     let mut words = lines.next().unwrap_or_default().split(' ');
-    let (Some(method), Some(target), Some("HTTP/1.1" | "HTTP/1.0")) = (words.next(), words.next(), words.next()) else {
+    let (Some(method), Some(target), Some("HTTP/1.1" | "HTTP/1.0")) =
+        (words.next(), words.next(), words.next())
+    else {
         return Ok(None);
     };
     let mut length = 0;
@@ -126,7 +139,9 @@ fn read(stream: &mut impl BufRead) -> io::Result<Option<Request>> {
             return Ok(None);
         }
         if name.eq_ignore_ascii_case("content-length") {
-            let Ok(bytes) = value.trim().parse() else { return Ok(None) };
+            let Ok(bytes) = value.trim().parse() else {
+                return Ok(None);
+            };
             length = bytes;
         }
     }
@@ -137,7 +152,11 @@ fn read(stream: &mut impl BufRead) -> io::Result<Option<Request>> {
     stream.read_exact(&mut body)?;
     let method = method.to_owned();
     let target = target.to_owned();
-    Ok(String::from_utf8(body).ok().map(|body| Request { method, target, body }))
+    Ok(String::from_utf8(body).ok().map(|body| Request {
+        method,
+        target,
+        body,
+    }))
 }
 
 /// Performs a request.
@@ -149,8 +168,12 @@ fn respond(registry: &Registry, request: &Request) -> Response {
     let done = match (request.method.as_str(), name) {
         ("GET", "") => Ok(Response::new(OK, registry.list())),
         ("GET", name) => match name.strip_suffix("/count") {
-            Some(name) => registry.terms(name).map(|(_, acted)| Response::new(OK, acted.to_string())),
-            None => registry.terms(name).map(|(terms, _)| Response::new(OK, format!("{terms}\n"))),
+            Some(name) => registry
+                .terms(name)
+                .map(|(_, acted)| Response::new(OK, acted.to_string())),
+            None => registry
+                .terms(name)
+                .map(|(terms, _)| Response::new(OK, format!("{terms}\n"))),
         },
         ("PUT", "failpoints") => registry.set_all(&request.body).map(no_content),
         ("PUT", name) => registry.set(name, &request.body).map(no_content),
@@ -164,8 +187,17 @@ fn respond(registry: &Registry, request: &Request) -> Response {
 mod tests {
     use super::*;
 
-    fn request(registry: &Registry, method: &str, target: &str, body: &str) -> (&'static str, String) {
-        let request = Request { method: method.into(), target: target.into(), body: body.into() };
+    fn request(
+        registry: &Registry,
+        method: &str,
+        target: &str,
+        body: &str,
+    ) -> (&'static str, String) {
+        let request = Request {
+            method: method.into(),
+            target: target.into(),
+            body: body.into(),
+        };
         let response = respond(registry, &request);
         (response.status, response.body)
     }
@@ -176,9 +208,15 @@ mod tests {
         let request = |method, target, body| request(&registry, method, target, body);
         let body_of = |method, target| request(method, target, "").1;
         assert_eq!(request("GET", "/", ""), (OK, "a=\nb=\n".to_owned()));
-        assert_eq!(request("PUT", "/a", "1*sleep(0)->off"), (NO_CONTENT, String::new()));
+        assert_eq!(
+            request("PUT", "/a", "1*sleep(0)->off"),
+            (NO_CONTENT, String::new())
+        );
         assert_eq!(body_of("GET", "/"), "a=1*sleep(0)->off\nb=\n");
-        assert_eq!(request("GET", "/a", ""), (OK, "1*sleep(0)->off\n".to_owned()));
+        assert_eq!(
+            request("GET", "/a", ""),
+            (OK, "1*sleep(0)->off\n".to_owned())
+        );
         registry.point("a").unwrap().hit();
         assert_eq!(request("GET", "/a/count", ""), (OK, "1".to_owned()));
         assert_eq!(request("PUT", "/failpoints", "a=off;b=print").0, NO_CONTENT);
@@ -204,18 +242,32 @@ mod tests {
 
     #[test]
     fn http_requests_are_parsed() {
-        let read = |text: &str| read(&mut text.as_bytes()).map(|request| request.map(|r| (r.method, r.target, r.body)));
+        let read = |text: &str| {
+            read(&mut text.as_bytes()).map(|request| request.map(|r| (r.method, r.target, r.body)))
+        };
         let request = "PUT /a HTTP/1.1\r\nHost: x\r\ncontent-LENGTH: 5\r\n\r\npanicand more";
-        assert_eq!(read(request).unwrap(), Some(("PUT".into(), "/a".into(), "panic".into())));
-        assert_eq!(read("GET / HTTP/1.0\r\n\r\n").unwrap(), Some(("GET".into(), "/".into(), String::new())));
+        assert_eq!(
+            read(request).unwrap(),
+            Some(("PUT".into(), "/a".into(), "panic".into()))
+        );
+        assert_eq!(
+            read("GET / HTTP/1.0\r\n\r\n").unwrap(),
+            Some(("GET".into(), "/".into(), String::new()))
+        );
         for bad in [
             "".to_owned(),
             "GET /\r\n\r\n".to_owned(),
             "GET / HTTP/2\r\n\r\n".to_owned(),
             "PUT /a HTTP/1.1\r\nContent-Length: five\r\n\r\npanic".to_owned(),
             "PUT /a HTTP/1.1\r\nTransfer-Encoding: chunked\r\n\r\n0\r\n\r\n".to_owned(),
-            format!("PUT /a HTTP/1.1\r\nContent-Length: {}\r\n\r\n", MAX_BODY + 1),
-            format!("GET / HTTP/1.1\r\nx: {}\r\n\r\n", "x".repeat(MAX_HEAD as usize)),
+            format!(
+                "PUT /a HTTP/1.1\r\nContent-Length: {}\r\n\r\n",
+                MAX_BODY + 1
+            ),
+            format!(
+                "GET / HTTP/1.1\r\nx: {}\r\n\r\n",
+                "x".repeat(MAX_HEAD as usize)
+            ),
         ] {
             assert_eq!(read(&bad).unwrap(), None, "{:.40}", bad);
         }
@@ -239,7 +291,10 @@ mod tests {
         let set = request("PUT /a HTTP/1.1\r\nHost: x\r\nContent-Length: 3\r\n\r\noff");
         assert_eq!(set, "HTTP/1.1 204 No Content\r\nConnection: close\r\n\r\n");
         let list = request("GET / HTTP/1.1\r\nHost: x\r\n\r\n");
-        assert!(list.starts_with("HTTP/1.1 200 OK\r\n") && list.ends_with("\r\n\r\na=off\n"), "{list}");
+        assert!(
+            list.starts_with("HTTP/1.1 200 OK\r\n") && list.ends_with("\r\n\r\na=off\n"),
+            "{list}"
+        );
         assert!(request("POST / HTTP/1.1\r\n\r\n").contains("\r\nAllow: DELETE, GET, PUT\r\n"));
         assert!(request("nonsense\r\n\r\n").starts_with("HTTP/1.1 400 "));
     }

@@ -54,9 +54,13 @@ fn main() -> Result<ExitCode> {
     if let Some(text) = variable(SET)? {
         POINTS.set_all(&text).context(SET)?;
     }
-    warnings.push("this is a test build with failpoints: anyone who can reach them can crash the server".to_owned());
+    warnings.push(
+        "this is a test build with failpoints: anyone who can reach them can crash the server"
+            .to_owned(),
+    );
     if let Some(address) = variable(SERVE)? {
-        let address = stentor_gofail::serve(&POINTS, &address).with_context(|| format!("{SERVE}={address}"))?;
+        let address = stentor_gofail::serve(&POINTS, &address)
+            .with_context(|| format!("{SERVE}={address}"))?;
         warnings.push(format!("serving failpoints at {address}"));
     }
     Ok(program::run(&config, &warnings))
@@ -71,7 +75,8 @@ fn variable(name: &'static str) -> Result<Option<String>> {
 
 /// Blocks the current thread for this time. On a runtime with several threads, the other tasks continue.
 fn wait(time: Duration) {
-    let is_shared = Handle::try_current().is_ok_and(|it| it.runtime_flavor() == RuntimeFlavor::MultiThread);
+    let is_shared =
+        Handle::try_current().is_ok_and(|it| it.runtime_flavor() == RuntimeFlavor::MultiThread);
     if is_shared {
         tokio::task::block_in_place(|| std::thread::sleep(time));
     } else {

@@ -31,13 +31,20 @@ pub struct Point {
 impl Point {
     /// Creates a failpoint without terms.
     pub const fn new(name: &'static str) -> Point {
-        Point { name, is_set: AtomicBool::new(false), terms: Mutex::new(None) }
+        Point {
+            name,
+            is_set: AtomicBool::new(false),
+            terms: Mutex::new(None),
+        }
     }
 
     /// Passes the failpoint.
     pub fn hit(&self) {
         if self.hit_value().is_some() {
-            tracing::warn!(failpoint = self.name, "nothing fails here by a value: `return` does nothing");
+            tracing::warn!(
+                failpoint = self.name,
+                "nothing fails here by a value: `return` does nothing"
+            );
         }
     }
 
@@ -47,7 +54,11 @@ impl Point {
             return None;
         }
         // Release the lock before acting, so that other threads can pass and change the terms meanwhile.
-        let action = self.terms.lock().as_mut().and_then(|terms| terms.pass(&mut rand::random::<f64>));
+        let action = self
+            .terms
+            .lock()
+            .as_mut()
+            .and_then(|terms| terms.pass(&mut rand::random::<f64>));
         match action? {
             Action::Off => None,
             Action::Print => {
@@ -82,7 +93,10 @@ impl Point {
 
     /// Returns the terms as they were written, and how often they acted.
     pub(crate) fn terms(&self) -> Option<(String, u64)> {
-        self.terms.lock().as_ref().map(|terms| (terms.text().to_owned(), terms.acted()))
+        self.terms
+            .lock()
+            .as_ref()
+            .map(|terms| (terms.text().to_owned(), terms.acted()))
     }
 }
 
@@ -100,10 +114,16 @@ mod tests {
         assert_eq!((point.hit_value(), point.terms()), (None, None));
         set(&point, r#"1*off->1*print->return("x")"#);
         let values: Vec<_> = (0..4).map(|_| point.hit_value()).collect();
-        assert_eq!(values, [None, None, Some("x".to_owned()), Some("x".to_owned())]);
+        assert_eq!(
+            values,
+            [None, None, Some("x".to_owned()), Some("x".to_owned())]
+        );
         // `return` has no effect where no value is used.
         point.hit();
-        assert_eq!(point.terms(), Some((r#"1*off->1*print->return("x")"#.to_owned(), 5)));
+        assert_eq!(
+            point.terms(),
+            Some((r#"1*off->1*print->return("x")"#.to_owned(), 5))
+        );
         point.set(None);
         assert_eq!((point.hit_value(), point.terms()), (None, None));
     }

@@ -12,7 +12,14 @@ pub struct Registry(BTreeMap<&'static str, Point>);
 impl Registry {
     /// Collects the failpoints of several crates. Their names must be unique.
     pub fn new(lists: &[&[&'static str]]) -> Registry {
-        Registry(lists.iter().copied().flatten().map(|name| (*name, Point::new(name))).collect())
+        Registry(
+            lists
+                .iter()
+                .copied()
+                .flatten()
+                .map(|name| (*name, Point::new(name)))
+                .collect(),
+        )
     }
 
     /// Sets failpoints from `name=terms;name=terms`. On an error, none is set.
@@ -21,7 +28,9 @@ impl Registry {
     /// [`Error::Malformed`], [`Error::Unknown`].
     pub fn set_all(&self, text: &str) -> Result<(), Error> {
         let named = Terms::parse_named(text)?;
-        let points = named.into_iter().map(|(name, terms)| Ok((self.point(&name)?, terms)));
+        let points = named
+            .into_iter()
+            .map(|(name, terms)| Ok((self.point(&name)?, terms)));
         for (point, terms) in points.collect::<Result<Vec<_>, Error>>()? {
             point.set(Some(terms));
         }
@@ -52,13 +61,18 @@ impl Registry {
     /// # Errors
     /// [`Error::Unknown`], [`Error::Unset`].
     pub fn terms(&self, name: &str) -> Result<(String, u64), Error> {
-        self.point(name)?.terms().ok_or_else(|| Error::Unset(name.to_owned()))
+        self.point(name)?
+            .terms()
+            .ok_or_else(|| Error::Unset(name.to_owned()))
     }
 
     /// Returns a line `name=terms` for each failpoint, sorted by name.
     pub fn list(&self) -> String {
         let terms = |point: &Point| point.terms().map(|(text, _)| text).unwrap_or_default();
-        self.0.values().map(|point| format!("{}={}\n", point.name(), terms(point))).collect()
+        self.0
+            .values()
+            .map(|point| format!("{}={}\n", point.name(), terms(point)))
+            .collect()
     }
 
     /// Returns a failpoint.
@@ -66,7 +80,9 @@ impl Registry {
     /// # Errors
     /// [`Error::Unknown`].
     pub fn point(&self, name: &str) -> Result<&Point, Error> {
-        self.0.get(name).ok_or_else(|| Error::Unknown(name.to_owned()))
+        self.0
+            .get(name)
+            .ok_or_else(|| Error::Unknown(name.to_owned()))
     }
 }
 
@@ -84,8 +100,13 @@ mod tests {
         registry.point("a").unwrap().hit();
         assert_eq!(registry.terms("a"), Ok(("off".to_owned(), 1)));
         // An error in one part sets nothing.
-        assert_eq!(registry.set_all("a=print;z=off"), Err(Error::Unknown("z".into())));
-        assert!(registry.set_all("a=print;b=explode").is_err() && registry.set("a", "explode").is_err());
+        assert_eq!(
+            registry.set_all("a=print;z=off"),
+            Err(Error::Unknown("z".into()))
+        );
+        assert!(
+            registry.set_all("a=print;b=explode").is_err() && registry.set("a", "explode").is_err()
+        );
         assert_eq!(registry.set("z", "off"), Err(Error::Unknown("z".into())));
         registry.clear("b").unwrap();
         registry.clear("b").unwrap();

@@ -49,7 +49,11 @@ impl Terms {
     pub(crate) fn parse(text: &str) -> Result<Terms, Error> {
         let mut reader = Reader::new(text.trim());
         let terms = reader.terms()?;
-        if reader.rest.is_empty() { Ok(terms) } else { Err(reader.expected("-> or the end")) }
+        if reader.rest.is_empty() {
+            Ok(terms)
+        } else {
+            Err(reader.expected("-> or the end"))
+        }
     }
 
     /// Parses `name=terms;name=terms`. The input may be empty.
@@ -82,7 +86,11 @@ impl Terms {
     /// Evaluates the terms for one pass. `random` returns numbers from 0 (inclusive) to 1 (exclusive).
     pub(crate) fn pass(&mut self, random: &mut dyn FnMut() -> f64) -> Option<Action> {
         for term in &mut self.chain {
-            if term.conditions.iter_mut().all(|condition| condition.holds(random)) {
+            if term
+                .conditions
+                .iter_mut()
+                .all(|condition| condition.holds(random))
+            {
                 self.acted += 1;
                 return Some(term.action.clone());
             }
@@ -131,7 +139,11 @@ impl<'a> Reader<'a> {
             chain.push(self.term()?);
         }
         let text = begin[..begin.len() - self.rest.len()].to_owned();
-        Ok(Terms { text, chain, acted: 0 })
+        Ok(Terms {
+            text,
+            chain,
+            acted: 0,
+        })
     }
 
     fn term(&mut self) -> Result<Term, Error> {
@@ -139,19 +151,30 @@ impl<'a> Reader<'a> {
         while self.rest.starts_with(|c: char| c.is_ascii_digit()) {
             conditions.push(self.condition()?);
         }
-        Ok(Term { conditions, action: self.action()? })
+        Ok(Term {
+            conditions,
+            action: self.action()?,
+        })
     }
 
     fn condition(&mut self) -> Result<Condition, Error> {
         let number = self.run(|c| c.is_ascii_digit() || c == '.');
         if self.take("*") {
-            return number.parse().map(Condition::Times).map_err(|_| self.expected("a whole number before *"));
+            return number
+                .parse()
+                .map(Condition::Times)
+                .map_err(|_| self.expected("a whole number before *"));
         }
-        let percent = number.parse::<f64>().ok().filter(|percent| *percent <= 100.0);
+        let percent = number
+            .parse::<f64>()
+            .ok()
+            .filter(|percent| *percent <= 100.0);
         if !self.take("%") {
             return Err(self.expected("* or %"));
         }
-        percent.map(|percent| Condition::Chance(percent / 100.0)).ok_or_else(|| self.expected("0 to 100 before %"))
+        percent
+            .map(|percent| Condition::Chance(percent / 100.0))
+            .ok_or_else(|| self.expected("0 to 100 before %"))
     }
 
     fn action(&mut self) -> Result<Action, Error> {
@@ -185,12 +208,18 @@ impl<'a> Reader<'a> {
             match self.run(|c| c.is_ascii_alphanumeric()) {
                 "true" => Value::Bool(true),
                 "false" => Value::Bool(false),
-                number => {
-                    Value::Number(number.parse().map_err(|_| self.expected("a number, \"text\", true or false"))?)
-                }
+                number => Value::Number(
+                    number
+                        .parse()
+                        .map_err(|_| self.expected("a number, \"text\", true or false"))?,
+                ),
             }
         };
-        if self.take(")") { Ok(value) } else { Err(self.expected(")")) }
+        if self.take(")") {
+            Ok(value)
+        } else {
+            Err(self.expected(")"))
+        }
     }
 
     /// Parses a quoted Go string. Supports the common escapes only.
@@ -207,7 +236,11 @@ impl<'a> Reader<'a> {
                     Some((_, 'n')) => text.push('\n'),
                     Some((_, 't')) => text.push('\t'),
                     Some((_, char @ ('"' | '\\'))) => text.push(char),
-                    _ => return Err(self.expected("a text whose escapes are \\\", \\\\, \\n and \\t")),
+                    _ => {
+                        return Err(
+                            self.expected("a text whose escapes are \\\", \\\\, \\n and \\t")
+                        );
+                    }
                 },
                 char => text.push(char),
             }
@@ -238,7 +271,11 @@ impl<'a> Reader<'a> {
     }
 
     fn refuse(&self, rest: &str, expected: &'static str) -> Error {
-        Error::Malformed { text: self.text.to_owned(), rest: rest.to_owned(), expected }
+        Error::Malformed {
+            text: self.text.to_owned(),
+            rest: rest.to_owned(),
+            expected,
+        }
     }
 }
 
@@ -283,7 +320,10 @@ mod tests {
             (r#"sleep("1s")"#, sleep(1000)),
             ("sleep(1000)", sleep(1000)),
             (r#"return("x")"#, Action::Return("x".into())),
-            (r#"return("a\"b\\\n;->)")"#, Action::Return("a\"b\\\n;->)".into())),
+            (
+                r#"return("a\"b\\\n;->)")"#,
+                Action::Return("a\"b\\\n;->)".into()),
+            ),
             ("return(7)", Action::Return("7".into())),
             ("return(true)", Action::Return("true".into())),
             ("return", Action::Return(String::new())),
@@ -323,7 +363,10 @@ mod tests {
             "50%",
         ] {
             let error = Terms::parse(text).unwrap_err();
-            assert!(matches!(&error, Error::Malformed { text: all, .. } if all == text.trim()), "{text}: {error}");
+            assert!(
+                matches!(&error, Error::Malformed { text: all, .. } if all == text.trim()),
+                "{text}: {error}"
+            );
         }
     }
 
@@ -332,9 +375,15 @@ mod tests {
         let print = Some(Action::Print);
         let off = Some(Action::Off);
         let value = Some(Action::Return("x".into()));
-        assert_eq!(passes("2*print", 4), [print.clone(), print.clone(), None, None]);
+        assert_eq!(
+            passes("2*print", 4),
+            [print.clone(), print.clone(), None, None]
+        );
         let chain = r#"1*off->2*return("x")->print"#;
-        assert_eq!(passes(chain, 5), [off, value.clone(), value, print.clone(), print]);
+        assert_eq!(
+            passes(chain, 5),
+            [off, value.clone(), value, print.clone(), print]
+        );
         let mut terms = Terms::parse("2*off->1*print").unwrap();
         (0..9).for_each(|_| drop(terms.pass(&mut never())));
         assert_eq!((terms.acted(), terms.text()), (3, "2*off->1*print"));
@@ -345,7 +394,9 @@ mod tests {
         let mut rng = StdRng::seed_from_u64(1);
         let mut count = |text: &str| {
             let mut terms = Terms::parse(text).unwrap();
-            (0..10_000).filter(|_| terms.pass(&mut || rng.random()) == Some(Action::Print)).count()
+            (0..10_000)
+                .filter(|_| terms.pass(&mut || rng.random()) == Some(Action::Print))
+                .count()
         };
         assert!((2_350..2_650).contains(&count("25%print")));
         assert!((550..700).contains(&count("6.25%print")));
@@ -361,14 +412,33 @@ mod tests {
     fn several_failpoints_are_parsed_at_once() {
         let read = |text: &str| {
             let named = Terms::parse_named(text)?;
-            Ok::<_, Error>(named.into_iter().map(|(name, terms)| (name, terms.text().to_owned())).collect::<Vec<_>>())
+            Ok::<_, Error>(
+                named
+                    .into_iter()
+                    .map(|(name, terms)| (name, terms.text().to_owned()))
+                    .collect::<Vec<_>>(),
+            )
         };
         let pair = |name: &str, text: &str| (name.to_owned(), text.to_owned());
         assert_eq!(read("").unwrap(), []);
         assert_eq!(read("a=panic").unwrap(), [pair("a", "panic")]);
         let two = r#"a=1*print->return("x;y=z");b=sleep(1);"#;
-        assert_eq!(read(two).unwrap(), [pair("a", r#"1*print->return("x;y=z")"#), pair("b", "sleep(1)")]);
-        for text in ["a", "a=", "=panic", "a=panic,b=panic", "a=panic;;", ";", "a b=panic"] {
+        assert_eq!(
+            read(two).unwrap(),
+            [
+                pair("a", r#"1*print->return("x;y=z")"#),
+                pair("b", "sleep(1)")
+            ]
+        );
+        for text in [
+            "a",
+            "a=",
+            "=panic",
+            "a=panic,b=panic",
+            "a=panic;;",
+            ";",
+            "a b=panic",
+        ] {
             assert!(read(text).is_err(), "{text}");
         }
     }

@@ -22,7 +22,9 @@ pub struct Token(pub String);
 impl Interceptor for Token {
     fn call(&mut self, mut request: Request<()>) -> Result<Request<()>, Status> {
         if !self.0.is_empty() {
-            request.metadata_mut().insert("token", self.0.parse().unwrap());
+            request
+                .metadata_mut()
+                .insert("token", self.0.parse().unwrap());
         }
         Ok(request)
     }
@@ -47,15 +49,35 @@ pub async fn set_up(channel: Channel) {
     let mut auth = AuthClient::new(channel);
     for name in ["root", "alice"] {
         let password = format!("{name}'s");
-        auth.user_add(AuthUserAddRequest { name: name.to_owned(), password, ..Default::default() }).await.unwrap();
+        auth.user_add(AuthUserAddRequest {
+            name: name.to_owned(),
+            password,
+            ..Default::default()
+        })
+        .await
+        .unwrap();
     }
-    auth.role_add(AuthRoleAddRequest { name: "app".to_owned() }).await.unwrap();
+    auth.role_add(AuthRoleAddRequest {
+        name: "app".to_owned(),
+    })
+    .await
+    .unwrap();
     for (user, role) in [("root", "root"), ("alice", "app")] {
-        let granted = AuthUserGrantRoleRequest { user: user.to_owned(), role: role.to_owned() };
+        let granted = AuthUserGrantRoleRequest {
+            user: user.to_owned(),
+            role: role.to_owned(),
+        };
         auth.user_grant_role(granted).await.unwrap();
     }
-    let perm = Permission { perm_type: Type::Readwrite.into(), key: "a".into(), range_end: "c".into() };
-    let granted = AuthRoleGrantPermissionRequest { name: "app".to_owned(), perm: Some(perm) };
+    let perm = Permission {
+        perm_type: Type::Readwrite.into(),
+        key: "a".into(),
+        range_end: "c".into(),
+    };
+    let granted = AuthRoleGrantPermissionRequest {
+        name: "app".to_owned(),
+        perm: Some(perm),
+    };
     auth.role_grant_permission(granted).await.unwrap();
     auth.auth_enable(AuthEnableRequest {}).await.unwrap();
 }
@@ -70,6 +92,15 @@ pub async fn log_in(channel: Channel, name: &str) -> Token {
 /// # Errors
 /// The error of the call.
 pub async fn try_log_in(channel: Channel, name: &str) -> Result<Token, Status> {
-    let request = AuthenticateRequest { name: name.to_owned(), password: format!("{name}'s") };
-    Ok(Token(AuthClient::new(channel).authenticate(request).await?.into_inner().token))
+    let request = AuthenticateRequest {
+        name: name.to_owned(),
+        password: format!("{name}'s"),
+    };
+    Ok(Token(
+        AuthClient::new(channel)
+            .authenticate(request)
+            .await?
+            .into_inner()
+            .token,
+    ))
 }

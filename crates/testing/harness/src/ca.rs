@@ -5,9 +5,9 @@ use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use rcgen::{
-    BasicConstraints, CertificateParams, CertificateRevocationListParams, DistinguishedName, DnType,
-    ExtendedKeyUsagePurpose, IsCa, Issuer, KeyIdMethod, KeyPair, KeyUsagePurpose, PKCS_ECDSA_P256_SHA256,
-    RevokedCertParams, SerialNumber, SignatureAlgorithm, date_time_ymd,
+    BasicConstraints, CertificateParams, CertificateRevocationListParams, DistinguishedName,
+    DnType, ExtendedKeyUsagePurpose, IsCa, Issuer, KeyIdMethod, KeyPair, KeyUsagePurpose,
+    PKCS_ECDSA_P256_SHA256, RevokedCertParams, SerialNumber, SignatureAlgorithm, date_time_ymd,
 };
 
 static MADE: AtomicU64 = AtomicU64::new(1);
@@ -62,14 +62,23 @@ impl Authority {
     ) -> Authority {
         let mut params = CertificateParams::new([]).unwrap();
         // Authorities with the same name would be considered the same authority.
-        params.distinguished_name.push(DnType::CommonName, format!("authority {}", number()));
+        params
+            .distinguished_name
+            .push(DnType::CommonName, format!("authority {}", number()));
         params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
         params.key_usages = vec![KeyUsagePurpose::KeyCertSign, KeyUsagePurpose::CrlSign];
         let key = KeyPair::generate_for(algorithm).unwrap();
         adapt(&mut params);
-        let signed = parent.map_or_else(|| params.self_signed(&key), |parent| params.signed_by(&key, &parent.issuer));
+        let signed = parent.map_or_else(
+            || params.self_signed(&key),
+            |parent| params.signed_by(&key, &parent.issuer),
+        );
         let pem = signed.unwrap().pem();
-        Authority { pem, issuer: Issuer::new(params, key), algorithm }
+        Authority {
+            pem,
+            issuer: Issuer::new(params, key),
+            algorithm,
+        }
     }
 
     /// Signs a certificate for both servers and clients, as members need it. An empty common name is left out.
@@ -84,15 +93,26 @@ impl Authority {
         params.distinguished_name = DistinguishedName::new();
         // rcgen keeps one value for each type, but doesn't notice that these two are the same.
         let types = [DnType::CommonName, DnType::CustomDnType(vec![2, 5, 4, 3])];
-        for (kind, name) in types.into_iter().zip(common_names).filter(|(_, name)| !name.is_empty()) {
+        for (kind, name) in types
+            .into_iter()
+            .zip(common_names)
+            .filter(|(_, name)| !name.is_empty())
+        {
             params.distinguished_name.push(kind, *name);
         }
-        params.extended_key_usages = vec![ExtendedKeyUsagePurpose::ServerAuth, ExtendedKeyUsagePurpose::ClientAuth];
+        params.extended_key_usages = vec![
+            ExtendedKeyUsagePurpose::ServerAuth,
+            ExtendedKeyUsagePurpose::ClientAuth,
+        ];
         let serial = SerialNumber::from(0x80 + number());
         params.serial_number = Some(serial.clone());
         let key = KeyPair::generate_for(self.algorithm).unwrap();
         let certificate = params.signed_by(&key, &self.issuer).unwrap().pem();
-        Identity { certificate, key: key.serialize_pem(), serial }
+        Identity {
+            certificate,
+            key: key.serialize_pem(),
+            serial,
+        }
     }
 
     /// Writes its certificate to `NAME.crt`, and returns the path.
@@ -126,12 +146,18 @@ impl Authority {
 impl Identity {
     /// Creates a certificate that is signed by its own key.
     pub fn self_signed(params: &CertificateParams, key: &KeyPair) -> Identity {
-        Identity { certificate: params.self_signed(key).unwrap().pem(), key: key.serialize_pem(), serial: 0.into() }
+        Identity {
+            certificate: params.self_signed(key).unwrap().pem(),
+            key: key.serialize_pem(),
+            serial: 0.into(),
+        }
     }
 
     /// Creates a self-signed certificate with the CA flag, like `openssl req -x509`, valid until this year.
     pub fn self_signed_with_ca_flag(hosts: &[&str], until: i32) -> Identity {
-        let mut params = CertificateParams::new(hosts.iter().map(ToString::to_string).collect::<Vec<_>>()).unwrap();
+        let mut params =
+            CertificateParams::new(hosts.iter().map(ToString::to_string).collect::<Vec<_>>())
+                .unwrap();
         params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
         params.not_after = date_time_ymd(until, 1, 1);
         Identity::self_signed(&params, &KeyPair::generate().unwrap())
@@ -139,8 +165,10 @@ impl Identity {
 
     /// Writes the certificate and its key to files with this name.
     pub fn write(&self, directory: &Path, name: &str) -> Files {
-        let files =
-            Files { certificate: directory.join(format!("{name}.crt")), key: directory.join(format!("{name}.key")) };
+        let files = Files {
+            certificate: directory.join(format!("{name}.crt")),
+            key: directory.join(format!("{name}.key")),
+        };
         // The key is written first. A member that reads the files in between continues with the previous pair.
         std::fs::write(&files.key, &self.key).unwrap();
         std::fs::write(&files.certificate, &self.certificate).unwrap();

@@ -53,7 +53,10 @@ pub trait Cluster: Send + Sync {
 
     /// Returns all members except one.
     fn others(&self, member: usize) -> Vec<usize> {
-        self.members().into_iter().filter(|other| *other != member).collect()
+        self.members()
+            .into_iter()
+            .filter(|other| *other != member)
+            .collect()
     }
 
     /// Returns a client of a member's KV service.
@@ -62,7 +65,12 @@ pub trait Cluster: Send + Sync {
     }
 
     /// Puts a pair through a member, and returns the revision.
-    fn put(&self, member: usize, key: &str, value: &str) -> BoxFuture<'static, Result<i64, Status>> {
+    fn put(
+        &self,
+        member: usize,
+        key: &str,
+        value: &str,
+    ) -> BoxFuture<'static, Result<i64, Status>> {
         let mut kv = self.kv(member);
         let request = put(key, value);
         Box::pin(async move { Ok(revision(kv.put(request).await?.into_inner().header)) })
@@ -74,7 +82,9 @@ pub trait Cluster: Send + Sync {
         let request = get(key);
         Box::pin(async move {
             let pairs = kv.range(request).await?.into_inner().kvs;
-            Ok(pairs.first().map(|pair| String::from_utf8_lossy(&pair.value).into_owned()))
+            Ok(pairs
+                .first()
+                .map(|pair| String::from_utf8_lossy(&pair.value).into_owned()))
         })
     }
 
@@ -85,8 +95,15 @@ pub trait Cluster: Send + Sync {
 
     /// Returns the status of a member.
     fn status(&self, member: usize) -> BoxFuture<'static, Result<StatusResponse>> {
-        let mut maintenance = MaintenanceClient::with_interceptor(self.channel(member), self.token(member));
-        Box::pin(async move { Ok(timeout(STATUS_TIMEOUT, maintenance.status(StatusRequest {})).await??.into_inner()) })
+        let mut maintenance =
+            MaintenanceClient::with_interceptor(self.channel(member), self.token(member));
+        Box::pin(async move {
+            Ok(
+                timeout(STATUS_TIMEOUT, maintenance.status(StatusRequest {}))
+                    .await??
+                    .into_inner(),
+            )
+        })
     }
 
     /// Waits until these members agree on a leader among them, and returns it.
@@ -98,13 +115,24 @@ pub trait Cluster: Send + Sync {
                 let mut ids = Vec::new();
                 for member in among {
                     let status = self.status(*member).await.ok();
-                    ids.push(status.and_then(|status| Some((status.header?.member_id, status.leader))));
+                    ids.push(
+                        status.and_then(|status| Some((status.header?.member_id, status.leader))),
+                    );
                 }
-                let leads = |id| ids.iter().all(|ids| ids.is_some_and(|(_, leader)| leader == id));
-                if let Some(position) = ids.iter().position(|ids| ids.is_some_and(|(id, _)| leads(id))) {
+                let leads = |id| {
+                    ids.iter()
+                        .all(|ids| ids.is_some_and(|(_, leader)| leader == id))
+                };
+                if let Some(position) = ids
+                    .iter()
+                    .position(|ids| ids.is_some_and(|(id, _)| leads(id)))
+                {
                     return Ok(among[position]);
                 }
-                ensure!(Instant::now() < deadline, "members {among:?} don't agree on a leader: {ids:x?}");
+                ensure!(
+                    Instant::now() < deadline,
+                    "members {among:?} don't agree on a leader: {ids:x?}"
+                );
                 sleep(POLL_INTERVAL).await;
             }
         })
@@ -117,15 +145,30 @@ pub trait Cluster: Send + Sync {
             loop {
                 let mut hashes = Vec::new();
                 for member in self.members() {
-                    let hash = MaintenanceClient::new(self.channel(member)).hash_kv(HashKvRequest::default()).await?;
+                    let hash = MaintenanceClient::new(self.channel(member))
+                        .hash_kv(HashKvRequest::default())
+                        .await?;
                     let hash = hash.into_inner();
-                    hashes.push(((revision(hash.header), hash.hash_revision, hash.compact_revision), hash.hash));
+                    hashes.push((
+                        (
+                            revision(hash.header),
+                            hash.hash_revision,
+                            hash.compact_revision,
+                        ),
+                        hash.hash,
+                    ));
                 }
                 if hashes.windows(2).all(|pair| pair[0].0 == pair[1].0) {
-                    ensure!(hashes.windows(2).all(|pair| pair[0] == pair[1]), "the histories differ: {hashes:?}");
+                    ensure!(
+                        hashes.windows(2).all(|pair| pair[0] == pair[1]),
+                        "the histories differ: {hashes:?}"
+                    );
                     return Ok(());
                 }
-                ensure!(Instant::now() < deadline, "the revisions still differ: {hashes:?}");
+                ensure!(
+                    Instant::now() < deadline,
+                    "the revisions still differ: {hashes:?}"
+                );
                 sleep(POLL_INTERVAL).await;
             }
         })

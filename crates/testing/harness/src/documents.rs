@@ -10,10 +10,19 @@ use std::path::Path;
 pub fn assert_current(path: &Path, generated: &str) {
     let name = path.display();
     if std::env::var_os("STENTOR_UPDATE_DOCS").is_some_and(|value| value == "1") {
-        std::fs::write(path, generated).unwrap_or_else(|error| panic!("cannot write {name}: {error}"));
+        std::fs::write(path, generated)
+            .unwrap_or_else(|error| panic!("cannot write {name}: {error}"));
     }
     let text = std::fs::read_to_string(path).unwrap_or_default();
-    let difference = text.lines().zip(generated.lines()).find(|(old, new)| old != new);
-    let difference = difference.map(|(old, new)| format!("\n- {old}\n+ {new}")).unwrap_or_default();
-    assert!(text == generated, "{name} is outdated: run this test with STENTOR_UPDATE_DOCS=1{difference}");
+    let difference = text
+        .lines()
+        .zip(generated.lines())
+        .find(|(old, new)| old != new);
+    let difference = difference
+        .map(|(old, new)| format!("\n- {old}\n+ {new}"))
+        .unwrap_or_default();
+    assert!(
+        text == generated,
+        "{name} is outdated: run this test with STENTOR_UPDATE_DOCS=1{difference}"
+    );
 }

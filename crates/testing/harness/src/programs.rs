@@ -14,13 +14,15 @@ use crate::skip;
 /// Returns the server: `STENTOR_TEST_SERVER`, which may also name an etcd to verify a test. Without it, builds the
 /// server, and panics if that fails.
 pub fn stentor() -> &'static Path {
-    static PATH: LazyLock<PathBuf> = LazyLock::new(|| own("STENTOR_TEST_SERVER", "stentor-server", "stentor"));
+    static PATH: LazyLock<PathBuf> =
+        LazyLock::new(|| own("STENTOR_TEST_SERVER", "stentor-server", "stentor"));
     &PATH
 }
 
 /// Returns the command-line tool: `STENTOR_TEST_CTL`. Without it, builds the tool, and panics if that fails.
 pub fn stentorctl() -> &'static Path {
-    static PATH: LazyLock<PathBuf> = LazyLock::new(|| own("STENTOR_TEST_CTL", "stentor-cli", "stentorctl"));
+    static PATH: LazyLock<PathBuf> =
+        LazyLock::new(|| own("STENTOR_TEST_CTL", "stentor-cli", "stentorctl"));
     &PATH
 }
 
@@ -28,7 +30,9 @@ pub fn stentorctl() -> &'static Path {
 /// to an installed RocksDB.
 pub fn search_paths() -> impl Iterator<Item = (&'static str, OsString)> {
     let names = ["PATH", "LD_LIBRARY_PATH", "DYLD_LIBRARY_PATH"];
-    names.into_iter().filter_map(|name| Some((name, std::env::var_os(name)?)))
+    names
+        .into_iter()
+        .filter_map(|name| Some((name, std::env::var_os(name)?)))
 }
 
 fn own(variable: &str, package: &str, program: &str) -> PathBuf {
@@ -43,18 +47,37 @@ fn own(variable: &str, package: &str, program: &str) -> PathBuf {
 fn build(package: &str, program: &str) -> Result<PathBuf> {
     // Tests are in TARGET/PROFILE/deps.
     let test = std::env::current_exe()?;
-    let directory = test.ancestors().nth(2).context("the test is not in a target directory")?;
-    let (target, profile) = directory.parent().zip(directory.file_name()).context("the test has no profile")?;
-    let mut cargo = Command::new(std::env::var_os("CARGO").context("the test was not started by cargo")?);
-    cargo.current_dir(env!("CARGO_MANIFEST_DIR")).args(["build", "--package", package, "--bin", program]);
-    cargo.arg("--target-dir").arg(target).arg("--profile").arg(if profile == "debug" {
-        "dev".as_ref()
-    } else {
-        profile
-    });
+    let directory = test
+        .ancestors()
+        .nth(2)
+        .context("the test is not in a target directory")?;
+    let (target, profile) = directory
+        .parent()
+        .zip(directory.file_name())
+        .context("the test has no profile")?;
+    let mut cargo =
+        Command::new(std::env::var_os("CARGO").context("the test was not started by cargo")?);
+    cargo.current_dir(env!("CARGO_MANIFEST_DIR")).args([
+        "build",
+        "--package",
+        package,
+        "--bin",
+        program,
+    ]);
+    cargo
+        .arg("--target-dir")
+        .arg(target)
+        .arg("--profile")
+        .arg(if profile == "debug" {
+            "dev".as_ref()
+        } else {
+            profile
+        });
     // These describe the package of the test. Build scripts that depend on them would run again.
     for (name, _) in std::env::vars_os() {
-        if ["CARGO_PKG_", "CARGO_MANIFEST_", "OUT_DIR"].iter().any(|prefix| name.to_string_lossy().starts_with(prefix))
+        if ["CARGO_PKG_", "CARGO_MANIFEST_", "OUT_DIR"]
+            .iter()
+            .any(|prefix| name.to_string_lossy().starts_with(prefix))
         {
             cargo.env_remove(name);
         }
@@ -66,7 +89,9 @@ fn build(package: &str, program: &str) -> Result<PathBuf> {
 
 /// Returns the path in an environment variable. A wrong path fails the test that uses it.
 fn path_in(variable: &str) -> Option<PathBuf> {
-    std::env::var_os(variable).filter(|path| !path.is_empty()).map(PathBuf::from)
+    std::env::var_os(variable)
+        .filter(|path| !path.is_empty())
+        .map(PathBuf::from)
 }
 
 /// Returns the third-party program or directory that a variable names, or reports the test as skipped.
@@ -110,16 +135,29 @@ impl Release {
             let etcd = path_in(&format!("STENTOR_TEST_ETCD_{number}"))?;
             let etcdctl = path_in(&format!("STENTOR_TEST_ETCDCTL_{number}"));
             let etcdctl = etcdctl.unwrap_or_else(|| etcd.with_file_name("etcdctl"));
-            Some(Release { number, etcd, etcdctl })
+            Some(Release {
+                number,
+                etcd,
+                etcdctl,
+            })
         };
-        (Release::OLDEST..=Release::NEWEST).filter_map(release).collect()
+        (Release::OLDEST..=Release::NEWEST)
+            .filter_map(release)
+            .collect()
     }
 
     /// Returns the available releases from `oldest` on, or reports the test as skipped if there is none.
     pub fn since_or_skip(oldest: u32) -> Vec<Release> {
-        let releases: Vec<_> = Release::available().into_iter().filter(|release| release.number >= oldest).collect();
+        let releases: Vec<_> = Release::available()
+            .into_iter()
+            .filter(|release| release.number >= oldest)
+            .collect();
         if releases.is_empty() {
-            skip(&format!("needs etcd {}.{} or newer", oldest / 10, oldest % 10));
+            skip(&format!(
+                "needs etcd {}.{} or newer",
+                oldest / 10,
+                oldest % 10
+            ));
         }
         releases
     }
@@ -146,7 +184,9 @@ impl Release {
 
 /// Returns the newest available etcd, or else Stentor. For tests that work with any server.
 pub fn etcd_or_stentor() -> PathBuf {
-    Release::available().pop().map_or_else(|| stentor().to_owned(), |release| release.etcd)
+    Release::available()
+        .pop()
+        .map_or_else(|| stentor().to_owned(), |release| release.etcd)
 }
 
 /// Version reported by a server.
@@ -167,8 +207,12 @@ impl Version {
         let output = Command::new(binary).arg("--version").output();
         let output = output.with_context(|| format!("cannot run {}", binary.display()))?;
         let text = String::from_utf8_lossy(&output.stdout);
-        let number = parse(&text).with_context(|| format!("{} --version says: {text}", binary.display()))?;
-        Ok(Version { stentor: text.to_lowercase().contains("stentor"), number })
+        let number =
+            parse(&text).with_context(|| format!("{} --version says: {text}", binary.display()))?;
+        Ok(Version {
+            stentor: text.to_lowercase().contains("stentor"),
+            number,
+        })
     }
 
     /// Returns whether this is an etcd older than `number`. Stentor counts as the newest version.
@@ -180,7 +224,11 @@ impl Version {
 impl fmt::Display for Version {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let (major, minor, patch) = self.number;
-        let name = if self.stentor { "Stentor as etcd" } else { "etcd" };
+        let name = if self.stentor {
+            "Stentor as etcd"
+        } else {
+            "etcd"
+        };
         write!(f, "{name} {major}.{minor}.{patch}")
     }
 }
@@ -188,7 +236,11 @@ impl fmt::Display for Version {
 fn parse(text: &str) -> Option<(u16, u16, u16)> {
     let number = text.lines().next()?.strip_prefix("etcd Version: ")?;
     let mut parts = number.trim().split(['.', '-', '+']).map(str::parse);
-    Some((parts.next()?.ok()?, parts.next()?.ok()?, parts.next()?.ok()?))
+    Some((
+        parts.next()?.ok()?,
+        parts.next()?.ok()?,
+        parts.next()?.ok()?,
+    ))
 }
 
 #[cfg(test)]

@@ -27,11 +27,15 @@ impl Calls {
                 .http2_keep_alive_interval(Duration::from_secs(5))
                 .keep_alive_timeout(Duration::from_secs(2));
             let connect = tower::service_fn(move |_| async move {
-                TcpStream::connect(member::endpoint(number)).await.map(TokioIo::new)
+                TcpStream::connect(member::endpoint(number))
+                    .await
+                    .map(TokioIo::new)
             });
             turmoil::Result::Ok((number, endpoint.connect_with_connector_lazy(connect)))
         };
-        Ok(Calls((0..members).map(channel).collect::<turmoil::Result<_>>()?))
+        Ok(Calls(
+            (0..members).map(channel).collect::<turmoil::Result<_>>()?,
+        ))
     }
 
     /// Number of members.
@@ -44,7 +48,10 @@ impl Calls {
     /// # Errors
     /// There is no such member.
     pub(crate) fn to(&self, member: usize) -> Result<Channel, Status> {
-        self.0.get(&member).cloned().ok_or_else(|| Status::not_found("no such member"))
+        self.0
+            .get(&member)
+            .cloned()
+            .ok_or_else(|| Status::not_found("no such member"))
     }
 }
 
@@ -52,7 +59,9 @@ impl Calls {
 ///
 /// # Errors
 /// The call failed or timed out.
-pub(crate) async fn unary<T>(call: impl Future<Output = Result<Response<T>, Status>>) -> Result<T, Status> {
+pub(crate) async fn unary<T>(
+    call: impl Future<Output = Result<Response<T>, Status>>,
+) -> Result<T, Status> {
     in_time(call).await.map(Response::into_inner)
 }
 
@@ -61,5 +70,7 @@ pub(crate) async fn unary<T>(call: impl Future<Output = Result<Response<T>, Stat
 /// # Errors
 /// The call failed or timed out.
 pub(crate) async fn in_time<T>(call: impl Future<Output = Result<T, Status>>) -> Result<T, Status> {
-    timeout(CALL_TIMEOUT, call).await.unwrap_or_else(|_| Err(Status::deadline_exceeded("no response")))
+    timeout(CALL_TIMEOUT, call)
+        .await
+        .unwrap_or_else(|_| Err(Status::deadline_exceeded("no response")))
 }

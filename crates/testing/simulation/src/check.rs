@@ -22,7 +22,9 @@ const FAULT_EFFECT_TIME: Duration = Duration::from_secs(20);
 
 impl Disruptions {
     fn has_fault_between(&self, from: Duration, to: Duration) -> bool {
-        self.faults.iter().any(|(begun, ended)| *begun <= to && from <= *ended + FAULT_EFFECT_TIME)
+        self.faults
+            .iter()
+            .any(|(begun, ended)| *begun <= to && from <= *ended + FAULT_EFFECT_TIME)
     }
 }
 
@@ -30,7 +32,11 @@ impl Disruptions {
 ///
 /// # Errors
 /// Description of the first violation.
-pub(crate) fn check(record: &Record, lineages: &Lineages, disruptions: &Disruptions) -> Result<(), String> {
+pub(crate) fn check(
+    record: &Record,
+    lineages: &Lineages,
+    disruptions: &Disruptions,
+) -> Result<(), String> {
     let Some((position, confirmed_revision)) = record.created else {
         return check_end(record, lineages, disruptions, None);
     };
@@ -42,23 +48,33 @@ pub(crate) fn check(record: &Record, lineages: &Lineages, disruptions: &Disrupti
             ));
         }
         (None, Some(after)) if after > confirmed_revision => {
-            return Err(format!("starts after revision {after}, but the log was only at {confirmed_revision}"));
+            return Err(format!(
+                "starts after revision {after}, but the log was only at {confirmed_revision}"
+            ));
         }
         (None, Some(after)) => after + 1,
         (None, None) => return Err("has no start position".to_owned()),
         (Some(first), _) => first,
     };
     let selection = &record.options.selection;
-    let mut checker = WatchChecker::new(selection.due(lineages.of(start), start), selection.prev_kv);
+    let mut checker =
+        WatchChecker::new(selection.due(lineages.of(start), start), selection.prev_kv);
     for item in &record.items {
         match item {
             Item::Events(batch) => checker.check_batch(batch)?,
-            Item::Progress(revision) => checker.check_progress(*revision, "a progress notification")?,
+            Item::Progress(revision) => {
+                checker.check_progress(*revision, "a progress notification")?
+            }
         }
     }
     checker.check_progress(record.position.unwrap_or_default(), "the position")?;
-    if let Some(position) = record.position.filter(|position| lineages.number(*position) > lineages.number(start)) {
-        return Err(format!("has continued at revision {position}, in another lineage, without an error"));
+    if let Some(position) = record
+        .position
+        .filter(|position| lineages.number(*position) > lineages.number(start))
+    {
+        return Err(format!(
+            "has continued at revision {position}, in another lineage, without an error"
+        ));
     }
     check_end(record, lineages, disruptions, Some(start))
 }
@@ -66,7 +82,11 @@ pub(crate) fn check(record: &Record, lineages: &Lineages, disruptions: &Disrupti
 /// Returns the first revision of a watch. `None` if it was never confirmed.
 pub(crate) fn start(record: &Record) -> Option<i64> {
     let (position, _) = record.created?;
-    record.options.start.first().or(position.map(|after| after + 1))
+    record
+        .options
+        .start
+        .first()
+        .or(position.map(|after| after + 1))
 }
 
 fn check_end(
@@ -75,7 +95,15 @@ fn check_end(
     disruptions: &Disruptions,
     start: Option<i64>,
 ) -> Result<(), String> {
-    let Some((End::Error { kind, compact_revision, text }, at)) = &record.end else {
+    let Some((
+        End::Error {
+            kind,
+            compact_revision,
+            text,
+        },
+        at,
+    )) = &record.end
+    else {
         return match &record.end {
             Some((End::Silent, _)) => Err("ended without an error".to_owned()),
             _ => Ok(()),
@@ -83,21 +111,35 @@ fn check_end(
     };
     let right = match kind {
         ErrorKind::Compacted => {
-            let first = record.options.start.first().or(start).unwrap_or(record.requested_revision + 1);
-            let cursor = record.position.map_or(first, |position| first.max(position + 1));
+            let first = record
+                .options
+                .start
+                .first()
+                .or(start)
+                .unwrap_or(record.requested_revision + 1);
+            let cursor = record
+                .position
+                .map_or(first, |position| first.max(position + 1));
             // A relay cancels the watchers of a lineage that has ended without knowing where the next one begins.
             let has_ended = lineages.number(cursor) + 1 < lineages.logs().len();
             let is_real = |at| has_ended || lineages.of(at).may_have_compacted_at(at);
             compact_revision.is_some_and(|at| is_real(at.get()) && cursor < at.get())
         }
-        ErrorKind::HistoryReset => disruptions.restored_at.is_some_and(|restored| restored <= *at),
-        ErrorKind::Unavailable => start.is_none() && disruptions.has_fault_between(record.requested_at, *at),
+        ErrorKind::HistoryReset => disruptions
+            .restored_at
+            .is_some_and(|restored| restored <= *at),
+        ErrorKind::Unavailable => {
+            start.is_none() && disruptions.has_fault_between(record.requested_at, *at)
+        }
         _ => false,
     };
     if right {
         Ok(())
     } else {
-        Err(format!("ended without a valid reason at position {:?}: {kind:?}, {text}", record.position))
+        Err(format!(
+            "ended without a valid reason at position {:?}: {kind:?}, {text}",
+            record.position
+        ))
     }
 }
 

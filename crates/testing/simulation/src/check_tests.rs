@@ -7,14 +7,24 @@ use stentor_checks::workload::{Start, WatchOptions};
 use super::*;
 
 fn pair(revision: i64) -> Pair {
-    Pair { value: format!("{revision}.").into(), created: revision, modified: revision, version: 1, lease: 0 }
+    Pair {
+        value: format!("{revision}.").into(),
+        created: revision,
+        modified: revision,
+        version: 1,
+        lease: 0,
+    }
 }
 
 /// Puts keys `2`, `3` and `4`, each at that revision.
 fn log() -> Log {
     let mut log = Log::new();
     for revision in 2..=4 {
-        let change = Published { revision, key: revision.to_string(), after: Some(pair(revision)) };
+        let change = Published {
+            revision,
+            key: revision.to_string(),
+            after: Some(pair(revision)),
+        };
         log.publish(revision, &[change], Duration::ZERO).unwrap();
     }
     log
@@ -24,16 +34,38 @@ fn taken(revision: i64) -> WatchBatch {
     let key = revision.to_string().into();
     WatchBatch {
         revision,
-        events: vec![WatchEvent { key, revision, after: Some(pair(revision)), before: PreviousPair::NotRequested }],
+        events: vec![WatchEvent {
+            key,
+            revision,
+            after: Some(pair(revision)),
+            before: PreviousPair::NotRequested,
+        }],
     }
 }
 
 /// A watch from revision 3 on that has received these revisions.
 fn record(revisions: &[i64]) -> Record {
-    let selection = Selection { keys: Keys::All, prev_kv: false, skip_puts: false, skip_deletes: false };
-    let options = WatchOptions { selection, start: Start::From(3), progress: false, fragment: false };
-    let items = revisions.iter().map(|revision| Item::Events(taken(*revision))).collect();
-    Record { created: Some((Some(2), 4)), items, ..Record::new("w".to_owned(), options, Duration::ZERO, 4) }
+    let selection = Selection {
+        keys: Keys::All,
+        prev_kv: false,
+        skip_puts: false,
+        skip_deletes: false,
+    };
+    let options = WatchOptions {
+        selection,
+        start: Start::From(3),
+        progress: false,
+        fragment: false,
+    };
+    let items = revisions
+        .iter()
+        .map(|revision| Item::Events(taken(*revision)))
+        .collect();
+    Record {
+        created: Some((Some(2), 4)),
+        items,
+        ..Record::new("w".to_owned(), options, Duration::ZERO, 4)
+    }
 }
 
 fn wrong(record: &Record) -> bool {
@@ -68,10 +100,15 @@ fn positions_ahead_of_delivery_are_detected() {
 #[test]
 fn watches_that_continue_in_another_lineage_are_detected() {
     let mut lineages = Lineages::from(log());
-    lineages.begin(Origin::At(3), 100, log().pairs_at(3)).unwrap();
+    lineages
+        .begin(Origin::At(3), 100, log().pairs_at(3))
+        .unwrap();
     let mut continued = record(&[3, 4]);
     continued.position = Some(4);
-    assert_eq!(check(&continued, &lineages, &Disruptions::default()), Ok(()));
+    assert_eq!(
+        check(&continued, &lineages, &Disruptions::default()),
+        Ok(())
+    );
     continued.position = Some(100);
     assert!(check(&continued, &lineages, &Disruptions::default()).is_err());
 }
@@ -89,7 +126,11 @@ fn watches_that_start_too_early_are_detected() {
 fn unjustified_ends_are_detected() {
     for kind in [ErrorKind::Unavailable, ErrorKind::Compacted] {
         let mut ended = record(&[3, 4]);
-        let end = End::Error { kind, compact_revision: Some(stentor_client::Revision::FIRST), text: String::new() };
+        let end = End::Error {
+            kind,
+            compact_revision: Some(stentor_client::Revision::FIRST),
+            text: String::new(),
+        };
         ended.end = Some((end, Duration::from_secs(1)));
         assert!(wrong(&ended));
     }
@@ -104,8 +145,14 @@ fn a_watch_may_end_with_a_compaction_that_no_member_has_published() {
     let mut ended = record(&[]);
     ended.options.start = Start::From(1);
     let compact_revision = stentor_client::Revision::new(3);
-    ended.end =
-        Some((End::Error { kind: ErrorKind::Compacted, compact_revision, text: String::new() }, Duration::ZERO));
+    ended.end = Some((
+        End::Error {
+            kind: ErrorKind::Compacted,
+            compact_revision,
+            text: String::new(),
+        },
+        Duration::ZERO,
+    ));
     let is_valid = |requested: &[i64], published: &[i64]| {
         let mut log = log();
         log.requested_compactions.extend(requested);
@@ -113,6 +160,9 @@ fn a_watch_may_end_with_a_compaction_that_no_member_has_published() {
         check(&ended, &log.into(), &Disruptions::default()).is_ok()
     };
     assert!(is_valid(&[3, 4], &[4]));
-    assert!(!is_valid(&[4], &[4]), "a relay must not report the end of its own history");
+    assert!(
+        !is_valid(&[4], &[4]),
+        "a relay must not report the end of its own history"
+    );
     assert!(!is_valid(&[2, 3], &[2]), "the compaction has failed");
 }

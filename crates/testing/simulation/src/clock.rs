@@ -62,9 +62,10 @@ mod system {
             _ => return -1,
         };
         let now = match (clock, SIMULATED.load(Relaxed)) {
-            (ClockId::Monotonic, millis @ 1..) => {
-                Timespec { tv_sec: (millis / 1_000) as i64, tv_nsec: (millis % 1_000 * 1_000_000) as i64 }
-            }
+            (ClockId::Monotonic, millis @ 1..) => Timespec {
+                tv_sec: (millis / 1_000) as i64,
+                tv_nsec: (millis % 1_000 * 1_000_000) as i64,
+            },
             // Ask the kernel directly, since the C library's function is replaced.
             _ => rustix::time::clock_gettime(clock),
         };

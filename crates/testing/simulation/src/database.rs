@@ -62,32 +62,63 @@ enum ServerFault {
     Unreplicated(Replication, Place),
 }
 
-const MISHAPS: [Mishap; 5] = [Mishap::Refused, Mishap::RequestLost, Mishap::Broken, Mishap::ReplyLost, Mishap::Late];
+const MISHAPS: [Mishap; 5] = [
+    Mishap::Refused,
+    Mishap::RequestLost,
+    Mishap::Broken,
+    Mishap::ReplyLost,
+    Mishap::Late,
+];
 
 impl Database {
     pub(crate) fn new(hosts: usize, lie: Option<Lie>, random: &mut Random) -> Database {
         let service = Service::with_journal();
         service.set_lie(lie);
         let latency_ms = random.pick(&LATENCIES_MS).copied().unwrap_or_default();
-        Database { service, latency_ms, links: vec![Link::default(); hosts], is_calm: false, lost_label: None }
+        Database {
+            service,
+            latency_ms,
+            links: vec![Link::default(); hosts],
+            is_calm: false,
+            lost_label: None,
+        }
     }
 
     /// Returns the end of the primary's journal.
     fn end(&self) -> Place {
-        self.service.with_tables(|tables| tables.head.as_ref().map(|head| head.end).unwrap_or_default())
+        self.service.with_tables(|tables| {
+            tables
+                .head
+                .as_ref()
+                .map(|head| head.end)
+                .unwrap_or_default()
+        })
     }
 
     /// Returns the label of the journal if a member has marked it as lost.
     pub(crate) fn marked_label(&self) -> Option<Bytes> {
-        self.service.with_tables(|tables| Some(tables.head.as_ref().filter(|head| head.is_lost)?.label.clone()))
+        self.service.with_tables(|tables| {
+            Some(
+                tables
+                    .head
+                    .as_ref()
+                    .filter(|head| head.is_lost)?
+                    .label
+                    .clone(),
+            )
+        })
     }
 }
 
 impl Link {
     fn set_fault(&mut self, fault: Option<(LinkFault, Duration)>) {
         self.fault = fault;
-        let Some(connection) = self.connection.upgrade() else { return };
-        connection.set_deaf(fault.is_some_and(|(fault, _)| !matches!(fault, LinkFault::Flaky | LinkFault::Slow(_))));
+        let Some(connection) = self.connection.upgrade() else {
+            return;
+        };
+        connection.set_deaf(
+            fault.is_some_and(|(fault, _)| !matches!(fault, LinkFault::Flaky | LinkFault::Slow(_))),
+        );
         connection.set_pinned(matches!(fault, Some((LinkFault::Deposed(_), _))));
     }
 }
@@ -99,7 +130,10 @@ pub(crate) fn connect(world: &World, host: usize, random: &mut Random) -> Option
     let connection = database.service.connect();
     let link = &mut database.links[host];
     link.connection = Arc::downgrade(&connection);
-    link.set_fault(link.fault.filter(|(fault, _)| !matches!(fault, LinkFault::Deposed(_))));
+    link.set_fault(
+        link.fault
+            .filter(|(fault, _)| !matches!(fault, LinkFault::Deposed(_))),
+    );
     let world = world.clone();
     let mut random = random.fork();
     connection.set_fates(move || fate(&mut world.lock(), host, &mut random));
@@ -108,17 +142,28 @@ pub(crate) fn connect(world: &World, host: usize, random: &mut Random) -> Option
 
 /// Decides what happens to a call.
 fn fate(state: &mut WorldState, host: usize, random: &mut Random) -> Fate {
-    let WorldState { database: Some(database), reached, .. } = state else { return Fate::default() };
+    let WorldState {
+        database: Some(database),
+        reached,
+        ..
+    } = state
+    else {
+        return Fate::default();
+    };
     let mut fate = Fate {
         there: random.millis(0, database.latency_ms),
         back: random.millis(0, database.latency_ms),
         mishap: random.one_in(8).then_some(Mishap::RowsMissed),
     };
-    let Some((fault, until)) = database.links[host].fault else { return fate };
+    let Some((fault, until)) = database.links[host].fault else {
+        return fate;
+    };
     match fault {
         LinkFault::Cut(mishap) => fate.mishap = Some(mishap),
         LinkFault::Flaky if random.one_in(4) => fate.mishap = random.pick(&MISHAPS).copied(),
-        LinkFault::Slow(most) => (fate.there, fate.back) = (random.millis(0, most), random.millis(0, most)),
+        LinkFault::Slow(most) => {
+            (fate.there, fate.back) = (random.millis(0, most), random.millis(0, most))
+        }
         LinkFault::Hold if random.one_in(2) => fate.there += until.saturating_sub(now()),
         LinkFault::Hold => fate.back += until.saturating_sub(now()),
         LinkFault::Deposed(end) => {
@@ -126,7 +171,10 @@ fn fate(state: &mut WorldState, host: usize, random: &mut Random) -> Fate {
         }
         LinkFault::Flaky | LinkFault::Deaf => {}
     }
-    reached.journal_unknown_outcomes += u64::from(matches!(fate.mishap, Some(Mishap::Broken | Mishap::ReplyLost)));
+    reached.journal_unknown_outcomes += u64::from(matches!(
+        fate.mishap,
+        Some(Mishap::Broken | Mishap::ReplyLost)
+    ));
     fate
 }
 
@@ -170,8 +218,15 @@ impl DatabaseFaults {
     }
 
     /// Starts and ends the faults that are due, and checks that the journal isn't marked as lost without a reason.
-    pub(crate) fn step(&mut self, now: Duration, state: &mut WorldState, disruptions: &mut Disruptions) {
-        let Some(mut database) = state.database.take() else { return };
+    pub(crate) fn step(
+        &mut self,
+        now: Duration,
+        state: &mut WorldState,
+        disruptions: &mut Disruptions,
+    ) {
+        let Some(mut database) = state.database.take() else {
+            return;
+        };
         let is_calm = database.is_calm || self.has_ended;
         let spared = match (self.has_ended, is_calm) {
             (true, _) => 0..database.links.len(),
@@ -182,9 +237,15 @@ impl DatabaseFaults {
             self.end_server_fault(now, fault, &mut database, state, disruptions);
         }
         for (host, link) in database.links.iter_mut().enumerate() {
-            if let Some((fault, _)) = link.fault.filter(|(_, until)| *until <= now || spared.contains(&host)) {
+            if let Some((fault, _)) = link
+                .fault
+                .filter(|(_, until)| *until <= now || spared.contains(&host))
+            {
                 link.set_fault(None);
-                state.trace_event(now, format_args!("ended: {fault:?} between m{host} and the database"));
+                state.trace_event(
+                    now,
+                    format_args!("ended: {fault:?} between m{host} and the database"),
+                );
             }
         }
         if self.late_at <= now {
@@ -204,22 +265,43 @@ impl DatabaseFaults {
     }
 
     fn observe(&mut self, database: &Database, state: &mut WorldState) {
-        if let Some(dropped) = self.dropped.take_if(|dropped| dropped.position <= database.end().position) {
-            let row = database.service.with_tables(|tables| tables.rows.get(&dropped.position).map(|row| row.place));
-            state.reached.journal_rows_replaced += u64::from(row.is_some_and(|place| place != dropped));
+        if let Some(dropped) = self
+            .dropped
+            .take_if(|dropped| dropped.position <= database.end().position)
+        {
+            let row = database
+                .service
+                .with_tables(|tables| tables.rows.get(&dropped.position).map(|row| row.place));
+            state.reached.journal_rows_replaced +=
+                u64::from(row.is_some_and(|place| place != dropped));
         }
-        let snapshot = database.service.with_tables(|tables| Some(tables.head.as_ref()?.snapshot.as_ref()?.id));
-        state.reached.journal_snapshots += u64::from(std::mem::replace(&mut self.snapshot, snapshot) != snapshot);
-        if database.marked_label().is_some_and(|label| Some(label) != database.lost_label) {
+        let snapshot = database
+            .service
+            .with_tables(|tables| Some(tables.head.as_ref()?.snapshot.as_ref()?.id));
+        state.reached.journal_snapshots +=
+            u64::from(std::mem::replace(&mut self.snapshot, snapshot) != snapshot);
+        if database
+            .marked_label()
+            .is_some_and(|label| Some(label) != database.lost_label)
+        {
             state.report("the journal is marked as lost, but has all confirmed rows".to_owned());
         }
     }
 
     /// Returns the end of the fault.
-    fn begin_server_fault(&mut self, now: Duration, database: &Database, state: &mut WorldState) -> Duration {
+    fn begin_server_fault(
+        &mut self,
+        now: Duration,
+        database: &Database,
+        state: &mut WorldState,
+    ) -> Duration {
         let fault = match self.random.below(10) {
             0 => ServerFault::Outage(ErrorKind::Unreachable),
-            1 => ServerFault::Outage(if self.random.one_in(2) { ErrorKind::ReadOnly } else { ErrorKind::Full }),
+            1 => ServerFault::Outage(if self.random.one_in(2) {
+                ErrorKind::ReadOnly
+            } else {
+                ErrorKind::Full
+            }),
             2..=5 => ServerFault::Unreplicated(Replication::Stalled, database.end()),
             _ => ServerFault::Unreplicated(Replication::Cancelled, database.end()),
         };
@@ -228,12 +310,20 @@ impl DatabaseFaults {
                 state.reached.journal_outages += 1;
                 database.service.set_outage(Some(kind));
             }
-            ServerFault::Unreplicated(replication, _) => database.service.set_replication(replication),
+            ServerFault::Unreplicated(replication, _) => {
+                database.service.set_replication(replication)
+            }
         }
         // Nothing else happens while the server has a fault, so most are short.
         let longest = if self.random.one_in(8) { 8_000 } else { 800 };
         let time = self.random.millis(0, longest);
-        state.trace_event(now, format_args!("fault: the database has {fault:?} for {} ms", time.as_millis()));
+        state.trace_event(
+            now,
+            format_args!(
+                "fault: the database has {fault:?} for {} ms",
+                time.as_millis()
+            ),
+        );
         self.server = Some((fault, now + time));
         now + time
     }
@@ -250,8 +340,9 @@ impl DatabaseFaults {
         let end = database.end();
         let reached = &mut state.reached;
         let is_ahead = matches!(fault, ServerFault::Unreplicated(_, standby) if standby != end);
-        reached.journal_cancelled_waits +=
-            u64::from(is_ahead && matches!(fault, ServerFault::Unreplicated(Replication::Cancelled, _)));
+        reached.journal_cancelled_waits += u64::from(
+            is_ahead && matches!(fault, ServerFault::Unreplicated(Replication::Cancelled, _)),
+        );
         let how = match self.random.below(4) {
             0 => "recovers",
             1 => {
@@ -263,7 +354,11 @@ impl DatabaseFaults {
                 reached.journal_failovers += 1;
                 self.dropped = is_ahead.then_some(end).or(self.dropped);
                 // A link that is pinned again would lead to the primary that is deposed now.
-                for link in database.links.iter_mut().filter(|link| link.fault.is_none()) {
+                for link in database
+                    .links
+                    .iter_mut()
+                    .filter(|link| link.fault.is_none())
+                {
                     if self.random.one_in(3) {
                         let until = now + self.random.millis(300, 4_000);
                         link.set_fault(Some((LinkFault::Deposed(end), until)));
@@ -276,8 +371,15 @@ impl DatabaseFaults {
         };
         database.service.set_outage(None);
         database.service.set_replication(Replication::Working);
-        let links: Vec<_> = database.links.iter().map(|link| link.fault.map(|(fault, _)| fault)).collect();
-        state.trace_event(now, format_args!("ended: the database {how} at {end:?}; the links have {links:?}"));
+        let links: Vec<_> = database
+            .links
+            .iter()
+            .map(|link| link.fault.map(|(fault, _)| fault))
+            .collect();
+        state.trace_event(
+            now,
+            format_args!("ended: the database {how} at {end:?}; the links have {links:?}"),
+        );
     }
 
     /// Returns the end of the fault, if one has begun.
@@ -289,13 +391,25 @@ impl DatabaseFaults {
         state: &mut WorldState,
     ) -> Option<Duration> {
         let any = self.random.below(database.links.len() as u64) as usize;
-        let host = state.leader().filter(|_| self.random.one_in(2)).unwrap_or(any);
-        let link = database.links.get_mut(host).filter(|link| link.fault.is_none() && !spared.contains(&host))?;
+        let host = state
+            .leader()
+            .filter(|_| self.random.one_in(2))
+            .unwrap_or(any);
+        let link = database
+            .links
+            .get_mut(host)
+            .filter(|link| link.fault.is_none() && !spared.contains(&host))?;
         let reached = &mut state.reached;
         let (fault, counter) = match self.random.below(8) {
-            0..=1 => (LinkFault::Cut(*self.random.pick(&MISHAPS)?), &mut reached.journal_cuts),
+            0..=1 => (
+                LinkFault::Cut(*self.random.pick(&MISHAPS)?),
+                &mut reached.journal_cuts,
+            ),
             2..=3 => (LinkFault::Flaky, &mut reached.journal_flaky_links),
-            4 => (LinkFault::Slow(self.random.between(50, 1_000)), &mut reached.slow_links),
+            4 => (
+                LinkFault::Slow(self.random.between(50, 1_000)),
+                &mut reached.slow_links,
+            ),
             5..=6 => (LinkFault::Hold, &mut reached.journal_holds),
             _ => (LinkFault::Deaf, &mut reached.journal_hints_lost),
         };
@@ -303,7 +417,10 @@ impl DatabaseFaults {
         let longest = if self.random.one_in(4) { 12_000 } else { 3_000 };
         let time = self.random.millis(50, longest);
         link.set_fault(Some((fault, now + time)));
-        state.trace_event(now, format_args!("fault: {fault:?} between m{host} and the database for {time:?}"));
+        state.trace_event(
+            now,
+            format_args!("fault: {fault:?} between m{host} and the database for {time:?}"),
+        );
         Some(now + time)
     }
 }

@@ -43,22 +43,45 @@ pub(crate) fn unconverged(state: &WorldState) -> Vec<String> {
     });
     let running: Vec<_> = running.collect();
     let mut unconverged = unconverged_members(&running);
-    let listed = running.iter().max_by_key(|member| member.applied.index).map_or(&[][..], |newest| &newest.members);
-    for (number, host) in state.hosts.iter().enumerate().filter(|(number, _)| state.relay(*number).is_none()) {
-        let Some(node) = host.node.upgrade().filter(|node| listed.contains(&node.identity().member_id)) else {
+    let listed = running
+        .iter()
+        .max_by_key(|member| member.applied.index)
+        .map_or(&[][..], |newest| &newest.members);
+    for (number, host) in state
+        .hosts
+        .iter()
+        .enumerate()
+        .filter(|(number, _)| state.relay(*number).is_none())
+    {
+        let Some(node) = host
+            .node
+            .upgrade()
+            .filter(|node| listed.contains(&node.identity().member_id))
+        else {
             continue;
         };
-        if !host.is_serving || node.integrity.is_disputed() || !node.leadership.watch().has_current_lineage() {
+        if !host.is_serving
+            || node.integrity.is_disputed()
+            || !node.leadership.watch().has_current_lineage()
+        {
             unconverged.push(format!("m{number} doesn't serve"));
         }
     }
     if let Some(database) = &state.database {
         // Every host has a member, and those of earlier processes are forgotten.
-        let present = database.service.with_tables(|tables| tables.heartbeats.len());
+        let present = database
+            .service
+            .with_tables(|tables| tables.heartbeats.len());
         let serving = state.hosts.iter().filter(|host| host.is_serving).count();
-        let listed = running.iter().map(|member| member.members.len()).min().unwrap_or_default();
+        let listed = running
+            .iter()
+            .map(|member| member.members.len())
+            .min()
+            .unwrap_or_default();
         if [present, serving, listed] != [state.hosts.len(); 3] {
-            unconverged.push(format!("{serving} members serve, {listed} are listed, and the database has {present}"));
+            unconverged.push(format!(
+                "{serving} members serve, {listed} are listed, and the database has {present}"
+            ));
         }
     }
     unconverged
@@ -84,30 +107,43 @@ fn unconverged_members(running: &[Running]) -> Vec<String> {
         }
     }
     if leaders.len() != 1 || leaders.contains(&None) {
-        unconverged.push(format!("the members have different leaders or none: {leaders:x?}"));
+        unconverged.push(format!(
+            "the members have different leaders or none: {leaders:x?}"
+        ));
     }
     if newest.leases > 0 {
-        unconverged.push(format!("{} leases have not expired, although no client renews them", newest.leases));
+        unconverged.push(format!(
+            "{} leases have not expired, although no client renews them",
+            newest.leases
+        ));
     }
     unconverged
 }
 
 /// Number of terms so far.
 pub(crate) fn terms(state: &WorldState) -> u64 {
-    state.members().map(|node| node.leadership.term()).max().unwrap_or_default()
+    state
+        .members()
+        .map(|node| node.leadership.term())
+        .max()
+        .unwrap_or_default()
 }
 
 /// Lists raised alarms. There should be none.
 pub(crate) fn alarms(state: &WorldState) -> Vec<String> {
     let nodes = state.members();
     let raised = nodes.flat_map(|node| node.view().all_alarms().collect::<Vec<_>>());
-    raised.map(|alarm| format!("the alarm {alarm:?} is raised")).collect()
+    raised
+        .map(|alarm| format!("the alarm {alarm:?} is raised"))
+        .collect()
 }
 
 /// Lists differences between members that have applied the same entries.
 pub(crate) fn differences(state: &WorldState) -> Vec<String> {
     let content = |view: &View| {
-        let hash = view.hash(Hashed::History(None)).map_err(|error| error.to_string())?;
+        let hash = view
+            .hash(Hashed::History(None))
+            .map_err(|error| error.to_string())?;
         let members: Vec<_> = view.members().iter().cloned().collect();
         let lease = |(id, lease): (LeaseId, &Lease)| {
             let keys: Vec<_> = view.attachments().keys_of(id).cloned().collect();
@@ -122,16 +158,28 @@ pub(crate) fn differences(state: &WorldState) -> Vec<String> {
         let id = node.identity().member_id;
         let applied = view.applied();
         let revision = view.revision().get();
-        StoreContent { id, applied, revision, content: content(&view) }
+        StoreContent {
+            id,
+            applied,
+            revision,
+            content: content(&view),
+        }
     });
     differing(&contents.collect::<Vec<_>>(), state.log().revision)
 }
 
 fn differing<T: Debug + PartialEq>(contents: &[StoreContent<T>], published: i64) -> Vec<String> {
-    let Some(newest) = contents.iter().max_by_key(|member| member.applied.index) else { return Vec::new() };
+    let Some(newest) = contents.iter().max_by_key(|member| member.applied.index) else {
+        return Vec::new();
+    };
     let mut wrong = Vec::new();
-    for member in contents.iter().filter(|member| member.applied == newest.applied) {
-        if member.content.is_err() || (member.revision, &member.content) != (newest.revision, &newest.content) {
+    for member in contents
+        .iter()
+        .filter(|member| member.applied == newest.applied)
+    {
+        if member.content.is_err()
+            || (member.revision, &member.content) != (newest.revision, &newest.content)
+        {
             wrong.push(format!(
                 "member {:x} has {:?} at revision {}, but another member {:?} at revision {}",
                 member.id, member.content, member.revision, newest.content, newest.revision
@@ -139,7 +187,10 @@ fn differing<T: Debug + PartialEq>(contents: &[StoreContent<T>], published: i64)
         }
     }
     if newest.revision != published {
-        wrong.push(format!("the members are at revision {}, but {published} was published", newest.revision));
+        wrong.push(format!(
+            "the members are at revision {}, but {published} was published",
+            newest.revision
+        ));
     }
     wrong
 }
@@ -153,36 +204,73 @@ mod tests {
     }
 
     fn running() -> [Running; 3] {
-        [1, 2, 3].map(|id| Running { id, leader: Some(2), applied: at(9), members: vec![1, 2, 3], leases: 0 })
+        [1, 2, 3].map(|id| Running {
+            id,
+            leader: Some(2),
+            applied: at(9),
+            members: vec![1, 2, 3],
+            leases: 0,
+        })
     }
 
     #[test]
     fn members_that_have_not_converged_are_detected() {
         assert_eq!(unconverged_members(&running()), [""; 0]);
         assert!(!unconverged_members(&[]).is_empty(), "no member is running");
-        assert!(!unconverged_members(&running()[..2]).is_empty(), "a member is not running");
+        assert!(
+            !unconverged_members(&running()[..2]).is_empty(),
+            "a member is not running"
+        );
         let changed = |change: fn(&mut Running)| {
             let mut running = running();
             change(&mut running[0]);
             unconverged_members(&running)
         };
-        assert!(!changed(|member| member.applied = at(8)).is_empty(), "behind");
-        assert!(!changed(|member| member.applied.term = 1).is_empty(), "at another entry");
-        assert!(!changed(|member| member.leader = None).is_empty(), "without a leader");
-        assert!(!changed(|member| member.leader = Some(3)).is_empty(), "with another leader");
+        assert!(
+            !changed(|member| member.applied = at(8)).is_empty(),
+            "behind"
+        );
+        assert!(
+            !changed(|member| member.applied.term = 1).is_empty(),
+            "at another entry"
+        );
+        assert!(
+            !changed(|member| member.leader = None).is_empty(),
+            "without a leader"
+        );
+        assert!(
+            !changed(|member| member.leader = Some(3)).is_empty(),
+            "with another leader"
+        );
         let mut leased = running();
         leased.iter_mut().for_each(|member| member.leases = 1);
-        assert!(!unconverged_members(&leased).is_empty(), "a lease has not ended");
+        assert!(
+            !unconverged_members(&leased).is_empty(),
+            "a lease has not ended"
+        );
         let mut removed = running();
-        removed.iter_mut().for_each(|member| member.members = vec![1, 2]);
+        removed
+            .iter_mut()
+            .for_each(|member| member.members = vec![1, 2]);
         removed[2].leader = None;
         removed[2].applied = at(5);
-        assert_eq!(unconverged_members(&removed), [""; 0], "a removed member may be behind");
+        assert_eq!(
+            unconverged_members(&removed),
+            [""; 0],
+            "a removed member may be behind"
+        );
     }
 
     #[test]
     fn members_with_different_content_are_detected() {
-        let contents = || [1, 2, 3].map(|id| StoreContent { id, applied: at(9), revision: 5, content: Ok("hash") });
+        let contents = || {
+            [1, 2, 3].map(|id| StoreContent {
+                id,
+                applied: at(9),
+                revision: 5,
+                content: Ok("hash"),
+            })
+        };
         assert_eq!(differing(&contents(), 5), [""; 0]);
         let changed = |change: fn(&mut StoreContent<&'static str>)| {
             let mut contents = contents();
@@ -192,10 +280,19 @@ mod tests {
         assert!(!changed(|member| member.content = Ok("another")).is_empty());
         assert!(!changed(|member| member.content = Err("unreadable".to_owned())).is_empty());
         assert!(!changed(|member| member.revision = 4).is_empty());
-        assert_eq!(changed(|member| (member.applied, member.content) = (at(8), Ok("earlier"))), [""; 0], "behind");
+        assert_eq!(
+            changed(|member| (member.applied, member.content) = (at(8), Ok("earlier"))),
+            [""; 0],
+            "behind"
+        );
         assert!(!differing(&contents(), 6).is_empty(), "more was published");
         let mut unreadable = contents();
-        unreadable.iter_mut().for_each(|member| member.content = Err("unreadable".to_owned()));
-        assert!(!differing(&unreadable, 5).is_empty(), "equal read errors must not count as agreement");
+        unreadable
+            .iter_mut()
+            .for_each(|member| member.content = Err("unreadable".to_owned()));
+        assert!(
+            !differing(&unreadable, 5).is_empty(),
+            "equal read errors must not count as agreement"
+        );
     }
 }

@@ -54,13 +54,18 @@ enum Fault {
 impl Fault {
     /// Returns whether it affects the log, or only links between members. Members on a journal have neither.
     fn needs_raft(&self) -> bool {
-        matches!(self, Fault::BadLog(_) | Fault::Split(_) | Fault::DropOutgoing(_) | Fault::DropIncoming(_))
+        matches!(
+            self,
+            Fault::BadLog(_) | Fault::Split(_) | Fault::DropOutgoing(_) | Fault::DropIncoming(_)
+        )
     }
 
     /// Returns whether it stops the member on one of these hosts.
     fn stops(&self, hosts: &Range<usize>) -> bool {
         match self {
-            Fault::Kill(m) | Fault::End(m) | Fault::BadLog(m) | Fault::BadStore(m) => hosts.contains(m),
+            Fault::Kill(m) | Fault::End(m) | Fault::BadLog(m) | Fault::BadStore(m) => {
+                hosts.contains(m)
+            }
             Fault::KillAll => !hosts.is_empty(),
             _ => false,
         }
@@ -86,17 +91,30 @@ pub(crate) struct Faults {
 }
 
 impl Faults {
-    pub(crate) fn new(mut random: Random, clients: usize, members: usize, start_time: Duration) -> Faults {
+    pub(crate) fn new(
+        mut random: Random,
+        clients: usize,
+        members: usize,
+        start_time: Duration,
+    ) -> Faults {
         let interval_factor = random.between(1, 4);
         let next_at = start_time + random.millis(0, 4_000);
-        Faults { random, next_at, open: Vec::new(), clients, members, interval_factor }
+        Faults {
+            random,
+            next_at,
+            open: Vec::new(),
+            clients,
+            members,
+            interval_factor,
+        }
     }
 
     /// Starts and ends the faults that are due.
     pub(crate) fn step(&mut self, sim: &mut Sim<'_>, world: &World, disruptions: &mut Disruptions) {
         let now = sim.elapsed();
         let spared = world.lock().spared.clone();
-        let is_due = |(until, fault, _): &(Duration, Fault, Duration)| *until <= now || fault.stops(&spared);
+        let is_due =
+            |(until, fault, _): &(Duration, Fault, Duration)| *until <= now || fault.stops(&spared);
         let (due, open) = std::mem::take(&mut self.open).into_iter().partition(is_due);
         self.open = open;
         for (_, fault, begun) in due {
@@ -116,9 +134,14 @@ impl Faults {
         };
         {
             let mut state = world.lock();
-            state.trace_event(now, format_args!("fault: {fault:?} for {} ms", time.as_millis()));
+            state.trace_event(
+                now,
+                format_args!("fault: {fault:?} for {} ms", time.as_millis()),
+            );
             *match &fault {
-                Fault::Partition(_) | Fault::DropToFirst(_) | Fault::DropToSecond(_) => &mut state.reached.partitions,
+                Fault::Partition(_) | Fault::DropToFirst(_) | Fault::DropToSecond(_) => {
+                    &mut state.reached.partitions
+                }
                 Fault::Hold(_) => &mut state.reached.holds,
                 Fault::Loss(_) => &mut state.reached.losses,
                 Fault::Kill(_) | Fault::KillAll => &mut state.reached.kills,
@@ -127,7 +150,9 @@ impl Faults {
                 Fault::Clock(_) => &mut state.reached.clock_jumps,
                 Fault::Slow(..) => &mut state.reached.slow_links,
                 Fault::Split(_) => &mut state.reached.splits,
-                Fault::DropOutgoing(_) | Fault::DropIncoming(_) => &mut state.reached.asymmetric_splits,
+                Fault::DropOutgoing(_) | Fault::DropIncoming(_) => {
+                    &mut state.reached.asymmetric_splits
+                }
             } += 1;
             if let Some((client, member)) = self.silent_disconnect(&fault) {
                 state.dead_links.push((client, member, now));
@@ -138,28 +163,44 @@ impl Faults {
     }
 
     /// Ends all faults.
-    pub(crate) fn end_all(&mut self, sim: &mut Sim<'_>, world: &World, disruptions: &mut Disruptions) {
+    pub(crate) fn end_all(
+        &mut self,
+        sim: &mut Sim<'_>,
+        world: &World,
+        disruptions: &mut Disruptions,
+    ) {
         for (_, fault, begun) in std::mem::take(&mut self.open) {
             disruptions.faults.push((begun, sim.elapsed()));
             self.end_fault(sim, world, &fault);
         }
         // Overlapping faults were ended independently of each other, so repair all links.
         for member in 0..self.members {
-            for other in (0..self.clients).map(client_name).chain((0..member).map(member::name)) {
+            for other in (0..self.clients)
+                .map(client_name)
+                .chain((0..member).map(member::name))
+            {
                 sim.release(other.clone(), member::name(member));
                 repair_link(sim, &(other, member::name(member)));
             }
             start(sim, member);
         }
-        world.lock().trace_event(sim.elapsed(), "all faults have ended");
+        world
+            .lock()
+            .trace_event(sim.elapsed(), "all faults have ended");
     }
 
     /// Returns the client and member that are disconnected without either of them being notified.
     fn silent_disconnect(&self, fault: &Fault) -> Option<(usize, usize)> {
         match fault {
-            Fault::Partition(link) | Fault::DropToFirst(link) | Fault::DropToSecond(link) | Fault::Hold(link) => {
+            Fault::Partition(link)
+            | Fault::DropToFirst(link)
+            | Fault::DropToSecond(link)
+            | Fault::Hold(link) => {
                 let client = (0..self.clients).find(|number| client_name(*number) == link.0)?;
-                Some((client, (0..self.members).find(|number| member::name(*number) == link.1)?))
+                Some((
+                    client,
+                    (0..self.members).find(|number| member::name(*number) == link.1)?,
+                ))
             }
             _ => None,
         }
@@ -168,14 +209,20 @@ impl Faults {
     /// Picks a link between a client and a member, or between two members, or between a relay and its source.
     fn link(&mut self, world: &World) -> Link {
         let member = self.member();
-        if let Some(sources) = world.lock().relay(member).map(|relay| relay.sources.clone())
+        if let Some(sources) = world
+            .lock()
+            .relay(member)
+            .map(|relay| relay.sources.clone())
             && self.random.one_in(2)
         {
             let source = sources.start + self.random.below(sources.len() as u64) as usize;
             return (member::name(source), member::name(member));
         }
-        let other = if self.members > 1 && world.lock().database.is_none() && self.random.one_in(2) {
-            member::name((member + self.random.between(1, self.members as u64 - 1) as usize) % self.members)
+        let other = if self.members > 1 && world.lock().database.is_none() && self.random.one_in(2)
+        {
+            member::name(
+                (member + self.random.between(1, self.members as u64 - 1) as usize) % self.members,
+            )
         } else {
             client_name(self.random.below(self.clients as u64) as usize)
         };
@@ -189,7 +236,11 @@ impl Faults {
     /// Mostly returns the leader, since its failure has the most effects.
     fn leader_or(&mut self, world: &World, other: usize) -> usize {
         let leader = world.lock().leader();
-        if self.random.one_in(4) { other } else { leader.unwrap_or(other) }
+        if self.random.one_in(4) {
+            other
+        } else {
+            leader.unwrap_or(other)
+        }
     }
 
     fn draw(&mut self, world: &World) -> (Fault, Duration) {
@@ -198,7 +249,14 @@ impl Faults {
         let kind = self.random.below(26);
         if kind >= 22 {
             let member = self.leader_or(world, member);
-            return (if kind < 24 { Fault::End(member) } else { Fault::Clock(member) }, self.random.millis(500, 4_000));
+            return (
+                if kind < 24 {
+                    Fault::End(member)
+                } else {
+                    Fault::Clock(member)
+                },
+                self.random.millis(500, 4_000),
+            );
         }
         let random = &mut self.random;
         match kind {
@@ -211,23 +269,34 @@ impl Faults {
             12 => (Fault::KillAll, random.millis(50, 3_000)),
             13..=14 => {
                 let some = random.below(1 << self.members);
-                let some = (0..self.members).filter(|number| some >> number & 1 == 1).collect();
+                let some = (0..self.members)
+                    .filter(|number| some >> number & 1 == 1)
+                    .collect();
                 (Fault::Split(some), random.millis(500, 8_000))
             }
             15 => (Fault::DropOutgoing(member), random.millis(500, 6_000)),
             20 => (Fault::BadLog(member), random.millis(500, 5_000)),
             21 => (Fault::BadStore(member), random.millis(500, 5_000)),
             16 => (Fault::DropIncoming(member), random.millis(500, 6_000)),
-            _ => (Fault::Slow(link, random.millis(50, 1_500)), random.millis(1_000, 10_000)),
+            _ => (
+                Fault::Slow(link, random.millis(50, 1_500)),
+                random.millis(1_000, 10_000),
+            ),
         }
     }
 
     /// Returns the links between these members and all others.
     fn around(&self, some: &[usize]) -> Vec<Link> {
         let others = |number: &usize| {
-            (0..self.members).filter(|other| !some.contains(other)).map(|other| (*number, other)).collect::<Vec<_>>()
+            (0..self.members)
+                .filter(|other| !some.contains(other))
+                .map(|other| (*number, other))
+                .collect::<Vec<_>>()
         };
-        some.iter().flat_map(others).map(|(a, b)| (member::name(a), member::name(b))).collect()
+        some.iter()
+            .flat_map(others)
+            .map(|(a, b)| (member::name(a), member::name(b)))
+            .collect()
     }
 
     fn begin(&self, sim: &mut Sim<'_>, world: &World, fault: &Fault) {
@@ -254,15 +323,26 @@ impl Faults {
                 host.has_failing_disk = true;
                 host.disks.engine().fail_next_write(memory::Fault::Io);
             }),
-            Fault::Split(some) => self.around(&some).into_iter().for_each(|(a, b)| sim.partition(a, b)),
-            Fault::DropOutgoing(m) => self.around(&[m]).into_iter().for_each(|(a, b)| sim.partition_oneway(a, b)),
-            Fault::DropIncoming(m) => self.around(&[m]).into_iter().for_each(|(a, b)| sim.partition_oneway(b, a)),
+            Fault::Split(some) => self
+                .around(&some)
+                .into_iter()
+                .for_each(|(a, b)| sim.partition(a, b)),
+            Fault::DropOutgoing(m) => self
+                .around(&[m])
+                .into_iter()
+                .for_each(|(a, b)| sim.partition_oneway(a, b)),
+            Fault::DropIncoming(m) => self
+                .around(&[m])
+                .into_iter()
+                .for_each(|(a, b)| sim.partition_oneway(b, a)),
         }
     }
 
     fn end_fault(&self, sim: &mut Sim<'_>, world: &World, fault: &Fault) {
         match fault.clone() {
-            Fault::Partition((a, b)) | Fault::DropToFirst((a, b)) | Fault::DropToSecond((a, b)) => sim.repair(a, b),
+            Fault::Partition((a, b)) | Fault::DropToFirst((a, b)) | Fault::DropToSecond((a, b)) => {
+                sim.repair(a, b)
+            }
             Fault::Hold((a, b)) => sim.release(a, b),
             Fault::Loss(link) | Fault::Slow(link, _) => repair_link(sim, &link),
             Fault::Clock(m) => jump(sim, world, m),
@@ -280,18 +360,28 @@ impl Faults {
                     host.disks.log.clear_faults();
                     // A disk failure that was not triggered yet is cancelled.
                     let engine = MemoryEngine::open(&host.disks.engine());
-                    drop(engine.and_then(|engine| engine.write(Batch::default(), Durability::Buffered)));
+                    drop(
+                        engine.and_then(|engine| {
+                            engine.write(Batch::default(), Durability::Buffered)
+                        }),
+                    );
                 });
                 start(sim, m);
             }
-            Fault::Split(some) => self.around(&some).iter().for_each(|link| repair_link(sim, link)),
-            Fault::DropOutgoing(m) | Fault::DropIncoming(m) => {
-                self.around(&[m]).iter().for_each(|link| repair_link(sim, link))
-            }
+            Fault::Split(some) => self
+                .around(&some)
+                .iter()
+                .for_each(|link| repair_link(sim, link)),
+            Fault::DropOutgoing(m) | Fault::DropIncoming(m) => self
+                .around(&[m])
+                .iter()
+                .for_each(|link| repair_link(sim, link)),
         }
         let mut state = world.lock();
         if let Some((client, member)) = self.silent_disconnect(fault) {
-            state.dead_links.retain(|(c, m, _)| (*c, *m) != (client, member));
+            state
+                .dead_links
+                .retain(|(c, m, _)| (*c, *m) != (client, member));
         }
         state.trace_event(sim.elapsed(), format_args!("ended: {fault:?}"));
     }
@@ -300,7 +390,10 @@ impl Faults {
 fn jump(sim: &Sim<'_>, world: &World, member: usize) {
     let mut state = world.lock();
     let error = state.set_clock(member, &mut chance(sim, member));
-    state.trace_event(sim.elapsed(), format_args!("the clock of m{member} is off by {error} ms"));
+    state.trace_event(
+        sim.elapsed(),
+        format_args!("the clock of m{member} is off by {error} ms"),
+    );
 }
 
 fn repair_link(sim: &mut Sim<'_>, (a, b): &Link) {
@@ -324,7 +417,16 @@ pub(crate) enum Crash {
 /// Kills a host, mostly by a power failure.
 pub(crate) fn kill(sim: &mut Sim<'_>, world: &World, member: usize) {
     let is_process = chance(sim, member).one_in(4);
-    crash(sim, world, member, if is_process { Crash::Process } else { Crash::Power });
+    crash(
+        sim,
+        world,
+        member,
+        if is_process {
+            Crash::Process
+        } else {
+            Crash::Power
+        },
+    );
 }
 
 pub(crate) fn crash(sim: &mut Sim<'_>, world: &World, member: usize, crash: Crash) {

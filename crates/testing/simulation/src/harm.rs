@@ -102,7 +102,14 @@ impl Harm {
             }
             Harm::CutLog => {
                 let (segment, end) = last_segment(&log);
-                log.cut(&segment, if random.one_in(2) { end - end % BLOCK } else { random.below(end) });
+                log.cut(
+                    &segment,
+                    if random.one_in(2) {
+                        end - end % BLOCK
+                    } else {
+                        random.below(end)
+                    },
+                );
             }
             Harm::ZeroLog => {
                 let (segment, end) = last_segment(&log);
@@ -116,9 +123,13 @@ impl Harm {
             Harm::DamageStore => _ = disks.engine().damage_any(random.next()),
             Harm::EmptyStore => *disks = Disks::of(memory::Disk::new(), log),
             Harm::LoseDisk => *disks = Disks::new(),
-            Harm::Older(Part::Store) | Harm::Foreign(Part::Store) => *disks = Disks::of(other.engine().copy(), log),
+            Harm::Older(Part::Store) | Harm::Foreign(Part::Store) => {
+                *disks = Disks::of(other.engine().copy(), log)
+            }
             Harm::Older(Part::Log) | Harm::Foreign(Part::Log) => log.replace_directory(&other.log),
-            Harm::Older(Part::Directory) | Harm::Foreign(Part::Directory) | Harm::Restore => *disks = copy(other),
+            Harm::Older(Part::Directory) | Harm::Foreign(Part::Directory) | Harm::Restore => {
+                *disks = copy(other)
+            }
         }
     }
 }
@@ -130,15 +141,27 @@ pub(crate) fn copy(disks: &Disks) -> Disks {
 
 /// Returns whether all records of the store can be read, without letting its member notice.
 pub(crate) fn is_readable(disks: &Disks) -> bool {
-    let Ok(engine) = memory::MemoryEngine::open(&disks.engine().copy()) else { return false };
-    let can_read = |family| engine.scan(family, &[], None).is_ok_and(|mut scan| scan.all(|record| record.is_ok()));
+    let Ok(engine) = memory::MemoryEngine::open(&disks.engine().copy()) else {
+        return false;
+    };
+    let can_read = |family| {
+        engine
+            .scan(family, &[], None)
+            .is_ok_and(|mut scan| scan.all(|record| record.is_ok()))
+    };
     can_read(Family::Meta) && can_read(Family::History)
 }
 
 /// Returns the name of the newest segment, and the offset of its last byte that is not zero.
 fn last_segment(log: &FaultyDisk) -> (String, u64) {
     let names = log.list().unwrap_or_default();
-    let name = names.into_iter().filter(|name| name.ends_with(".log")).max().unwrap_or_default();
-    let end = log.contents(&name).and_then(|bytes| bytes.iter().rposition(|byte| *byte != 0));
+    let name = names
+        .into_iter()
+        .filter(|name| name.ends_with(".log"))
+        .max()
+        .unwrap_or_default();
+    let end = log
+        .contents(&name)
+        .and_then(|bytes| bytes.iter().rposition(|byte| *byte != 0));
     (name, end.unwrap_or_default() as u64)
 }

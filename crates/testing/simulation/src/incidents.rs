@@ -99,7 +99,13 @@ pub(crate) struct Incidents {
 }
 
 impl Incidents {
-    pub(crate) fn new(mut random: Random, theme: Theme, hosts: usize, from: Duration, until: Duration) -> Incidents {
+    pub(crate) fn new(
+        mut random: Random,
+        theme: Theme,
+        hosts: usize,
+        from: Duration,
+        until: Duration,
+    ) -> Incidents {
         Incidents {
             next_at: from + random.millis(0, 5_000),
             random,
@@ -119,20 +125,33 @@ impl Incidents {
 
     /// Describes the step that the current incident waits for.
     pub(crate) fn unfinished(&self) -> Option<String> {
-        self.begun.map(|_| format!("the incident waits for {:?}", self.steps.front()))
+        self.begun
+            .map(|_| format!("the incident waits for {:?}", self.steps.front()))
     }
 
     /// Executes the steps that are due.
     ///
     /// # Errors
     /// A backup can't be restored.
-    pub(crate) fn step(&mut self, sim: &mut Sim<'_>, world: &World, disruptions: &mut Disruptions) -> turmoil::Result {
+    pub(crate) fn step(
+        &mut self,
+        sim: &mut Sim<'_>,
+        world: &World,
+        disruptions: &mut Disruptions,
+    ) -> turmoil::Result {
         let now = sim.elapsed();
         if self.begun.is_none() && self.backup_at <= now && world.lock().database.is_none() {
             self.backup_at = now + BACKUP_INTERVAL;
             let state = world.lock();
-            let serving = state.hosts.iter().filter(|host| host.is_serving && host.node.strong_count() > 0);
-            self.backups.extend(self.random.pick(&serving.collect::<Vec<_>>()).map(|host| Backup::of(&host.disks)));
+            let serving = state
+                .hosts
+                .iter()
+                .filter(|host| host.is_serving && host.node.strong_count() > 0);
+            self.backups.extend(
+                self.random
+                    .pick(&serving.collect::<Vec<_>>())
+                    .map(|host| Backup::of(&host.disks)),
+            );
         }
         while self.next_at <= now {
             let Some(step) = self.steps.front().cloned() else {
@@ -140,16 +159,27 @@ impl Incidents {
                 continue;
             };
             if !self.execute(&step, sim, world, disruptions)? {
-                self.next_at =
-                    now + if matches!(step, Step::AwaitWrite(_)) { Duration::from_millis(1) } else { POLL_INTERVAL };
+                self.next_at = now
+                    + if matches!(step, Step::AwaitWrite(_)) {
+                        Duration::from_millis(1)
+                    } else {
+                        POLL_INTERVAL
+                    };
             } else if !matches!(self.steps.pop_front(), Some(Step::Pause(_))) {
-                world.lock().trace_event(now, format_args!("incident: {step:?}"));
+                world
+                    .lock()
+                    .trace_event(now, format_args!("incident: {step:?}"));
             }
         }
         Ok(())
     }
 
-    fn begin_or_end(&mut self, now: Duration, state: &mut WorldState, disruptions: &mut Disruptions) {
+    fn begin_or_end(
+        &mut self,
+        now: Duration,
+        state: &mut WorldState,
+        disruptions: &mut Disruptions,
+    ) {
         if let Some(begun) = self.begun.take() {
             disruptions.faults.push((begun, now));
             state.has_incident = false;
@@ -169,15 +199,22 @@ impl Incidents {
         if state.database.is_some() {
             return Some(self.plan_on_journal(state));
         }
-        let mut voters = state.settled_voters().filter(|_| !self.backups.is_empty())?;
+        let mut voters = state
+            .settled_voters()
+            .filter(|_| !self.backups.is_empty())?;
         self.random.shuffle(&mut voters);
         // Members must not forget in a crash that the others have started.
-        state.hosts.iter().for_each(|host| host.disks.engine().write_back());
+        state
+            .hosts
+            .iter()
+            .for_each(|host| host.disks.engine().write_back());
         let has_relays = state.relay(state.settings.members).is_some();
         match (self.theme, self.random.below(8)) {
             (Theme::Recovery, 0..=2) => Some(self.plan_restore(state)),
             // Without an operator who adds members, the cluster would stay at one.
-            (Theme::Recovery, 3..=5) if !has_relays && voters.len() > 1 => self.plan_fork(&voters, state),
+            (Theme::Recovery, 3..=5) if !has_relays && voters.len() > 1 => {
+                self.plan_fork(&voters, state)
+            }
             _ if voters.len() >= 3 => Some(self.plan_damage(now, voters, state)),
             _ => None,
         }
@@ -187,7 +224,12 @@ impl Incidents {
         Step::Pause(self.random.millis(low, high))
     }
 
-    fn plan_damage(&mut self, now: Duration, mut voters: Vec<usize>, state: &mut WorldState) -> Vec<Step> {
+    fn plan_damage(
+        &mut self,
+        now: Duration,
+        mut voters: Vec<usize>,
+        state: &mut WorldState,
+    ) -> Vec<Step> {
         let minority = (voters.len() - 1) / 2;
         // The members that will lag are the last ones, so the leader must not be there.
         if let Some(leader) = voters.iter().position(|host| state.leader() == Some(*host)) {
@@ -196,22 +238,41 @@ impl Incidents {
         }
         let (rest, lagging) = voters.split_at(voters.len() - minority);
         let (victims, survivors) = rest.split_at(self.random.between(1, minority as u64) as usize);
-        let harms: Vec<_> = victims.iter().map(|host| (*host, Harm::draw(&mut self.random))).collect();
-        let older = harms.iter().filter(|(_, harm)| matches!(harm, Harm::Older(_)));
+        let harms: Vec<_> = victims
+            .iter()
+            .map(|host| (*host, Harm::draw(&mut self.random)))
+            .collect();
+        let older = harms
+            .iter()
+            .filter(|(_, harm)| matches!(harm, Harm::Older(_)));
         let mut steps: Vec<_> = older.map(|(host, _)| Step::Copy(*host)).collect();
         if !steps.is_empty() {
             steps.push(self.pause(100, 2_000));
         }
-        if let Some((host, _)) = harms.iter().find(|(_, harm)| *harm == Harm::Older(Part::Directory)) {
-            steps.extend([Step::RollBack(*host), Step::Start(*host), Step::AwaitHealth(*host)]);
+        if let Some((host, _)) = harms
+            .iter()
+            .find(|(_, harm)| *harm == Harm::Older(Part::Directory))
+        {
+            steps.extend([
+                Step::RollBack(*host),
+                Step::Start(*host),
+                Step::AwaitHealth(*host),
+            ]);
             return steps;
         }
         // If some lag, the only intact members with the newest writes stay down while the others could elect a leader.
-        let (lagging, survivors) = if self.random.one_in(3) { (&[][..], &[][..]) } else { (lagging, survivors) };
+        let (lagging, survivors) = if self.random.one_in(3) {
+            (&[][..], &[][..])
+        } else {
+            (lagging, survivors)
+        };
         state.reached.damaged_beside_lagging += u64::from(!lagging.is_empty());
         steps.extend(lagging.iter().copied().map(Step::Kill));
         // The last frame of a log then tends to hold a committed write.
-        steps.extend([self.pause(100, 1_000), Step::AwaitWrite(now + Duration::from_secs(3))]);
+        steps.extend([
+            self.pause(100, 1_000),
+            Step::AwaitWrite(now + Duration::from_secs(3)),
+        ]);
         steps.extend(survivors.iter().copied().map(Step::Kill));
         steps.extend(harms.iter().map(|(host, harm)| Step::Harm(*host, *harm)));
         steps.push(self.pause(0, 300));
@@ -220,9 +281,17 @@ impl Incidents {
         steps.extend(survivors.iter().copied().map(Step::Start));
         for (host, _) in harms.iter().filter(|(_, harm)| *harm == Harm::Restore) {
             // The member advises to move the directory away.
-            steps.extend([self.pause(0, 3_000), Step::Harm(*host, Harm::LoseDisk), Step::Start(*host)]);
+            steps.extend([
+                self.pause(0, 3_000),
+                Step::Harm(*host, Harm::LoseDisk),
+                Step::Start(*host),
+            ]);
         }
-        steps.extend(victims.iter().flat_map(|host| [Step::Scrub(*host), Step::AwaitHealth(*host)]));
+        steps.extend(
+            victims
+                .iter()
+                .flat_map(|host| [Step::Scrub(*host), Step::AwaitHealth(*host)]),
+        );
         steps
     }
 
@@ -234,7 +303,9 @@ impl Incidents {
         let mut steps: Vec<_> = added.map(Step::Retire).collect();
         steps.push(Step::ChooseBackup);
         // Otherwise the old cluster could keep its majority while the new one has one too.
-        let all_vote = state.settled_voters().is_some_and(|voters| members.iter().all(|host| voters.contains(host)));
+        let all_vote = state
+            .settled_voters()
+            .is_some_and(|voters| members.iter().all(|host| voters.contains(host)));
         let is_rolling = self.random.one_in(2) && all_vote;
         state.reached.rolling_restores += u64::from(is_rolling);
         for host in &members {
@@ -251,15 +322,29 @@ impl Incidents {
         let host = *voters.first()?;
         // The member may miss acknowledged writes.
         let mut steps = vec![Step::Kill(host), self.pause(0, 1_000), Step::Force(host)];
-        let others = (0..state.hosts.len()).filter(|other| *other != host).map(Step::Retire);
+        let others = (0..state.hosts.len())
+            .filter(|other| *other != host)
+            .map(Step::Retire);
         match self.random.below(3) {
             0 if voters.len() >= 3 => {
                 state.reached.forks_abandoned += 1;
-                steps.extend([Step::Start(host), Step::AwaitLineage, self.pause(500, 4_000)]);
-                steps.extend([Step::Harm(host, Harm::LoseDisk), Step::Start(host), Step::AwaitHealth(host)]);
+                steps.extend([
+                    Step::Start(host),
+                    Step::AwaitLineage,
+                    self.pause(500, 4_000),
+                ]);
+                steps.extend([
+                    Step::Harm(host, Harm::LoseDisk),
+                    Step::Start(host),
+                    Step::AwaitHealth(host),
+                ]);
                 return Some(steps);
             }
-            1 => steps.extend([Step::Start(host), self.pause(500, 4_000)].into_iter().chain(others)),
+            1 => steps.extend(
+                [Step::Start(host), self.pause(500, 4_000)]
+                    .into_iter()
+                    .chain(others),
+            ),
             _ => steps.extend(others.chain([Step::Start(host)])),
         }
         steps.extend([Step::AwaitLineage, Step::Adopt, Step::AwaitHealth(host)]);
@@ -277,7 +362,9 @@ impl Incidents {
         let now = sim.elapsed();
         match *step {
             Step::Harm(_, Harm::DamageStore) if self.random.one_in(2) => {}
-            Step::Harm(host, harm) if harm.needs_end_marker() => faults::crash(sim, world, host, Crash::Process),
+            Step::Harm(host, harm) if harm.needs_end_marker() => {
+                faults::crash(sim, world, host, Crash::Process)
+            }
             Step::Terminate(host) => faults::crash(sim, world, host, Crash::Process),
             Step::RollBack(_) if self.promised.is_some() => {}
             Step::Kill(host)
@@ -307,25 +394,33 @@ impl Incidents {
             }
             Step::Kill(_) | Step::Terminate(_) | Step::Start(_) => {}
             Step::Spare(ref hosts) => state.spared = hosts.clone(),
-            Step::Loss(step) => return Ok(self.execute_loss(step, now, state, disruptions).is_some()),
+            Step::Loss(step) => {
+                return Ok(self.execute_loss(step, now, state, disruptions).is_some());
+            }
             Step::Copy(host) => self.copies[host] = harm::copy(&state.hosts[host].disks),
             Step::Harm(host, harm) => self.harm(state, host, harm)?,
             Step::RollBack(host) => return self.roll_back(state, host),
             Step::ChooseBackup => self.choose_backup(state)?,
             Step::Restore(host) => {
                 let (backup, names_members) = self.chosen.as_ref().ok_or("no backup")?;
-                let (_, disks) = backup.restore(&restore_request(state, names_members.then_some(host)))?;
+                let (_, disks) =
+                    backup.restore(&restore_request(state, names_members.then_some(host)))?;
                 state.hosts[host].replace(Role::Initial, disks);
             }
             Step::Force(host) => {
                 state.reached.forced_clusters += 1;
-                state.expect_lineage(Origin::Beyond(stored_revision(&state.hosts[host].disks)?), true);
+                state.expect_lineage(
+                    Origin::Beyond(stored_revision(&state.hosts[host].disks)?),
+                    true,
+                );
                 state.hosts[host].forces_new_cluster = true;
             }
             Step::AwaitLineage => return Ok(state.next_lineage.is_none()),
             Step::Retire(host) => state.hosts[host].replace(Role::Empty, Disks::new()),
             Step::Adopt => (state.in_use, state.regrows) = (state.lineages.of(i64::MAX).base, true),
-            Step::Scrub(host) => state.hosts[host].needs_restart |= !harm::is_readable(&state.hosts[host].disks),
+            Step::Scrub(host) => {
+                state.hosts[host].needs_restart |= !harm::is_readable(&state.hosts[host].disks)
+            }
             // A member that lost its disk and reached no peer has bootstrapped a new cluster. Follow its advice to move
             // the directory away.
             Step::AwaitHealth(host) if state.is_in_another_cluster(host) => {
@@ -347,16 +442,26 @@ impl Incidents {
     }
 
     fn harm(&mut self, state: &mut WorldState, host: usize, harm: Harm) -> turmoil::Result {
-        let harm = if harm.needs_end_marker() && state.hosts[host].has_lost_power { Harm::FlipLog } else { harm };
+        let harm = if harm.needs_end_marker() && state.hosts[host].has_lost_power {
+            Harm::FlipLog
+        } else {
+            harm
+        };
         let other = match harm {
             Harm::Older(_) => self.copies[host].clone(),
             Harm::Foreign(_) => {
-                let others = (0..).zip(&state.hosts).filter(|(at, other)| *at != host && other.has_served_as_member());
+                let others = (0..)
+                    .zip(&state.hosts)
+                    .filter(|(at, other)| *at != host && other.has_served_as_member());
                 let others: Vec<_> = others.map(|(_, other)| other.disks.clone()).collect();
                 self.random.pick(&others).cloned().unwrap_or_default()
             }
             Harm::Restore => {
-                self.random.pick(&self.backups).ok_or("no backup")?.restore(&restore_request(state, None))?.1
+                self.random
+                    .pick(&self.backups)
+                    .ok_or("no backup")?
+                    .restore(&restore_request(state, None))?
+                    .1
             }
             _ => Disks::new(),
         };
@@ -378,8 +483,15 @@ impl Incidents {
         let (promised, starts_then) = match self.promised {
             Some(promised) => promised,
             None => {
-                let log = Log::open(Arc::new(disks.log.copy()), log::Options::default())?.ok_or("no log")?;
-                (LogPosition { term: log.hard_state().term, index: log.last().index }, starts)
+                let log = Log::open(Arc::new(disks.log.copy()), log::Options::default())?
+                    .ok_or("no log")?;
+                (
+                    LogPosition {
+                        term: log.hard_state().term,
+                        index: log.last().index,
+                    },
+                    starts,
+                )
             }
         };
         self.promised = None;
@@ -387,13 +499,22 @@ impl Incidents {
             // The end of a fault has started the member.
             return Ok(true);
         }
-        let has_all = |applied: LogPosition| applied.term >= promised.term && applied.index >= promised.index;
-        let mut others = (0..).zip(&state.hosts).filter(|(at, other)| *at != host && other.has_served_as_member());
-        if !others.all(|(_, other)| other.node.upgrade().is_some_and(|node| has_all(node.view().applied()))) {
+        let has_all =
+            |applied: LogPosition| applied.term >= promised.term && applied.index >= promised.index;
+        let mut others = (0..)
+            .zip(&state.hosts)
+            .filter(|(at, other)| *at != host && other.has_served_as_member());
+        if !others.all(|(_, other)| {
+            other
+                .node
+                .upgrade()
+                .is_some_and(|node| has_all(node.view().applied()))
+        }) {
             self.promised = Some((promised, starts)).filter(|_| !state.quiet);
             return Ok(state.quiet);
         }
-        self.harm(state, host, Harm::Older(Part::Directory)).map(|()| true)
+        self.harm(state, host, Harm::Older(Part::Directory))
+            .map(|()| true)
     }
 
     fn choose_backup(&mut self, state: &mut WorldState) -> turmoil::Result {
@@ -402,7 +523,8 @@ impl Incidents {
         let (backup, names_members) = again.unwrap_or((other, self.random.one_in(2)));
         let (revision, _) = backup.restore(&restore_request(state, None))?;
         state.reached.restores += 1;
-        state.reached.restores_of_ended_lineages += u64::from(state.lineages.of(revision).base != state.in_use);
+        state.reached.restores_of_ended_lineages +=
+            u64::from(state.lineages.of(revision).base != state.in_use);
         state.settings.token += u64::from(self.random.one_in(3));
         state.expect_lineage(Origin::At(revision), false);
         self.chosen = Some((backup, names_members));
@@ -412,12 +534,23 @@ impl Incidents {
 
 /// Returns what `stentorctl snapshot restore` requests: without flags, or with `--initial-cluster` for a host.
 fn restore_request(state: &WorldState, for_host: Option<usize>) -> Restore {
-    let request = Restore { bump_by_time: true, ..Restore::default() };
+    let request = Restore {
+        bump_by_time: true,
+        ..Restore::default()
+    };
     let Some(host) = for_host else { return request };
-    let record =
-        |host| MemberRecord { name: member::name(host), peer_urls: vec![member::peer_url(host)], ..Default::default() };
+    let record = |host| MemberRecord {
+        name: member::name(host),
+        peer_urls: vec![member::peer_url(host)],
+        ..Default::default()
+    };
     let members = (0..state.settings.members).map(record).collect();
-    Restore { members, name: member::name(host), token: state.settings.token_text(), ..request }
+    Restore {
+        members,
+        name: member::name(host),
+        token: state.settings.token_text(),
+        ..request
+    }
 }
 
 fn stored_revision(disks: &Disks) -> turmoil::Result<i64> {

@@ -36,13 +36,20 @@ impl Summary {
     /// Reports the result to the parent process.
     pub(crate) fn report(&self) {
         println!("{REPORT_PREFIX}{FAILED} {}", self.failed);
-        self.reached.rows().iter().for_each(|(name, count)| println!("{REPORT_PREFIX}{name} {count}"));
+        self.reached
+            .rows()
+            .iter()
+            .for_each(|(name, count)| println!("{REPORT_PREFIX}{name} {count}"));
     }
 
     /// Adds a reported line. Returns `None` if it is not a report.
     fn take(&mut self, line: &str) -> Option<()> {
         let (name, count) = line.strip_prefix(REPORT_PREFIX)?.split_once(' ')?;
-        let counter = if name == FAILED { &mut self.failed } else { self.reached.count_of(name)? };
+        let counter = if name == FAILED {
+            &mut self.failed
+        } else {
+            self.reached.count_of(name)?
+        };
         *counter += count.parse::<u64>().ok()?;
         Some(())
     }
@@ -50,13 +57,21 @@ impl Summary {
 
 /// Splits the runs between `jobs` processes with the arguments of this one, forwards their output, and prints progress.
 pub(crate) fn share(jobs: u64, runs: u64) -> Result<Summary> {
-    let mut children = (0..jobs).map(|part| start(part, jobs)).collect::<Result<Vec<_>>>()?;
+    let mut children = (0..jobs)
+        .map(|part| start(part, jobs))
+        .collect::<Result<Vec<_>>>()?;
     let (lines, printed) = mpsc::channel();
     for child in &mut children {
-        let output = child.stdout.take().context("a process has no standard output")?;
+        let output = child
+            .stdout
+            .take()
+            .context("a process has no standard output")?;
         let lines = lines.clone();
         thread::spawn(move || {
-            BufReader::new(output).lines().map_while(Result::ok).all(|line| lines.send(line).is_ok())
+            BufReader::new(output)
+                .lines()
+                .map_while(Result::ok)
+                .all(|line| lines.send(line).is_ok())
         });
     }
     drop(lines);
@@ -74,15 +89,27 @@ pub(crate) fn share(jobs: u64, runs: u64) -> Result<Summary> {
     }
     for mut child in children {
         let status = child.wait()?;
-        ensure!(status.success(), "a process of the simulation ended with {status}");
+        ensure!(
+            status.success(),
+            "a process of the simulation ended with {status}"
+        );
     }
     Ok(found)
 }
 
 fn start(part: u64, of: u64) -> Result<Child> {
     let mut command = Command::new(std::env::current_exe()?);
-    command.args(std::env::args_os().skip(1)).args(["--part", &part.to_string(), "--of", &of.to_string()]);
-    command.stdin(Stdio::null()).stdout(Stdio::piped()).spawn().context("can't start a process of the simulation")
+    command.args(std::env::args_os().skip(1)).args([
+        "--part",
+        &part.to_string(),
+        "--of",
+        &of.to_string(),
+    ]);
+    command
+        .stdin(Stdio::null())
+        .stdout(Stdio::piped())
+        .spawn()
+        .context("can't start a process of the simulation")
 }
 
 #[cfg(test)]
@@ -96,7 +123,12 @@ mod tests {
             assert_eq!(found.take(line), Some(()), "{line}");
         }
         assert_eq!((found.failed, found.reached.kills), (2, 7));
-        for line in ["seed 3 failed; repeat it", "= unheard_of 1", "= kills many", "= kills"] {
+        for line in [
+            "seed 3 failed; repeat it",
+            "= unheard_of 1",
+            "= kills many",
+            "= kills",
+        ] {
             assert_eq!(found.take(line), None, "{line}");
         }
     }

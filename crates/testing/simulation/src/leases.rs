@@ -21,13 +21,20 @@ pub(crate) async fn run(world: World, name: String, calls: Calls, mut random: Ra
             return;
         }
         // If a call failed, stop renewing, so that the lease expires.
-        if let Err(error) = use_lease(&world, &format!("{name}.{number}"), &calls, &mut random).await {
+        if let Err(error) =
+            use_lease(&world, &format!("{name}.{number}"), &calls, &mut random).await
+        {
             world.trace_event(format_args!("{name}.{number}: {}", error.message()));
         }
     }
 }
 
-async fn use_lease(world: &World, name: &str, calls: &Calls, random: &mut Random) -> Result<(), Status> {
+async fn use_lease(
+    world: &World,
+    name: &str,
+    calls: &Calls,
+    random: &mut Random,
+) -> Result<(), Status> {
     let any = |random: &mut Random| {
         let host = world.lock().some_host(random);
         calls.to(host)
@@ -39,15 +46,31 @@ async fn use_lease(world: &World, name: &str, calls: &Calls, random: &mut Random
     let ttl = Duration::from_secs(granted.ttl.unsigned_abs());
     {
         let mut state = world.lock();
-        let lineage = state.lineages.number(granted.header.unwrap_or_default().revision);
-        state.history.leases.insert(id, LeaseLife { ttl, renewed_at, lineage });
+        let lineage = state
+            .lineages
+            .number(granted.header.unwrap_or_default().revision);
+        state.history.leases.insert(
+            id,
+            LeaseLife {
+                ttl,
+                renewed_at,
+                lineage,
+            },
+        );
         state.reached.leases += 1;
-        state.trace_event(now(), format_args!("{name} has lease {id:x} for {} s", granted.ttl));
+        state.trace_event(
+            now(),
+            format_args!("{name} has lease {id:x} for {} s", granted.ttl),
+        );
     }
     for _ in 0..random.between(1, 2) {
         let channel = any(random)?;
         let value = format!("{}.leased", world.lock().history.operations.len()).into();
-        let put = ClientRequest::Put { key: leased_key(random), value, lease: id };
+        let put = ClientRequest::Put {
+            key: leased_key(random),
+            value,
+            lease: id,
+        };
         // Without a response the key may be attached.
         let _ = operate(world, format!("{name} attaches"), channel, put).await;
     }
@@ -56,17 +79,30 @@ async fn use_lease(world: &World, name: &str, calls: &Calls, random: &mut Random
         match renew(world, any(random)?, id).await {
             Ok(true) => {}
             Ok(false) => return Ok(()),
-            Err(error) => world.trace_event(format_args!("{name} was not renewed: {}", error.message())),
+            Err(error) => {
+                world.trace_event(format_args!("{name} was not renewed: {}", error.message()))
+            }
         }
     }
     if random.one_in(3) {
-        operate(world, format!("{name} revokes"), any(random)?, ClientRequest::Revoke(id)).await?;
+        operate(
+            world,
+            format!("{name} revokes"),
+            any(random)?,
+            ClientRequest::Revoke(id),
+        )
+        .await?;
         world.lock().reached.revocations += 1;
     }
     Ok(())
 }
 
-async fn operate(world: &World, name: String, channel: Channel, request: ClientRequest) -> Result<(), Status> {
+async fn operate(
+    world: &World,
+    name: String,
+    channel: Channel,
+    request: ClientRequest,
+) -> Result<(), Status> {
     let at = world.lock().history.record_request(name, request.clone());
     let (revision, response) = in_time(perform(channel, &request)).await?;
     world.lock().record_response(at, revision, response);
@@ -83,9 +119,17 @@ async fn renew(world: &World, channel: Channel, id: i64) -> Result<bool, Status>
     let mut state = world.lock();
     state.reached.renewals += 1;
     let header = renewed.header.unwrap_or_default();
-    state.trace_event(now(), format_args!("lease {id:x} is renewed at revision {}", header.revision));
+    state.trace_event(
+        now(),
+        format_args!("lease {id:x} is renewed at revision {}", header.revision),
+    );
     let lineage = state.lineages.number(header.revision);
-    if let Some(life) = state.history.leases.get_mut(&id).filter(|life| life.lineage == lineage) {
+    if let Some(life) = state
+        .history
+        .leases
+        .get_mut(&id)
+        .filter(|life| life.lineage == lineage)
+    {
         life.renewed_at = life.renewed_at.max(renewed_at);
     }
     Ok(true)

@@ -105,7 +105,9 @@ impl Args {
     /// Returns the flags that select the mode, each after a space.
     fn mode_flags(&self) -> String {
         let hide = self.hide.and_then(|hazard| hazard.to_possible_value());
-        let hide = hide.map(|hazard| format!(" --hide {}", hazard.get_name())).unwrap_or_default();
+        let hide = hide
+            .map(|hazard| format!(" --hide {}", hazard.get_name()))
+            .unwrap_or_default();
         match self.mode() {
             Mode::Cluster => String::new(),
             Mode::Rollbacks => " --rollbacks".to_owned(),
@@ -125,9 +127,16 @@ fn main() -> Result<ExitCode> {
     let args = Args::parse();
     if let Ok(filter) = std::env::var("RUST_LOG") {
         let filter: Targets = filter.parse().context("invalid RUST_LOG")?;
-        let time: fn(&mut Writer<'_>) -> fmt::Result = |out| write!(out, "{:?}", turmoil::sim_elapsed());
-        let lines = tracing_subscriber::fmt::layer().with_timer(time).with_ansi(false).with_writer(io::stderr);
-        tracing_subscriber::registry().with(filter).with(lines).init();
+        let time: fn(&mut Writer<'_>) -> fmt::Result =
+            |out| write!(out, "{:?}", turmoil::sim_elapsed());
+        let lines = tracing_subscriber::fmt::layer()
+            .with_timer(time)
+            .with_ansi(false)
+            .with_writer(io::stderr);
+        tracing_subscriber::registry()
+            .with(filter)
+            .with(lines)
+            .init();
     }
     if args.part.is_some() {
         run_part(&args)?.report();
@@ -135,16 +144,36 @@ fn main() -> Result<ExitCode> {
     }
     let begun = Instant::now();
     let processors = || std::thread::available_parallelism().map_or(1, |n| n.get() as u64);
-    let jobs = args.jobs.unwrap_or_else(processors).clamp(1, args.seeds.max(1));
-    let Summary { failed, reached } = if jobs == 1 { run_part(&args)? } else { jobs::share(jobs, args.seeds)? };
+    let jobs = args
+        .jobs
+        .unwrap_or_else(processors)
+        .clamp(1, args.seeds.max(1));
+    let Summary { failed, reached } = if jobs == 1 {
+        run_part(&args)?
+    } else {
+        jobs::share(jobs, args.seeds)?
+    };
     let millis = begun.elapsed().as_millis() as u64 / args.seeds.max(1);
-    println!("{} runs, {failed} failed, {millis} ms each; reached:", args.seeds);
-    reached.rows_of(args.mode()).for_each(|(name, count)| println!("  {count:>9} {name}"));
-    let missed = if args.seeds < MIN_SEEDS { Vec::new() } else { reached.missed(args.mode()) };
+    println!(
+        "{} runs, {failed} failed, {millis} ms each; reached:",
+        args.seeds
+    );
+    reached
+        .rows_of(args.mode())
+        .for_each(|(name, count)| println!("  {count:>9} {name}"));
+    let missed = if args.seeds < MIN_SEEDS {
+        Vec::new()
+    } else {
+        reached.missed(args.mode())
+    };
     if !missed.is_empty() {
         println!("never reached: {}", missed.join(", "));
     }
-    Ok(if failed == 0 && missed.is_empty() { ExitCode::SUCCESS } else { ExitCode::FAILURE })
+    Ok(if failed == 0 && missed.is_empty() {
+        ExitCode::SUCCESS
+    } else {
+        ExitCode::FAILURE
+    })
 }
 
 /// Runs every n-th seed.
@@ -159,13 +188,21 @@ fn run_part(args: &Args) -> Result<Summary> {
         found.reached.add(&outcome.reached);
         let mut wrong = outcome.wrong;
         if offset < args.twice {
-            wrong.extend(difference(&outcome.trace, &run_isolated(seed, args.mode())?.trace));
+            wrong.extend(difference(
+                &outcome.trace,
+                &run_isolated(seed, args.mode())?.trace,
+            ));
         }
         if !wrong.is_empty() {
             found.failed += 1;
             let mode = args.mode_flags();
-            println!("seed {seed} failed; repeat it with `cargo xtask simulate{mode} --seeds 1 --from {seed} --trace`");
-            wrong.iter().take(MAX_SHOWN).for_each(|wrong| println!("  {wrong:.1000}"));
+            println!(
+                "seed {seed} failed; repeat it with `cargo xtask simulate{mode} --seeds 1 --from {seed} --trace`"
+            );
+            wrong
+                .iter()
+                .take(MAX_SHOWN)
+                .for_each(|wrong| println!("  {wrong:.1000}"));
         }
         if args.part.is_some() {
             jobs::report_run();
@@ -179,7 +216,10 @@ fn run_part(args: &Args) -> Result<Summary> {
 fn run_isolated(seed: u64, mode: Mode) -> Result<Outcome> {
     let runtime = tokio::runtime::Builder::new_current_thread().build()?;
     let number = || async { tokio::task::id().to_string().parse::<u64>() };
-    while runtime.block_on(async { tokio::spawn(number()).await })?.context("tokio's task ids are not numbers")? % 256
+    while runtime
+        .block_on(async { tokio::spawn(number()).await })?
+        .context("tokio's task ids are not numbers")?
+        % 256
         != 255
     {}
     Ok(run(seed, mode))
@@ -190,7 +230,9 @@ fn difference(first: &[String], second: &[String]) -> Option<String> {
     let first_difference = first.iter().zip(second).find(|(a, b)| a != b);
     match first_difference {
         Some((a, b)) => Some(format!("two runs with this seed differ:\n    {a}\n    {b}")),
-        None if first.len() != second.len() => Some("two runs with this seed differ in length".to_owned()),
+        None if first.len() != second.len() => {
+            Some("two runs with this seed differ in length".to_owned())
+        }
         None => None,
     }
 }

@@ -60,19 +60,27 @@ pub(crate) fn peer_urls(member: usize) -> [String; 2] {
 
 /// Entry for `--initial-cluster`.
 pub(crate) fn in_cluster(member: usize, urls: &[String]) -> String {
-    urls.iter().map(|url| format!("{}={url}", name(member))).collect::<Vec<_>>().join(",")
+    urls.iter()
+        .map(|url| format!("{}={url}", name(member)))
+        .collect::<Vec<_>>()
+        .join(",")
 }
 
 /// `--initial-cluster` of the first members.
 pub(crate) fn initial_cluster(members: usize) -> String {
-    (0..members).map(|member| in_cluster(member, &[peer_url(member)])).collect::<Vec<_>>().join(",")
+    (0..members)
+        .map(|member| in_cluster(member, &[peer_url(member)]))
+        .collect::<Vec<_>>()
+        .join(",")
 }
 
 /// Adds the host of a member to the network.
 pub(crate) fn add(sim: &mut turmoil::Sim<'_>, world: &World, number: usize, random: Random) {
     let world = world.clone();
     let lives = std::cell::RefCell::new(random);
-    sim.host(name(number), move || run(world.clone(), number, lives.borrow_mut().fork()));
+    sim.host(name(number), move || {
+        run(world.clone(), number, lives.borrow_mut().fork())
+    });
 }
 
 /// Runs the member of a host, starting from its disks, until the host is killed.
@@ -80,10 +88,15 @@ async fn run(world: World, number: usize, mut random: Random) -> turmoil::Result
     let role = {
         let mut state = world.lock();
         let error = state.set_clock(number, &mut random);
-        state.trace_event(now(), format_args!("m{number} boots with a clock error of {error} ms"));
+        state.trace_event(
+            now(),
+            format_args!("m{number} boots with a clock error of {error} ms"),
+        );
         state.hosts[number].starts += 1;
         // The process doesn't note this in its file.
-        state.hosts[number].damage.take_if(|damage| matches!(damage, Damage::Conflict { .. }));
+        state.hosts[number]
+            .damage
+            .take_if(|damage| matches!(damage, Damage::Conflict { .. }));
         state.hosts[number].role.clone()
     };
     let ended = match &role {
@@ -111,7 +124,12 @@ enum Exit {
 }
 
 /// Starts a member again and again, until it is stopped or removed from its cluster.
-async fn supervise(world: &World, number: usize, role: &Role, mut random: Random) -> turmoil::Result {
+async fn supervise(
+    world: &World,
+    number: usize,
+    role: &Role,
+    mut random: Random,
+) -> turmoil::Result {
     loop {
         match run_member(world, number, role, random.fork()).await? {
             Exit::Stopped => return Ok(()),
@@ -128,18 +146,34 @@ async fn supervise(world: &World, number: usize, role: &Role, mut random: Random
     }
 }
 
-async fn run_member(world: &World, number: usize, role: &Role, mut random: Random) -> turmoil::Result<Exit> {
+async fn run_member(
+    world: &World,
+    number: usize,
+    role: &Role,
+    mut random: Random,
+) -> turmoil::Result<Exit> {
     let database = database::connect(world, number, &mut random);
     let has_journal = database.is_some();
     let (disks, config, environment, damage, starts) = {
         let state = world.lock();
         let host = &state.hosts[number];
         let mut config = match database {
-            Some(database) => journal_config(number, database, state.settings, host.forces_new_cluster)?,
+            Some(database) => {
+                journal_config(number, database, state.settings, host.forces_new_cluster)?
+            }
             None => {
                 // To create a cluster, `auto` needs real sockets.
-                let uses_auto = state.settings.uses_auto && state.hosts.iter().any(|host| host.has_served);
-                raft_config(number, role, Settings { uses_auto, ..state.settings }, host.forces_new_cluster)?
+                let uses_auto =
+                    state.settings.uses_auto && state.hosts.iter().any(|host| host.has_served);
+                raft_config(
+                    number,
+                    role,
+                    Settings {
+                        uses_auto,
+                        ..state.settings
+                    },
+                    host.forces_new_cluster,
+                )?
             }
         };
         if state.settings.has_tight_compaction {
@@ -157,7 +191,11 @@ async fn run_member(world: &World, number: usize, role: &Role, mut random: Rando
     };
     // A real server listens from the start, so that connections queue up. But new members would then wait for each
     // other's responses until they time out.
-    let early = if starts > 1 { Some(listen().await?) } else { None };
+    let early = if starts > 1 {
+        Some(listen().await?)
+    } else {
+        None
+    };
     let received = Arc::new(ReceivedStorage {
         world: world.clone(),
         number,
@@ -165,23 +203,33 @@ async fn run_member(world: &World, number: usize, role: &Role, mut random: Rando
         fails: random.one_in(4).into(),
         has_started: false.into(),
     });
-    let adapt = |storage| Storage { received: received.clone(), ..storage };
+    let adapt = |storage| Storage {
+        received: received.clone(),
+        ..storage
+    };
     let last_repair = identity(&disks).and_then(|identity| identity.repair);
     let was_damaged = damage.is_some();
     let serve_peers = early.as_ref().map(|(_, peers)| -> ServePeers {
         let peers = peers.clone();
-        Box::new(move |server, app| peers.iter().for_each(|peer| server.serve(peer.clone(), app.clone())))
+        Box::new(move |server, app| {
+            peers
+                .iter()
+                .for_each(|peer| server.serve(peer.clone(), app.clone()))
+        })
     });
-    let member = match Member::start_with_peers(&disks, &config, environment, damage, &adapt, serve_peers).await {
-        Ok(member) => member,
-        // The contacted member may not know of the addition yet.
-        Err(error) if error.kind() == ErrorKind::Join => return Ok(Exit::NotJoined),
-        Err(error) if has_journal && error.kind() == ErrorKind::Damaged => {
-            world.lock().check_loss(number, error);
-            return Ok(Exit::Diverged);
-        }
-        Err(error) => return Err(error.into()),
-    };
+    let member =
+        match Member::start_with_peers(&disks, &config, environment, damage, &adapt, serve_peers)
+            .await
+        {
+            Ok(member) => member,
+            // The contacted member may not know of the addition yet.
+            Err(error) if error.kind() == ErrorKind::Join => return Ok(Exit::NotJoined),
+            Err(error) if has_journal && error.kind() == ErrorKind::Damaged => {
+                world.lock().check_loss(number, error);
+                return Ok(Exit::Diverged);
+            }
+            Err(error) => return Err(error.into()),
+        };
     let (clients, peers) = match early {
         Some(listeners) => listeners,
         None => listen().await?,
@@ -191,7 +239,10 @@ async fn run_member(world: &World, number: usize, role: &Role, mut random: Rando
     let end = Arc::new(Notify::new());
     {
         let mut state = world.lock();
-        let repair = node.identity().repair.filter(|repair| Some(*repair) != last_repair);
+        let repair = node
+            .identity()
+            .repair
+            .filter(|repair| Some(*repair) != last_repair);
         if repair.is_some_and(|repair| repair.time_unix_ms == 0) {
             state.reached.joins_with_auto += 1;
         } else if repair.is_some() {
@@ -199,7 +250,10 @@ async fn run_member(world: &World, number: usize, role: &Role, mut random: Rando
             state.reached.damage_at_start += u64::from(!was_damaged);
             state.check_damage(number, "is repaired");
         }
-        state.trace_event(now(), format_args!("m{number} starts at {:?}", node.view().applied()));
+        state.trace_event(
+            now(),
+            format_args!("m{number} starts at {:?}", node.view().applied()),
+        );
         state.reached.merged_deletes += u64::from(has_merged_deletes(&node.view()));
         state.reached.interrupted_compactions +=
             u64::from(node.store().compaction_finished() < node.view().complete_from());
@@ -214,10 +268,15 @@ async fn run_member(world: &World, number: usize, role: &Role, mut random: Rando
     let _checker = ReplicaChecker::follow(world, number, node.store());
     let serving = async {
         if let Err(error) = node.check_against_others().await {
-            world.lock().check_damage(number, format_args!("refuses to serve: {error}"));
+            world
+                .lock()
+                .check_damage(number, format_args!("refuses to serve: {error}"));
             return std::future::pending().await;
         }
-        peers.into_iter().filter(|_| !has_journal).for_each(|listener| member.serve_peers(listener));
+        peers
+            .into_iter()
+            .filter(|_| !has_journal)
+            .for_each(|listener| member.serve_peers(listener));
         // Otherwise the disk has failed, and the member waits until it is stopped.
         if node.leadership.caught_up().await.is_ok() {
             member.serve_clients(clients);
@@ -280,7 +339,11 @@ async fn diverged(node: &Node) -> JournalError {
 async fn listen() -> io::Result<(Network, Vec<Network>)> {
     let mut peers = Vec::new();
     for port in PEER_PORTS {
-        peers.push(Network(TcpListener::bind((Ipv4Addr::UNSPECIFIED, port)).await?.into()));
+        peers.push(Network(
+            TcpListener::bind((Ipv4Addr::UNSPECIFIED, port))
+                .await?
+                .into(),
+        ));
     }
     Ok((Network::for_clients().await?, peers))
 }
@@ -295,10 +358,15 @@ async fn hand_over(world: &World, number: usize, member: &Member) {
     let node = &member.node;
     let leads = || node.leadership.leader() == Some(node.identity().member_id);
     let led = leads();
-    node.leadership.hand_over(node.local.settings.hand_over_time()).await;
+    node.leadership
+        .hand_over(node.local.settings.hand_over_time())
+        .await;
     let mut state = world.lock();
     state.reached.hand_overs += u64::from(led && !leads());
-    state.trace_event(now(), format_args!("m{number} has stopped gracefully; was the leader: {led}"));
+    state.trace_event(
+        now(),
+        format_args!("m{number} has stopped gracefully; was the leader: {led}"),
+    );
 }
 
 /// Writes unsynced data to disk at random times.
@@ -309,14 +377,22 @@ pub(crate) async fn write_back(disks: &Disks, mut random: Random) {
     }
 }
 
-fn raft_config(number: usize, role: &Role, settings: Settings, is_forced: bool) -> Result<Config, String> {
+fn raft_config(
+    number: usize,
+    role: &Role,
+    settings: Settings,
+    is_forced: bool,
+) -> Result<Config, String> {
     let (cluster, state) = match role {
         Role::Joins(cluster) => (cluster.clone(), "existing"),
         _ => (initial_cluster(settings.members), "new"),
     };
     let state = if settings.uses_auto { "auto" } else { state };
     let own = format!("{}=", name(number));
-    let own: Vec<_> = cluster.split(',').filter_map(|entry| entry.strip_prefix(&own)).collect();
+    let own: Vec<_> = cluster
+        .split(',')
+        .filter_map(|entry| entry.strip_prefix(&own))
+        .collect();
     let mut flags = common_flags(number, settings, is_forced);
     flags.extend([
         format!("--initial-cluster={cluster}"),
@@ -336,8 +412,14 @@ fn journal_config(
     is_forced: bool,
 ) -> Result<Config, String> {
     let mut flags = common_flags(number, settings, is_forced);
-    flags.push(format!("--election-timeout={}", settings.election_timeout_ms));
-    flags.push(format!("--heartbeat-interval={}", settings.election_timeout_ms / 10));
+    flags.push(format!(
+        "--election-timeout={}",
+        settings.election_timeout_ms
+    ));
+    flags.push(format!(
+        "--heartbeat-interval={}",
+        settings.election_timeout_ms / 10
+    ));
     let mut config = load_config(flags)?;
     config.use_database(database);
     Ok(config)
@@ -353,7 +435,11 @@ fn common_flags(number: usize, settings: Settings, is_forced: bool) -> Vec<Strin
         format!("--force-new-cluster={is_forced}"),
     ];
     if settings.checks_corruption {
-        let checks = ["corrupt-check-time=1100ms", "compact-hash-check-time=700ms", "compact-hash-check-enabled"];
+        let checks = [
+            "corrupt-check-time=1100ms",
+            "compact-hash-check-time=700ms",
+            "compact-hash-check-enabled",
+        ];
         flags.extend(checks.map(|flag| format!("--{flag}")));
         flags.push("--initial-corrupt-check".to_owned());
     }
@@ -363,7 +449,8 @@ fn common_flags(number: usize, settings: Settings, is_forced: bool) -> Vec<Strin
 /// Parses the command line of a server, with a low limit for requests, so that responses need fragments.
 pub(crate) fn load_config(mut flags: Vec<String>) -> Result<Config, String> {
     flags.push(format!("--max-request-bytes={}", 1 << 20));
-    Config::from_flags(&flags.iter().map(String::as_str).collect::<Vec<_>>()).map_err(|error| error.to_string())
+    Config::from_flags(&flags.iter().map(String::as_str).collect::<Vec<_>>())
+        .map_err(|error| error.to_string())
 }
 
 /// Creates the environment of a member. `clock_ms` is the offset of its wall clock.
@@ -377,7 +464,8 @@ pub(crate) fn environment(seed: u64, clock_ms: Arc<AtomicI64>) -> Environment {
     });
     Environment {
         wall_unix_ms: Arc::new(move || {
-            START_TIME_MS.saturating_add_signed(clock_ms.load(Ordering::Relaxed)) + now().as_millis() as u64
+            START_TIME_MS.saturating_add_signed(clock_ms.load(Ordering::Relaxed))
+                + now().as_millis() as u64
         }),
         random: Arc::new(move || Random::new(drawn.fetch_add(1, Ordering::Relaxed)).next()),
         workers: Workers::Tasks,
@@ -393,16 +481,24 @@ pub(crate) struct Network(Arc<TcpListener>);
 impl Network {
     /// Listens on the port for clients.
     pub(crate) async fn for_clients() -> io::Result<Network> {
-        TcpListener::bind((Ipv4Addr::UNSPECIFIED, PORT)).await.map(Arc::new).map(Network)
+        TcpListener::bind((Ipv4Addr::UNSPECIFIED, PORT))
+            .await
+            .map(Arc::new)
+            .map(Network)
     }
 }
 
 impl Listener for Network {
     async fn accept(&mut self) -> io::Result<Accepted> {
-        self.0.accept().await.map(|(stream, peer)| Accepted::new(stream, peer))
+        self.0
+            .accept()
+            .await
+            .map(|(stream, peer)| Accepted::new(stream, peer))
     }
 
     fn local_addr(&self) -> SocketAddr {
-        self.0.local_addr().unwrap_or((IpAddr::V4(Ipv4Addr::UNSPECIFIED), PORT).into())
+        self.0
+            .local_addr()
+            .unwrap_or((IpAddr::V4(Ipv4Addr::UNSPECIFIED), PORT).into())
     }
 }

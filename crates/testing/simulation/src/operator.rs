@@ -6,8 +6,8 @@ use stentor_checks::random::Random;
 use stentor_proto::etcdserverpb::cluster_client::ClusterClient;
 use stentor_proto::etcdserverpb::maintenance_client::MaintenanceClient;
 use stentor_proto::etcdserverpb::{
-    HashKvRequest, Member, MemberAddRequest, MemberListRequest, MemberPromoteRequest, MemberRemoveRequest,
-    MemberUpdateRequest, MoveLeaderRequest, StatusRequest,
+    HashKvRequest, Member, MemberAddRequest, MemberListRequest, MemberPromoteRequest,
+    MemberRemoveRequest, MemberUpdateRequest, MoveLeaderRequest, StatusRequest,
 };
 use tonic::Status;
 
@@ -22,7 +22,12 @@ pub(crate) const NAME: &str = "operator";
 const MIN_VOTERS: usize = 3;
 
 /// Runs the operator. `changes_members` enables changes of the membership.
-pub(crate) async fn run(world: World, hosts: usize, changes_members: bool, mut random: Random) -> turmoil::Result {
+pub(crate) async fn run(
+    world: World,
+    hosts: usize,
+    changes_members: bool,
+    mut random: Random,
+) -> turmoil::Result {
     let calls = Calls::new(hosts)?;
     loop {
         tokio::time::sleep(random.millis(200, 2_500)).await;
@@ -33,7 +38,13 @@ pub(crate) async fn run(world: World, hosts: usize, changes_members: bool, mut r
     }
 }
 
-async fn step(world: &World, calls: &Calls, changes: bool, closing: bool, random: &mut Random) -> Result<(), Status> {
+async fn step(
+    world: &World,
+    calls: &Calls,
+    changes: bool,
+    closing: bool,
+    random: &mut Random,
+) -> Result<(), Status> {
     let lineages = world.lock().lineages.logs().len();
     let had_incident = world.lock().has_incident;
     let members = match members(world, calls, random, true).await {
@@ -69,7 +80,10 @@ async fn step(world: &World, calls: &Calls, changes: bool, closing: bool, random
         return move_member(world, calls, &members, random).await;
     }
     let mut client = ClusterClient::new(calls.to(some_host(world, random))?);
-    let voters: Vec<_> = members.values().filter(|member| !member.is_learner).collect();
+    let voters: Vec<_> = members
+        .values()
+        .filter(|member| !member.is_learner)
+        .collect();
     if let Some(learner) = members.values().find(|member| member.is_learner) {
         if random.one_in(8) {
             unary(client.member_remove(MemberRemoveRequest { id: learner.id })).await?;
@@ -77,7 +91,10 @@ async fn step(world: &World, calls: &Calls, changes: bool, closing: bool, random
             unary(client.member_promote(MemberPromoteRequest { id: learner.id })).await?;
             world.lock().reached.promotions += 1;
         }
-        world.trace_event(format_args!("{NAME}: learner {:x} was promoted or removed", learner.id));
+        world.trace_event(format_args!(
+            "{NAME}: learner {:x} was promoted or removed",
+            learner.id
+        ));
         return Ok(());
     }
     let spare = (0..calls.members()).find(|number| is_spare(world, *number, &members));
@@ -85,13 +102,18 @@ async fn step(world: &World, calls: &Calls, changes: bool, closing: bool, random
         Some(spare) if voters.len() <= MIN_VOTERS || random.one_in(2) => {
             // A second voter that never starts would cost the quorum for good.
             let is_learner = !random.one_in(3) || is_small;
-            let request = MemberAddRequest { peer_ur_ls: vec![member::peer_url(spare)], is_learner };
+            let request = MemberAddRequest {
+                peer_ur_ls: vec![member::peer_url(spare)],
+                is_learner,
+            };
             unary(client.member_add(request)).await?;
             world.lock().reached.additions += 1;
             world.trace_event(format_args!("{NAME}: m{spare} is added"));
         }
         _ if voters.len() > MIN_VOTERS => {
-            let Some(removed) = voters.get(random.below(voters.len() as u64) as usize) else { return Ok(()) };
+            let Some(removed) = voters.get(random.below(voters.len() as u64) as usize) else {
+                return Ok(());
+            };
             unary(client.member_remove(MemberRemoveRequest { id: removed.id })).await?;
             world.lock().reached.removals += 1;
             world.trace_event(format_args!("{NAME}: {:x} is removed", removed.id));
@@ -109,14 +131,21 @@ async fn members(
     linearizable: bool,
 ) -> Result<BTreeMap<usize, Member>, Status> {
     let channel = calls.to(some_host(world, random))?;
-    let list = unary(ClusterClient::new(channel).member_list(MemberListRequest { linearizable })).await?;
+    let list =
+        unary(ClusterClient::new(channel).member_list(MemberListRequest { linearizable })).await?;
     let has_journal = world.lock().database.is_some();
     let is_at = |member: &Member, number: usize| match has_journal {
         true => member.name == member::name(number),
-        false => member::peer_urls(number).iter().any(|url| member.peer_ur_ls.contains(url)),
+        false => member::peer_urls(number)
+            .iter()
+            .any(|url| member.peer_ur_ls.contains(url)),
     };
     let host = |member: &Member| (0..calls.members()).find(|number| is_at(member, *number));
-    Ok(list.members.into_iter().filter_map(|member| Some((host(&member)?, member))).collect())
+    Ok(list
+        .members
+        .into_iter()
+        .filter_map(|member| Some((host(&member)?, member)))
+        .collect())
 }
 
 fn some_host(world: &World, random: &mut Random) -> usize {
@@ -124,20 +153,27 @@ fn some_host(world: &World, random: &mut Random) -> usize {
 }
 
 fn is_spare(world: &World, number: usize, members: &BTreeMap<usize, Member>) -> bool {
-    let is_empty = world.lock().hosts.get(number).is_some_and(|host| host.role == Role::Empty);
+    let is_empty = world
+        .lock()
+        .hosts
+        .get(number)
+        .is_some_and(|host| host.role == Role::Empty);
     is_empty && !members.contains_key(&number)
 }
 
 /// Requests the start of added members on empty hosts.
 fn start_added(world: &World, members: &BTreeMap<usize, Member>) {
-    let in_cluster = |(number, member): (&usize, &Member)| member::in_cluster(*number, &member.peer_ur_ls);
+    let in_cluster =
+        |(number, member): (&usize, &Member)| member::in_cluster(*number, &member.peer_ur_ls);
     let cluster = members.iter().map(in_cluster).collect::<Vec<_>>().join(",");
     let mut state = world.lock();
     let is_initial = cluster == member::initial_cluster(state.settings.members);
     state.is_reconfiguring = false;
     state.changed_cluster = (!is_initial).then(|| cluster.clone());
     for number in members.keys() {
-        let Some(host) = state.hosts.get_mut(*number) else { continue };
+        let Some(host) = state.hosts.get_mut(*number) else {
+            continue;
+        };
         // A member that can't join may have an outdated list of members.
         let waits = matches!(host.role, Role::Joins(_)) && host.node.upgrade().is_none();
         if host.role == Role::Empty || (waits && host.role != Role::Joins(cluster.clone())) {
@@ -169,7 +205,9 @@ async fn compare_hashes(world: &World, calls: &Calls, random: &mut Random) -> Re
         let mut state = world.lock();
         state.reached.hashes_compared += 1;
         if hash != another {
-            state.wrong.push(format!("m{one} and m{other} differ at revision {revision}: {hash:x} and {another:x}"));
+            state.wrong.push(format!(
+                "m{one} and m{other} differ at revision {revision}: {hash:x} and {another:x}"
+            ));
         }
     }
     Ok(())
@@ -182,9 +220,17 @@ async fn move_member(
     members: &BTreeMap<usize, Member>,
     random: &mut Random,
 ) -> Result<(), Status> {
-    let runs = |number: &usize| world.lock().hosts.get(*number).is_some_and(|host| host.node.upgrade().is_some());
+    let runs = |number: &usize| {
+        world
+            .lock()
+            .hosts
+            .get(*number)
+            .is_some_and(|host| host.node.upgrade().is_some())
+    };
     let running: Vec<_> = members.iter().filter(|(number, _)| runs(number)).collect();
-    let Some((number, member)) = running.get(random.below(running.len() as u64) as usize) else { return Ok(()) };
+    let Some((number, member)) = running.get(random.below(running.len() as u64) as usize) else {
+        return Ok(());
+    };
     let [first, second] = member::peer_urls(**number);
     let peer_ur_ls = match random.below(3) {
         0 => vec![first],
@@ -193,7 +239,11 @@ async fn move_member(
     };
     world.trace_event(format_args!("{NAME}: m{number} moves to {peer_ur_ls:?}"));
     let mut client = ClusterClient::new(calls.to(some_host(world, random))?);
-    unary(client.member_update(MemberUpdateRequest { id: member.id, peer_ur_ls })).await?;
+    unary(client.member_update(MemberUpdateRequest {
+        id: member.id,
+        peer_ur_ls,
+    }))
+    .await?;
     world.lock().reached.moves += 1;
     Ok(())
 }
@@ -205,12 +255,22 @@ async fn move_leader(
     random: &mut Random,
 ) -> Result<(), Status> {
     let hosts: Vec<_> = members.keys().copied().collect();
-    let any = |random: &mut Random| hosts.get(random.below(hosts.len() as u64) as usize).copied().unwrap_or_default();
-    let status = unary(MaintenanceClient::new(calls.to(any(random))?).status(StatusRequest {})).await?;
-    let leader = members.iter().find(|(_, member)| member.id == status.leader).map(|(number, _)| *number);
+    let any = |random: &mut Random| {
+        hosts
+            .get(random.below(hosts.len() as u64) as usize)
+            .copied()
+            .unwrap_or_default()
+    };
+    let status =
+        unary(MaintenanceClient::new(calls.to(any(random))?).status(StatusRequest {})).await?;
+    let leader = members
+        .iter()
+        .find(|(_, member)| member.id == status.leader)
+        .map(|(number, _)| *number);
     let leader = leader.ok_or_else(|| Status::unavailable("no leader"))?;
     let target_id = members.get(&any(random)).map_or(0, |member| member.id);
-    unary(MaintenanceClient::new(calls.to(leader)?).move_leader(MoveLeaderRequest { target_id })).await?;
+    unary(MaintenanceClient::new(calls.to(leader)?).move_leader(MoveLeaderRequest { target_id }))
+        .await?;
     let mut state = world.lock();
     if target_id != status.leader {
         state.reached.transfers += 1;

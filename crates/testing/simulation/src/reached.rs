@@ -280,20 +280,35 @@ pub(crate) struct ClientCounters(Arc<Mutex<HashMap<Counter, u64>>>);
 
 impl ClientCounters {
     fn get(&self, counter: Counter) -> u64 {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner).get(&counter).copied().unwrap_or(0)
+        self.0
+            .lock()
+            .unwrap_or_else(PoisonError::into_inner)
+            .get(&counter)
+            .copied()
+            .unwrap_or(0)
     }
 }
 
 impl Metrics for ClientCounters {
     fn add(&self, counter: Counter, by: u64) {
-        *self.0.lock().unwrap_or_else(PoisonError::into_inner).entry(counter).or_default() += by;
+        *self
+            .0
+            .lock()
+            .unwrap_or_else(PoisonError::into_inner)
+            .entry(counter)
+            .or_default() += by;
     }
 }
 
 impl Reached {
     pub(crate) fn count_response(&mut self, request: &ClientRequest, response: &ClientResponse) {
         *match (request, response) {
-            (ClientRequest::Read { serializable: true, .. }, _) => &mut self.serializable_reads,
+            (
+                ClientRequest::Read {
+                    serializable: true, ..
+                },
+                _,
+            ) => &mut self.serializable_reads,
             (ClientRequest::Read { .. }, _) => &mut self.reads,
             (_, ClientResponse::Txn(Err(_))) => &mut self.refused_txns,
             _ => &mut self.writes,
@@ -305,8 +320,20 @@ impl Reached {
         self.events += record.events() as u64;
         *match &record.end {
             None => &mut self.living,
-            Some((End::Error { kind: ErrorKind::Compacted, .. }, _)) => &mut self.compacted,
-            Some((End::Error { kind: ErrorKind::HistoryReset, .. }, _)) => &mut self.history_resets,
+            Some((
+                End::Error {
+                    kind: ErrorKind::Compacted,
+                    ..
+                },
+                _,
+            )) => &mut self.compacted,
+            Some((
+                End::Error {
+                    kind: ErrorKind::HistoryReset,
+                    ..
+                },
+                _,
+            )) => &mut self.history_resets,
             Some((End::Error { .. }, _)) => &mut self.unavailable,
             Some(_) => &mut self.given_up,
         } += 1;
@@ -336,7 +363,9 @@ impl Reached {
 
     /// Returns the situations that should have been reached, but were not.
     pub(crate) fn missed(&self, mode: Mode) -> Vec<&'static str> {
-        let zero = self.rows_of(mode).filter(|(name, count)| *count == 0 && !MAY_BE_ZERO.contains(name));
+        let zero = self
+            .rows_of(mode)
+            .filter(|(name, count)| *count == 0 && !MAY_BE_ZERO.contains(name));
         zero.map(|(name, _)| name).collect()
     }
 }

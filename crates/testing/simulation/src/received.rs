@@ -42,7 +42,9 @@ impl Received for ReceivedStorage {
             if let Some(host) = state.hosts.get_mut(self.number) {
                 host.needs_restart = true;
             }
-            return Err(EngineError::Io("simulated failure before the switch to the new store".to_owned()));
+            return Err(EngineError::Io(
+                "simulated failure before the switch to the new store".to_owned(),
+            ));
         }
         self.disks.adopt()
     }

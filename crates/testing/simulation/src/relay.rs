@@ -41,7 +41,11 @@ pub(crate) struct Relay {
 /// Returns two levels of relays, for the hosts after those of the members.
 pub(crate) fn draw(members: usize, random: &mut Random) -> Vec<Relay> {
     let relay = |number| Relay {
-        sources: if number < PER_LEVEL { 0..members } else { members..members + PER_LEVEL },
+        sources: if number < PER_LEVEL {
+            0..members
+        } else {
+            members..members + PER_LEVEL
+        },
         prefix: if random.one_in(3) { PREFIX } else { "" },
         keeps_copy: !random.one_in(3),
         has_short_history: random.one_in(2),
@@ -50,7 +54,12 @@ pub(crate) fn draw(members: usize, random: &mut Random) -> Vec<Relay> {
 }
 
 /// Runs until the relay is stopped or needs a new copy.
-pub(crate) async fn run(world: &World, number: usize, relay: &Relay, mut random: Random) -> turmoil::Result {
+pub(crate) async fn run(
+    world: &World,
+    number: usize,
+    relay: &Relay,
+    mut random: Random,
+) -> turmoil::Result {
     let end = Arc::new(Notify::new());
     let (disks, clock_ms) = {
         let mut state = world.lock();
@@ -62,13 +71,27 @@ pub(crate) async fn run(world: &World, number: usize, relay: &Relay, mut random:
         (host.disks.clone(), host.clock_ms.clone())
     };
     let endpoints: Vec<_> = relay.sources.clone().map(member::endpoint).collect();
-    let connect = |endpoint: Endpoint| async move { TcpStream::connect(endpoint.to_string()).await };
-    let client =
-        Client::builder(&endpoints).accept_replaced_cluster().seed(random.next()).connector(connect).build()?;
+    let connect =
+        |endpoint: Endpoint| async move { TcpStream::connect(endpoint.to_string()).await };
+    let client = Client::builder(&endpoints)
+        .accept_replaced_cluster()
+        .seed(random.next())
+        .connector(connect)
+        .build()?;
     let source = Source::new(client).with_prefix(relay.prefix);
-    let mut flags = vec!["relay".to_owned(), format!("--source={}", endpoints.join(","))];
+    let mut flags = vec![
+        "relay".to_owned(),
+        format!("--source={}", endpoints.join(",")),
+    ];
     if relay.keeps_copy {
-        flags.extend(["--data-dir=copy", "--snapshot-count=20", "--snapshot-catchup-entries=5"].map(String::from));
+        flags.extend(
+            [
+                "--data-dir=copy",
+                "--snapshot-count=20",
+                "--snapshot-catchup-entries=5",
+            ]
+            .map(String::from),
+        );
     }
     let mut config = member::load_config(flags)?;
     while config.node.cluster_id.is_none() && member::identity(&disks).is_none() {
@@ -84,14 +107,19 @@ pub(crate) async fn run(world: &World, number: usize, relay: &Relay, mut random:
     let requests = Requests::new(copy.clone());
     let member = member.with_requests(&requests);
     let metrics = &member.metrics;
-    world.trace_event(format_args!("m{number} starts at revision {}: {relay:?}", copy.revision()));
+    world.trace_event(format_args!(
+        "m{number} starts at revision {}: {relay:?}",
+        copy.revision()
+    ));
     world.lock().count_metrics(number, Some(metrics.clone()));
     let writing_back = member::write_back(&disks, random.fork());
     let serving = async {
         requests.ready().await;
         member.serve_clients(Network::for_clients().await?);
         member.set_serving().await;
-        world.lock().relay_is_ready(number, &member.node, has_copy, metrics.relay.lists.get());
+        world
+            .lock()
+            .relay_is_ready(number, &member.node, has_copy, metrics.relay.lists.get());
         loop {
             sleep(random.millis(200, 3_000)).await;
             if relay.has_short_history {
@@ -107,8 +135,16 @@ pub(crate) async fn run(world: &World, number: usize, relay: &Relay, mut random:
         () = writing_back => None,
         () = end.notified() => None,
     };
-    world.trace_event(format_args!("m{number} stops at revision {}: {failure:?}", copy.revision()));
-    world.lock().hosts.get_mut(number).ok_or("no such host")?.node = Weak::new();
+    world.trace_event(format_args!(
+        "m{number} stops at revision {}: {failure:?}",
+        copy.revision()
+    ));
+    world
+        .lock()
+        .hosts
+        .get_mut(number)
+        .ok_or("no such host")?
+        .node = Weak::new();
     member.stop().await;
     match failure {
         Some(error) => world.lock().replace_copy(number, copy.revision(), error),
@@ -118,10 +154,15 @@ pub(crate) async fn run(world: &World, number: usize, relay: &Relay, mut random:
 
 impl WorldState {
     fn relay_is_ready(&mut self, number: usize, node: &Arc<Node>, had_copy: bool, lists: u64) {
-        self.trace_event(now(), format_args!("m{number} is ready at revision {}", node.view().revision()));
+        self.trace_event(
+            now(),
+            format_args!("m{number} is ready at revision {}", node.view().revision()),
+        );
         self.reached.relay_restarts_with_copy += u64::from(had_copy);
         if had_copy && lists > 0 {
-            self.wrong.push(format!("m{number} has listed all keys, although it had a copy"));
+            self.wrong.push(format!(
+                "m{number} has listed all keys, although it had a copy"
+            ));
         }
         if let Some(host) = self.hosts.get_mut(number) {
             host.node = Arc::downgrade(node);
@@ -129,15 +170,26 @@ impl WorldState {
     }
 
     /// Restarts a relay with empty disks, as its process does. Fails unless the copy at `revision` really was unusable.
-    fn replace_copy(&mut self, number: usize, revision: Revision, error: CopyError) -> turmoil::Result {
+    fn replace_copy(
+        &mut self,
+        number: usize,
+        revision: Revision,
+        error: CopyError,
+    ) -> turmoil::Result {
         let is_compacted = self.lineages.of(i64::MAX).compacted() > revision.get();
         let is_replaced = self.lineages.logs().len() > 1;
         match error {
             CopyError::Compacted if is_compacted => self.reached.relay_copies_compacted += 1,
-            CopyError::Replaced(_) | CopyError::Restored(_) if is_replaced => self.reached.relay_copies_replaced += 1,
+            CopyError::Replaced(_) | CopyError::Restored(_) if is_replaced => {
+                self.reached.relay_copies_replaced += 1
+            }
             // The relay was killed while it created a copy.
             CopyError::Incomplete => {}
-            error => return Err(format!("m{number} gives up its copy at revision {revision}: {error}").into()),
+            error => {
+                return Err(
+                    format!("m{number} gives up its copy at revision {revision}: {error}").into(),
+                );
+            }
         }
         let host = self.hosts.get_mut(number).ok_or("no such host")?;
         host.disks = Disks::new();
@@ -148,10 +200,14 @@ impl WorldState {
 
 /// Lists the relays that differ from the cluster: in their id, revision or keys, or by history that it has compacted.
 pub(crate) fn unconverged(state: &WorldState) -> Vec<String> {
-    let Some(member) = state.members().next() else { return Vec::new() };
+    let Some(member) = state.members().next() else {
+        return Vec::new();
+    };
     let mut unconverged = Vec::new();
     for (number, host) in state.hosts.iter().enumerate() {
-        let Role::Relay(relay) = &host.role else { continue };
+        let Role::Relay(relay) = &host.role else {
+            continue;
+        };
         let Some(node) = host.node.upgrade() else {
             unconverged.push(format!("m{number} is not ready"));
             continue;
@@ -159,14 +215,26 @@ pub(crate) fn unconverged(state: &WorldState) -> Vec<String> {
         let content = |node: &Node, keys: KeyInterval| {
             let (key, range_end) = keys.to_wire();
             let view = node.view();
-            let pairs = view.range(&RangeRequest { key, range_end, ..RangeRequest::default() }).ok()?.kvs;
+            let pairs = view
+                .range(&RangeRequest {
+                    key,
+                    range_end,
+                    ..RangeRequest::default()
+                })
+                .ok()?
+                .kvs;
             Some((node.identity().cluster_id, view.revision(), pairs))
         };
         let copy = content(&node, KeyInterval::all());
         if copy.is_none() || copy != content(&member, KeyInterval::prefix(relay.prefix)) {
-            unconverged.push(format!("m{number} differs from the cluster at revision {}", node.view().revision()));
+            unconverged.push(format!(
+                "m{number} differs from the cluster at revision {}",
+                node.view().revision()
+            ));
         } else if node.view().compacted() < member.view().compacted() {
-            unconverged.push(format!("m{number} keeps history that the cluster has compacted"));
+            unconverged.push(format!(
+                "m{number} keeps history that the cluster has compacted"
+            ));
         }
     }
     unconverged

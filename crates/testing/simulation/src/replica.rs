@@ -25,14 +25,21 @@ impl ReplicaChecker {
     /// Follows a store from its current revision, until the result is dropped.
     pub(crate) fn follow(world: &World, number: usize, store: &Arc<Store>) -> Arc<ReplicaChecker> {
         let last = AtomicI64::new(store.view().revision().get());
-        let checker = Arc::new(ReplicaChecker { world: world.clone(), number, store: Arc::downgrade(store), last });
+        let checker = Arc::new(ReplicaChecker {
+            world: world.clone(),
+            number,
+            store: Arc::downgrade(store),
+            last,
+        });
         store.observe(&checker);
         checker.check(WorldState::check_start);
         checker
     }
 
     fn check(&self, check: impl FnOnce(&mut WorldState, &View) -> Result<(), String>) {
-        let Some(store) = self.store.upgrade() else { return };
+        let Some(store) = self.store.upgrade() else {
+            return;
+        };
         let view = store.view();
         let mut state = self.world.lock();
         if state.reuses_revisions {
@@ -46,7 +53,11 @@ impl ReplicaChecker {
             state.report(format!("m{}: {error}", self.number));
         }
         if let Some(compacted) = view.compacted().map(Revision::get) {
-            state.lineages.of_mut(compacted).compactions.insert(compacted);
+            state
+                .lineages
+                .of_mut(compacted)
+                .compactions
+                .insert(compacted);
         }
     }
 }
@@ -62,38 +73,66 @@ impl WorldState {
     /// Records the entries that were committed before a crash, and applied during startup.
     fn check_start(&mut self, view: &View) -> Result<(), String> {
         let published = self.lineages.of(view.revision().get()).revision;
-        let Some(from) = Revision::new(published + 1).filter(|from| *from <= view.revision()) else { return Ok(()) };
+        let Some(from) = Revision::new(published + 1).filter(|from| *from <= view.revision())
+        else {
+            return Ok(());
+        };
         if view.compacted() > Some(from) {
             return self.begin_lineage(view.revision().get(), view);
         }
-        let records = view.history(from, view.revision()).map_err(|error| error.to_string())?;
-        let records = records.collect::<Result<Vec<_>, _>>().map_err(|error| error.to_string())?;
-        records.chunk_by(|a, b| a.id.revision == b.id.revision).try_for_each(|records| self.publish(records, view))
+        let records = view
+            .history(from, view.revision())
+            .map_err(|error| error.to_string())?;
+        let records = records
+            .collect::<Result<Vec<_>, _>>()
+            .map_err(|error| error.to_string())?;
+        records
+            .chunk_by(|a, b| a.id.revision == b.id.revision)
+            .try_for_each(|records| self.publish(records, view))
     }
 
-    fn check_commit(&mut self, host: usize, mut last: i64, commit: &Commit, view: &View) -> Result<(), String> {
+    fn check_commit(
+        &mut self,
+        host: usize,
+        mut last: i64,
+        commit: &Commit,
+        view: &View,
+    ) -> Result<(), String> {
         let revision = commit.revision.get();
         if revision < last {
-            return Err(format!("its revision has decreased from {last} to {revision}"));
+            return Err(format!(
+                "its revision has decreased from {last} to {revision}"
+            ));
         }
         if commit.is_replacement {
             self.reached.stores_received += 1;
-            self.trace_event(now(), format_args!("m{host} has received a store at {revision}"));
+            self.trace_event(
+                now(),
+                format_args!("m{host} has received a store at {revision}"),
+            );
             return Ok(());
         }
         // A lease may expire in the same group of entries that begins a lineage.
         let newest = self.lineages.of(revision).revision.max(last + 1);
-        if let Some(base) = commit.compacted.filter(|compacted| compacted.get() > newest) {
+        if let Some(base) = commit
+            .compacted
+            .filter(|compacted| compacted.get() > newest)
+        {
             self.begin_lineage(base.get(), view)?;
         }
         let log = self.lineages.of(revision);
         // Changes before a lineage were either published in their own, or never committed.
         last = last.max(log.base);
         let base = log.base;
-        for records in commit.records.chunk_by(|a, b| a.id.revision == b.id.revision) {
+        for records in commit
+            .records
+            .chunk_by(|a, b| a.id.revision == b.id.revision)
+        {
             match records.first().map(|first| first.id.revision.get()) {
                 Some(next) if next <= base => continue,
-                Some(next) if next != last + 1 => return Err(format!("revision {next} was applied after {last}")),
+                Some(next) if next != last + 1 => {
+                    return Err(format!("revision {next} was applied after {last}"));
+                }
                 _ => last += 1,
             }
             self.publish(records, view)?;
@@ -106,31 +145,53 @@ impl WorldState {
 
     /// Records the changes of one revision, and checks its time.
     fn publish(&mut self, records: &[Record], view: &View) -> Result<(), String> {
-        let Some((revision, time)) = records.first().map(|first| (first.id.revision.get(), first.time_unix_ms)) else {
+        let Some((revision, time)) = records
+            .first()
+            .map(|first| (first.id.revision.get(), first.time_unix_ms))
+        else {
             return Ok(());
         };
-        let changes = records.iter().map(published).collect::<Result<Vec<_>, _>>()?;
-        self.lineages.of_mut(revision).publish(revision, &changes, now())?;
+        let changes = records
+            .iter()
+            .map(published)
+            .collect::<Result<Vec<_>, _>>()?;
+        self.lineages
+            .of_mut(revision)
+            .publish(revision, &changes, now())?;
         let known = *self.times.entry(revision).or_insert(time);
         if known != time {
-            return Err(format!("revision {revision} has the time {time}, but {known} on another member"));
+            return Err(format!(
+                "revision {revision} has the time {time}, but {known} on another member"
+            ));
         }
-        let has_jumped = || view.clock_jumps().iter().any(|jump| jump.revision == revision - 1);
+        let has_jumped = || {
+            view.clock_jumps()
+                .iter()
+                .any(|jump| jump.revision == revision - 1)
+        };
         match self.times.get(&(revision - 1)) {
-            Some(before) if time < *before && !has_jumped() => {
-                Err(format!("revision {revision} has the time {time}, which is before {before}"))
-            }
+            Some(before) if time < *before && !has_jumped() => Err(format!(
+                "revision {revision} has the time {time}, which is before {before}"
+            )),
             _ => Ok(()),
         }
     }
 
     /// Records a lineage that begins with this state.
     fn begin_lineage(&mut self, base: i64, view: &View) -> Result<(), String> {
-        let (origin, is_stray) =
-            self.next_lineage.take().ok_or_else(|| format!("a lineage that nobody asked for begins at {base}"))?;
+        let (origin, is_stray) = self
+            .next_lineage
+            .take()
+            .ok_or_else(|| format!("a lineage that nobody asked for begins at {base}"))?;
         let (key, range_end) = KeyInterval::all().to_wire();
-        let all = view.range(&RangeRequest { key, range_end, revision: base, ..RangeRequest::default() });
-        let pairs = pairs(&all.map_err(|error| error.to_string())?.kvs).map_err(|error| error.to_string())?;
+        let all = view.range(&RangeRequest {
+            key,
+            range_end,
+            revision: base,
+            ..RangeRequest::default()
+        });
+        let pairs = pairs(&all.map_err(|error| error.to_string())?.kvs)
+            .map_err(|error| error.to_string())?;
         self.trace_event(now(), format_args!("a lineage begins at revision {base}"));
         self.lineages.begin(origin, base, pairs)?;
         if !is_stray {
@@ -144,5 +205,9 @@ fn published(record: &Record) -> Result<Published, String> {
     let pair = record.pair().map_err(|error| error.to_string())?;
     let key = String::from_utf8(pair.key.to_vec()).map_err(|error| error.to_string())?;
     let after = (!record.is_delete()).then(|| Pair::from(&pair));
-    Ok(Published { revision: record.id.revision.get(), key, after })
+    Ok(Published {
+        revision: record.id.revision.get(),
+        key,
+        after,
+    })
 }

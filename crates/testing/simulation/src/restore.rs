@@ -22,7 +22,10 @@ impl Backup {
     }
 
     pub(crate) fn open(&self) -> Result<Store, Box<dyn Error>> {
-        Ok(Store::open(MemoryEngine::open(&self.0.copy())?, Options::default())?)
+        Ok(Store::open(
+            MemoryEngine::open(&self.0.copy())?,
+            Options::default(),
+        )?)
     }
 
     /// Returns the revision of the backup, and a directory after `stentorctl snapshot restore`.
@@ -35,8 +38,18 @@ impl Backup {
         }
         let disks = Disks::new();
         let engine = Arc::new(MemoryEngine::open(&disks.engine())?);
-        restore(&mut &bytes[..], &*engine, &RestoreOptions { drop_alarms: true, ..RestoreOptions::default() })?;
-        begin_restored(&Store::open_shared(engine.clone(), Options::default())?, how)?;
+        restore(
+            &mut &bytes[..],
+            &*engine,
+            &RestoreOptions {
+                drop_alarms: true,
+                ..RestoreOptions::default()
+            },
+        )?;
+        begin_restored(
+            &Store::open_shared(engine.clone(), Options::default())?,
+            how,
+        )?;
         engine.flush()?;
         Ok((original.view().revision().get(), disks))
     }

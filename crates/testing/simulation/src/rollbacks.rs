@@ -73,10 +73,20 @@ pub(crate) fn run(seed: u64) -> Outcome {
     let mut sim = faults::network(random.next(), TICK);
     for host in 0..members {
         member::add(&mut sim, &world, host, random.fork());
-        sim.client(faults::client_name(host), read(world.clone(), keys.clone(), host));
+        sim.client(
+            faults::client_name(host),
+            read(world.clone(), keys.clone(), host),
+        );
     }
     sim.client("writer", write(world.clone(), keys.clone(), random.fork()));
-    let mut run = Run { sim, world, random, keys, hosts: (0..members).collect(), keeps_short_log };
+    let mut run = Run {
+        sim,
+        world,
+        random,
+        keys,
+        hosts: (0..members).collect(),
+        keeps_short_log,
+    };
     let ended = run.settle().and_then(|()| {
         (0..run.random.between(1, 3)).try_for_each(|_| {
             run.random.shuffle(&mut run.hosts);
@@ -93,14 +103,22 @@ pub(crate) fn run(seed: u64) -> Outcome {
     });
     let state = &mut *run.world.lock();
     state.wrong.extend(ended.err());
-    Outcome { trace: std::mem::take(&mut state.trace), reached: state.reached, wrong: std::mem::take(&mut state.wrong) }
+    Outcome {
+        trace: std::mem::take(&mut state.trace),
+        reached: state.reached,
+        wrong: std::mem::take(&mut state.wrong),
+    }
 }
 
 impl Run {
     /// Returns a minority that will lag, a member that will go back, and the minority that will keep the newest writes.
     fn roles(&self) -> (Vec<usize>, usize, Vec<usize>) {
         let minority = self.hosts.len() / 2;
-        (self.hosts[..minority].to_vec(), self.hosts[minority], self.hosts[minority + 1..].to_vec())
+        (
+            self.hosts[..minority].to_vec(),
+            self.hosts[minority],
+            self.hosts[minority + 1..].to_vec(),
+        )
     }
 
     /// A majority continues without some writes, often in a term that was used before. The members that have these
@@ -125,7 +143,13 @@ impl Run {
             self.write(3)?;
         }
         let majority = [&lagging[..], &[victim]].concat();
-        let links = || keepers.iter().flat_map(|a| majority.iter().map(|b| (member::name(*a), member::name(*b))));
+        let links = || {
+            keepers.iter().flat_map(|a| {
+                majority
+                    .iter()
+                    .map(|b| (member::name(*a), member::name(*b)))
+            })
+        };
         self.put_back(victim, copy);
         if self.random.one_in(3) {
             links().for_each(|(a, b)| self.sim.partition(a, b));
@@ -136,14 +160,20 @@ impl Run {
         self.keys.borrow_mut().kept = kept;
         self.start(&majority)?;
         self.write(15)?;
-        keepers.iter().for_each(|host| self.world.lock().hosts[*host].is_harmed = true);
+        keepers
+            .iter()
+            .for_each(|host| self.world.lock().hosts[*host].is_harmed = true);
         links().for_each(|(a, b)| self.sim.repair(a, b));
         self.start(&keepers)?;
         self.crash_some()?;
         // Once the logs no longer overlap, an abandoned history may look like a lagging one. And only the next append
         // records a commit on disk, so a single write looks like one that was never acknowledged.
         let is_evident = !self.keeps_short_log && lost > 1;
-        if is_evident { self.settle_in_new_lineage(before) } else { self.settle() }
+        if is_evident {
+            self.settle_in_new_lineage(before)
+        } else {
+            self.settle()
+        }
     }
 
     /// The members that lag know that the copy is outdated, if only from their logs. Nothing may be lost.
@@ -173,7 +203,11 @@ impl Run {
     fn settle_in_same_lineage(&mut self, before: Option<u64>) -> Result<(), String> {
         self.settle()?;
         let is_same = lineage(&self.world.lock()) == before;
-        if is_same { Ok(()) } else { Err("a lineage has begun, although no write was lost".to_owned()) }
+        if is_same {
+            Ok(())
+        } else {
+            Err("a lineage has begun, although no write was lost".to_owned())
+        }
     }
 
     /// All members go back to copies from different times, which none of them can tell. They start together.
@@ -211,7 +245,9 @@ impl Run {
             self.settle()?;
         }
         self.kill(&hosts);
-        copies.into_iter().for_each(|(host, copy)| self.put_back(host, copy));
+        copies
+            .into_iter()
+            .for_each(|(host, copy)| self.put_back(host, copy));
         for &host in empty {
             self.put_back(host, Disks::new());
             self.world.lock().hosts[host].is_harmed = true;
@@ -241,7 +277,12 @@ impl Run {
         self.start(&self.hosts.clone())?;
         self.pause(12_000)?;
         self.trace(format_args!("{victims:?} can read their logs again"));
-        victims.iter().for_each(|host| self.world.lock().hosts[*host].disks.log.set_unreadable(false));
+        victims.iter().for_each(|host| {
+            self.world.lock().hosts[*host]
+                .disks
+                .log
+                .set_unreadable(false)
+        });
         self.settle_in_same_lineage(before)
     }
 
@@ -250,7 +291,8 @@ impl Run {
         self.world.lock().reached.rollback_blackouts += 1;
         let before = lineage(&self.world.lock());
         let members = self.hosts.len();
-        let links = || (0..members).flat_map(|a| (0..a).map(move |b| (member::name(a), member::name(b))));
+        let links =
+            || (0..members).flat_map(|a| (0..a).map(move |b| (member::name(a), member::name(b))));
         self.trace(format_args!("the network goes dark"));
         links().for_each(|(a, b)| self.sim.hold(a, b));
         self.keys.borrow_mut().wanted = 1;
@@ -262,11 +304,18 @@ impl Run {
     fn settle_in_new_lineage(&mut self, before: Option<u64>) -> Result<(), String> {
         self.settle()?;
         let is_same = lineage(&self.world.lock()) == before;
-        if is_same { Err("writes were lost, but the lineage continues".to_owned()) } else { Ok(()) }
+        if is_same {
+            Err("writes were lost, but the lineage continues".to_owned())
+        } else {
+            Ok(())
+        }
     }
 
     /// Copies one member after the other, and puts all copies back. Only the writes after the last one may be lost.
-    fn put_back_all(&mut self, after_copy: fn(&mut Run, usize) -> Result<(), String>) -> Result<(), String> {
+    fn put_back_all(
+        &mut self,
+        after_copy: fn(&mut Run, usize) -> Result<(), String>,
+    ) -> Result<(), String> {
         let mut copies = Vec::new();
         let mut kept = BTreeSet::new();
         for host in self.hosts.clone() {
@@ -275,7 +324,9 @@ impl Run {
             after_copy(self, host)?;
             self.settle()?;
         }
-        copies.into_iter().for_each(|(host, copy)| self.put_back(host, copy));
+        copies
+            .into_iter()
+            .for_each(|(host, copy)| self.put_back(host, copy));
         self.keys.borrow_mut().kept = kept;
         self.random.shuffle(&mut self.hosts);
         Ok(())
@@ -284,15 +335,26 @@ impl Run {
     /// Restarts a member, and waits until all know that it has more entries than any earlier copy of it.
     fn reveal_copies(&mut self, host: usize) -> Result<(), String> {
         let node = self.world.lock().hosts[host].node.upgrade();
-        let (id, last) =
-            node.map(|node| (node.identity().member_id, node.view().applied().index)).ok_or("no member")?;
+        let (id, last) = node
+            .map(|node| (node.identity().member_id, node.view().applied().index))
+            .ok_or("no member")?;
         self.kill(&[host]);
         // The copy may have entries that were not applied yet. This write follows them.
         self.write(1)?;
-        let last = self.world.lock().members().map(|node| node.view().applied().index - 1).fold(last, u64::max);
+        let last = self
+            .world
+            .lock()
+            .members()
+            .map(|node| node.view().applied().index - 1)
+            .fold(last, u64::max);
         self.start(&[host])?;
         self.until("a member doesn't announce its log", |state, _| {
-            state.members().all(|node| node.view().members().get(id).is_some_and(|member| member.durable_index > last))
+            state.members().all(|node| {
+                node.view()
+                    .members()
+                    .get(id)
+                    .is_some_and(|member| member.durable_index > last)
+            })
         })
     }
 
@@ -300,15 +362,27 @@ impl Run {
     fn settle(&mut self) -> Result<(), String> {
         self.write(3)?;
         self.until("the members don't all serve the same data", |state, _| {
-            let hashes = state.members().map(|node| node.view().hash(Hashed::History(None)).ok().map(|hash| hash.hash));
+            let hashes = state.members().map(|node| {
+                node.view()
+                    .hash(Hashed::History(None))
+                    .ok()
+                    .map(|hash| hash.hash)
+            });
             ending::unconverged(state).is_empty() && hashes.collect::<BTreeSet<_>>().len() == 1
         })?;
         let mut state = self.world.lock();
-        state.hosts.iter_mut().for_each(|host| host.is_harmed = false);
+        state
+            .hosts
+            .iter_mut()
+            .for_each(|host| host.is_harmed = false);
         let node = state.members().next().ok_or("no member")?;
-        let found = node.view().range(&all_keys()).map_err(|error| error.to_string())?;
+        let found = node
+            .view()
+            .range(&all_keys())
+            .map_err(|error| error.to_string())?;
         let found = pairs(&found.kvs).map_err(|error| error.to_string())?;
-        missing(self.keys.borrow().kept.iter(), &found).map_or(Ok(()), |key| Err(format!("{key} is lost")))
+        missing(self.keys.borrow().kept.iter(), &found)
+            .map_or(Ok(()), |key| Err(format!("{key} is lost")))
     }
 
     fn copy(&mut self, host: usize) -> Disks {
@@ -324,7 +398,9 @@ impl Run {
 
     fn kill(&mut self, hosts: &[usize]) {
         self.trace(format_args!("{hosts:?} are killed"));
-        hosts.iter().for_each(|host| faults::kill(&mut self.sim, &self.world, *host));
+        hosts
+            .iter()
+            .for_each(|host| faults::kill(&mut self.sim, &self.world, *host));
     }
 
     fn start(&mut self, hosts: &[usize]) -> Result<(), String> {
@@ -360,11 +436,18 @@ impl Run {
             .try_for_each(|_| step(&mut self.sim, &self.world))
     }
 
-    fn until(&mut self, failure: &str, is_done: impl Fn(&WorldState, &Keys) -> bool) -> Result<(), String> {
+    fn until(
+        &mut self,
+        failure: &str,
+        is_done: impl Fn(&WorldState, &Keys) -> bool,
+    ) -> Result<(), String> {
         let deadline = self.sim.elapsed() + RECOVERY_TIME;
         while !is_done(&self.world.lock(), &self.keys.borrow()) {
             if self.sim.elapsed() >= deadline {
-                return Err(format!("{failure}: {}", ending::unconverged(&self.world.lock()).join(", ")));
+                return Err(format!(
+                    "{failure}: {}",
+                    ending::unconverged(&self.world.lock()).join(", ")
+                ));
             }
             step(&mut self.sim, &self.world)?;
         }
@@ -381,7 +464,11 @@ fn lineage(state: &WorldState) -> Option<u64> {
 }
 
 fn all_keys() -> RangeRequest {
-    RangeRequest { key: "k".into(), range_end: "l".into(), ..RangeRequest::default() }
+    RangeRequest {
+        key: "k".into(),
+        range_end: "l".into(),
+        ..RangeRequest::default()
+    }
 }
 
 fn missing<'a>(mut keys: impl Iterator<Item = &'a String>, found: &Pairs) -> Option<&'a String> {
@@ -394,13 +481,21 @@ async fn write(world: World, keys: Rc<RefCell<Keys>>, mut random: Random) -> tur
     for number in 0_u64.. {
         sleep(TICK).await;
         let host = random.below(calls.members() as u64) as usize;
-        let is_ready =
-            |host: &Host| host.is_serving && host.node.upgrade().is_some_and(|node| node.leadership.leader().is_some());
+        let is_ready = |host: &Host| {
+            host.is_serving
+                && host
+                    .node
+                    .upgrade()
+                    .is_some_and(|node| node.leadership.leader().is_some())
+        };
         if keys.borrow().wanted == 0 || !is_ready(&world.lock().hosts[host]) {
             continue;
         }
         let key = format!("k{number}");
-        let put = PutRequest { key: key.clone().into(), ..PutRequest::default() };
+        let put = PutRequest {
+            key: key.clone().into(),
+            ..PutRequest::default()
+        };
         if let Ok(Ok(_)) = timeout(WRITE_TIMEOUT, KvClient::new(calls.to(host)?).put(put)).await {
             world.trace_event(format_args!("m{host} acknowledges {key}"));
             let mut keys = keys.borrow_mut();
@@ -420,7 +515,10 @@ async fn read(world: World, keys: Rc<RefCell<Keys>>, host: usize) -> turmoil::Re
         if let Ok(found) = unary(KvClient::new(calls.to(host)?).range(all_keys())).await {
             let mut state = world.lock();
             state.reached.rollback_reads += 1;
-            if let Some(key) = missing(before.intersection(&keys.borrow().kept), &pairs(&found.kvs)?) {
+            if let Some(key) = missing(
+                before.intersection(&keys.borrow().kept),
+                &pairs(&found.kvs)?,
+            ) {
                 state.report(format!("a linearizable read at m{host} lacks {key}"));
             }
         }

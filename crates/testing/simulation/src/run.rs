@@ -99,24 +99,36 @@ pub(crate) struct Outcome {
 pub(crate) fn run(seed: u64, mode: Mode) -> Outcome {
     let _clock = Simulated::begin();
     let before = stentor_proto::invariants::violations();
-    let mut outcome =
-        if mode == Mode::Rollbacks || (mode == Mode::Cluster && seed % ROLLBACK_SHARE == ROLLBACK_SHARE - 1) {
-            rollbacks::run(seed)
-        } else {
-            let mut run = Run::new(seed, mode);
-            let ended = run.go();
-            run.finish(ended)
-        };
+    let mut outcome = if mode == Mode::Rollbacks
+        || (mode == Mode::Cluster && seed % ROLLBACK_SHARE == ROLLBACK_SHARE - 1)
+    {
+        rollbacks::run(seed)
+    } else {
+        let mut run = Run::new(seed, mode);
+        let ended = run.go();
+        run.finish(ended)
+    };
     if stentor_proto::invariants::violations() > before {
-        outcome.wrong.push("an internal invariant was violated: see the log".to_owned());
+        outcome
+            .wrong
+            .push("an internal invariant was violated: see the log".to_owned());
     }
     outcome
 }
 
 /// Restarts the hosts that need it, and lets one tick pass.
 pub(crate) fn step(sim: &mut Sim<'_>, world: &World) -> Result<(), String> {
-    let due: Vec<_> = world.lock().hosts.iter_mut().map(|host| std::mem::take(&mut host.needs_restart)).collect();
-    for (number, _) in due.into_iter().enumerate().filter(|(_, needs_restart)| *needs_restart) {
+    let due: Vec<_> = world
+        .lock()
+        .hosts
+        .iter_mut()
+        .map(|host| std::mem::take(&mut host.needs_restart))
+        .collect();
+    for (number, _) in due
+        .into_iter()
+        .enumerate()
+        .filter(|(_, needs_restart)| *needs_restart)
+    {
         if sim.is_host_running(member::name(number)) {
             faults::kill(sim, world, number);
             faults::start(sim, number);
@@ -124,7 +136,9 @@ pub(crate) fn step(sim: &mut Sim<'_>, world: &World) -> Result<(), String> {
     }
     let stepped = sim.step();
     Simulated::set(sim.elapsed());
-    stepped.map(drop).map_err(|error| format!("a host failed: {error}"))
+    stepped
+        .map(drop)
+        .map_err(|error| format!("a host failed: {error}"))
 }
 
 struct Run {
@@ -160,22 +174,42 @@ impl Run {
             _ => 3,
         };
         let changes_members = is_cluster && random.one_in(2);
-        let relays = if with_relays { relay::draw(members, &mut random) } else { Vec::new() };
-        let hosts = if changes_members { members + 2 } else { members + relays.len() };
+        let relays = if with_relays {
+            relay::draw(members, &mut random)
+        } else {
+            Vec::new()
+        };
+        let hosts = if changes_members {
+            members + 2
+        } else {
+            members + relays.len()
+        };
         let keeps_short_log = !with_relays && !random.one_in(3);
         let world = World::new(
             hosts,
             Settings {
                 members,
-                snapshot_count: if keeps_short_log { random.between(5, 40) } else { 10_000 },
-                catch_up_entries: if keeps_short_log { random.between(1, 40) } else { 5_000 },
+                snapshot_count: if keeps_short_log {
+                    random.between(5, 40)
+                } else {
+                    10_000
+                },
+                catch_up_entries: if keeps_short_log {
+                    random.between(1, 40)
+                } else {
+                    5_000
+                },
                 strict: !random.one_in(3),
                 has_tight_compaction: seed.is_multiple_of(2),
                 token: 0,
                 uses_auto: is_cluster && random.one_in(2),
                 max_clock_error_ms: random.pick(&CLOCK_ERRORS_MS).copied().unwrap_or_default(),
                 checks_corruption: !with_relays && random.one_in(2),
-                election_timeout_ms: if matches!(mode, Mode::Journal(_)) && random.one_in(2) { 400 } else { 1_000 },
+                election_timeout_ms: if matches!(mode, Mode::Journal(_)) && random.one_in(2) {
+                    400
+                } else {
+                    1_000
+                },
             },
         );
         if let Mode::Journal(lie) = mode {
@@ -195,21 +229,50 @@ impl Run {
             };
             sim.client(
                 client_name(number),
-                watcher::run(world.clone(), number, scale.programs, WATCHES, watched, random.fork()),
+                watcher::run(
+                    world.clone(),
+                    number,
+                    scale.programs,
+                    WATCHES,
+                    watched,
+                    random.fork(),
+                ),
             );
         }
         if !with_relays {
-            sim.client(operator::NAME, operator::run(world.clone(), hosts, changes_members, random.fork()));
+            sim.client(
+                operator::NAME,
+                operator::run(world.clone(), hosts, changes_members, random.fork()),
+            );
         }
-        world.lock().trace_event(Duration::ZERO, format_args!("{members} members on {hosts} hosts, {theme:?}"));
+        world.lock().trace_event(
+            Duration::ZERO,
+            format_args!("{members} members on {hosts} hosts, {theme:?}"),
+        );
         let faults = Faults::new(random.fork(), scale.clients, hosts, scale.start_time);
         let mut disruptions = Disruptions::default();
         // Relays refuse connections until they have their first copy.
-        disruptions.faults.extend(with_relays.then_some((Duration::ZERO, Duration::ZERO)));
-        let incidents =
-            Incidents::new(random.fork(), theme, hosts, scale.start_time, scale.fault_period - INCIDENT_TIME);
+        disruptions
+            .faults
+            .extend(with_relays.then_some((Duration::ZERO, Duration::ZERO)));
+        let incidents = Incidents::new(
+            random.fork(),
+            theme,
+            hosts,
+            scale.start_time,
+            scale.fault_period - INCIDENT_TIME,
+        );
         let database_faults = DatabaseFaults::new(random.fork());
-        Run { sim, world, faults, database_faults, incidents, hosts, scale, disruptions }
+        Run {
+            sim,
+            world,
+            faults,
+            database_faults,
+            incidents,
+            hosts,
+            scale,
+            disruptions,
+        }
     }
 
     /// Executes the run.
@@ -218,12 +281,20 @@ impl Run {
     /// A host failed, or a final condition is violated.
     fn go(&mut self) -> Result<(), String> {
         // The end of the faults starts all hosts, which must wait while an incident needs some to stay as they are.
-        let extra = |world: &World| if world.lock().spared.is_empty() { Duration::ZERO } else { CATCH_UP_TIMEOUT };
+        let extra = |world: &World| {
+            if world.lock().spared.is_empty() {
+                Duration::ZERO
+            } else {
+                CATCH_UP_TIMEOUT
+            }
+        };
         while self.sim.elapsed() < self.scale.fault_period + extra(&self.world) {
-            self.faults.step(&mut self.sim, &self.world, &mut self.disruptions);
+            self.faults
+                .step(&mut self.sim, &self.world, &mut self.disruptions);
             self.step()?;
         }
-        self.faults.end_all(&mut self.sim, &self.world, &mut self.disruptions);
+        self.faults
+            .end_all(&mut self.sim, &self.world, &mut self.disruptions);
         self.database_faults.end_all();
         let writes_end = self.sim.elapsed() + self.scale.writes_after_faults;
         while self.sim.elapsed() < writes_end {
@@ -243,11 +314,16 @@ impl Run {
                 return Ok(());
             }
         }
-        Err(format!("not finished in time: {}", self.unfinished().join(", ")))
+        Err(format!(
+            "not finished in time: {}",
+            self.unfinished().join(", ")
+        ))
     }
 
     fn step(&mut self) -> Result<(), String> {
-        let stepped = self.incidents.step(&mut self.sim, &self.world, &mut self.disruptions);
+        let stepped = self
+            .incidents
+            .step(&mut self.sim, &self.world, &mut self.disruptions);
         stepped.map_err(|error| format!("the operator failed: {error}"))?;
         {
             let mut state = self.world.lock();
@@ -255,7 +331,8 @@ impl Run {
                 // After a false report of a loss, members would be restarted in vain until the end.
                 return Err("the run was ended at this point".to_owned());
             }
-            self.database_faults.step(self.sim.elapsed(), &mut state, &mut self.disruptions);
+            self.database_faults
+                .step(self.sim.elapsed(), &mut state, &mut self.disruptions);
         }
         step(&mut self.sim, &self.world)
     }
@@ -308,8 +385,16 @@ impl Run {
         state.reached.count_clients(&state.client_counters);
         state.reached.terms += ending::terms(state);
         if let Some(database) = &state.database {
-            state.reached.journal_trimmed += u64::from(database.service.with_tables(|all| !all.rows.contains_key(&1)));
+            state.reached.journal_trimmed += u64::from(
+                database
+                    .service
+                    .with_tables(|all| !all.rows.contains_key(&1)),
+            );
         }
-        Outcome { trace: std::mem::take(&mut state.trace), reached: state.reached, wrong }
+        Outcome {
+            trace: std::mem::take(&mut state.trace),
+            reached: state.reached,
+            wrong,
+        }
     }
 }

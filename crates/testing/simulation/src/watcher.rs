@@ -11,7 +11,8 @@ use stentor_checks::watch::{PreviousPair, WatchBatch, WatchEvent};
 use stentor_checks::workload::{Start, WatchOptions, Workload};
 use stentor_client::request::WatchBuilder;
 use stentor_client::{
-    Batch, Client, Endpoint, Error, ErrorKind, Interruption, KeyRange, Prev, Revision, Watch, WatchItem,
+    Batch, Client, Endpoint, Error, ErrorKind, Interruption, KeyRange, Prev, Revision, Watch,
+    WatchItem,
 };
 use stentor_proto::EtcdError;
 use turmoil::net::TcpStream;
@@ -48,12 +49,17 @@ impl Reader {
         Reader {
             buffer_bytes: random.one_in(3).then(|| random.between(1, 4_000) as usize),
             slow: random.one_in(3).then(|| random.millis(100, 4_000)),
-            gives_up: random.one_in(6).then(|| (random.millis(0, 20_000), random.one_in(2))),
+            gives_up: random
+                .one_in(6)
+                .then(|| (random.millis(0, 20_000), random.one_in(2))),
         }
     }
 
     fn builder(&self, client: &Client, options: &WatchOptions) -> Option<WatchBuilder> {
-        let mut builder = client.watch(range(&options.selection.keys)).notices().fragment(options.fragment);
+        let mut builder = client
+            .watch(range(&options.selection.keys))
+            .notices()
+            .fragment(options.fragment);
         builder = match options.start {
             Start::Now => builder,
             Start::From(revision) => builder.from(Revision::new(revision)?),
@@ -79,7 +85,10 @@ impl Reader {
 }
 
 fn taken(batch: &Batch) -> WatchBatch {
-    WatchBatch { revision: batch.revision().get(), events: batch.events().iter().map(seen).collect() }
+    WatchBatch {
+        revision: batch.revision().get(),
+        events: batch.events().iter().map(seen).collect(),
+    }
 }
 
 fn seen(event: &stentor_client::WatchEvent) -> WatchEvent {
@@ -91,7 +100,12 @@ fn seen(event: &stentor_client::WatchEvent) -> WatchEvent {
     };
     let key = event.kv().key().to_vec();
     let revision = event.revision().get();
-    WatchEvent { key, revision, after: event.is_put().then(|| pair(event.kv())), before }
+    WatchEvent {
+        key,
+        revision,
+        after: event.is_put().then(|| pair(event.kv())),
+        before,
+    }
 }
 
 fn pair(kv: &stentor_client::KeyValue) -> Pair {
@@ -128,7 +142,11 @@ pub(crate) enum End {
 
 impl End {
     fn of(error: &Error) -> End {
-        End::Error { kind: error.kind(), compact_revision: error.compact_revision(), text: format!("{error:#}") }
+        End::Error {
+            kind: error.kind(),
+            compact_revision: error.compact_revision(),
+            text: format!("{error:#}"),
+        }
     }
 }
 
@@ -150,7 +168,12 @@ pub(crate) struct Record {
 }
 
 impl Record {
-    pub(crate) fn new(name: String, options: WatchOptions, requested_at: Duration, requested_revision: i64) -> Record {
+    pub(crate) fn new(
+        name: String,
+        options: WatchOptions,
+        requested_at: Duration,
+        requested_revision: i64,
+    ) -> Record {
         Record {
             name,
             options,
@@ -165,7 +188,16 @@ impl Record {
     }
 
     pub(crate) fn events(&self) -> usize {
-        self.items.iter().map(|item| if let Item::Events(batch) = item { batch.events.len() } else { 0 }).sum()
+        self.items
+            .iter()
+            .map(|item| {
+                if let Item::Events(batch) = item {
+                    batch.events.len()
+                } else {
+                    0
+                }
+            })
+            .sum()
     }
 }
 
@@ -185,24 +217,47 @@ pub(crate) async fn run(
     let builder = if number == 0 {
         let turn = AtomicUsize::new(0);
         Client::builder(["balancer:2379"]).connector(move |_| {
-            TcpStream::connect(endpoints[turn.fetch_add(1, Ordering::Relaxed) % endpoints.len()].clone())
+            TcpStream::connect(
+                endpoints[turn.fetch_add(1, Ordering::Relaxed) % endpoints.len()].clone(),
+            )
         })
     } else {
-        Client::builder(endpoints).connector(|endpoint: Endpoint| TcpStream::connect(endpoint.to_string()))
+        Client::builder(endpoints)
+            .connector(|endpoint: Endpoint| TcpStream::connect(endpoint.to_string()))
     };
     // The operator may restore a backup of a cluster that this client has never reached.
     let builder = builder.accept_replaced_cluster();
-    let client = builder.seed(random.next()).metrics(world.lock().client_counters.clone()).build()?;
+    let client = builder
+        .seed(random.next())
+        .metrics(world.lock().client_counters.clone())
+        .build()?;
     for slot in 0..slots {
-        tokio::spawn(follow(world.clone(), client.clone(), number, slot, random.fork()));
+        tokio::spawn(follow(
+            world.clone(),
+            client.clone(),
+            number,
+            slot,
+            random.fork(),
+        ));
     }
     let calls = Calls::new(members)?;
     for program in 0..programs {
         let name = format!("c{number}.p{program}");
         let workload = Workload::new(random.fork());
-        tokio::spawn(programs::run(world.clone(), name, calls.clone(), workload, random.fork()));
+        tokio::spawn(programs::run(
+            world.clone(),
+            name,
+            calls.clone(),
+            workload,
+            random.fork(),
+        ));
     }
-    tokio::spawn(leases::run(world.clone(), format!("c{number}.l"), calls, random.fork()));
+    tokio::spawn(leases::run(
+        world.clone(),
+        format!("c{number}.l"),
+        calls,
+        random.fork(),
+    ));
     std::future::pending().await
 }
 
@@ -217,12 +272,17 @@ async fn follow(world: World, client: Client, number: usize, slot: usize, mut ra
             let options = WatchOptions::draw(&mut random, state.log(), MAX_START_OFFSET);
             let reader = Reader::draw(&mut random);
             let name = format!("c{number}.{slot}.{run}");
-            state.trace_event(now(), format_args!("{name} requests {options:?}, {reader:?}"));
+            state.trace_event(
+                now(),
+                format_args!("{name} requests {options:?}, {reader:?}"),
+            );
             let record = Record::new(name, options.clone(), now(), state.history.known);
             state.records.push(record);
             (state.records.len() - 1, options, reader)
         };
-        let Some(builder) = reader.builder(&client, &options) else { return };
+        let Some(builder) = reader.builder(&client, &options) else {
+            return;
+        };
         let end = match builder.await {
             Ok(watch) => read_items(&world, number, at, &reader, watch, &mut random).await,
             Err(error) => End::of(&error),
@@ -248,7 +308,9 @@ async fn read_items(
         record.position = begun;
     });
     world.trace_watch(at, format_args!("is confirmed after {begun:?}"));
-    let gives_up = reader.gives_up.map(|(after, _)| tokio::time::Instant::now() + after);
+    let gives_up = reader
+        .gives_up
+        .map(|(after, _)| tokio::time::Instant::now() + after);
     let control = watch.control();
     let mut given_up = false;
     loop {
@@ -289,18 +351,30 @@ fn record_item(world: &World, number: usize, at: usize, item: WatchItem) {
         WatchItem::Events(batch) => {
             world.trace_watch(
                 at,
-                format_args!("receives {} events up to revision {}", batch.events().len(), batch.revision()),
+                format_args!(
+                    "receives {} events up to revision {}",
+                    batch.events().len(),
+                    batch.revision()
+                ),
             );
             world.lock().record_revision(batch.revision().get());
             world.edit(at, |record| record.items.push(Item::Events(taken(&batch))));
         }
         WatchItem::Progress(revision) => {
-            world.trace_watch(at, format_args!("receives progress up to revision {revision}"));
-            world.edit(at, |record| record.items.push(Item::Progress(revision.get())));
+            world.trace_watch(
+                at,
+                format_args!("receives progress up to revision {revision}"),
+            );
+            world.edit(at, |record| {
+                record.items.push(Item::Progress(revision.get()))
+            });
         }
         WatchItem::Interrupted(Interruption::Broken { error, .. }) => {
             world.trace_watch(at, format_args!("is interrupted: {error:#}"));
-            let endpoint = error.endpoint().map(Endpoint::to_string).unwrap_or_default();
+            let endpoint = error
+                .endpoint()
+                .map(Endpoint::to_string)
+                .unwrap_or_default();
             if error.to_string().contains(EtcdError::NoLeader.text()) {
                 world.edit(at, |record| record.leaderless = Some(endpoint.clone()));
             }
@@ -310,12 +384,20 @@ fn record_item(world: &World, number: usize, at: usize, item: WatchItem) {
         WatchItem::Interrupted(Interruption::Moved) => world.trace_watch(at, "is moved"),
         WatchItem::Interrupted(_) => world.trace_watch(at, "is too slow"),
         WatchItem::Resumed { gap, endpoint } => {
-            world.trace_watch(at, format_args!("resumes at {endpoint} after {} ms", gap.as_millis()));
+            world.trace_watch(
+                at,
+                format_args!("resumes at {endpoint} after {} ms", gap.as_millis()),
+            );
             let endpoint = endpoint.to_string();
             let state = &mut *world.lock();
             let applied = state.applied_revision(&endpoint);
             let record = &mut state.records[at];
-            state.reached.left_leaderless += u64::from(record.leaderless.take().is_some_and(|left| left != endpoint));
+            state.reached.left_leaderless += u64::from(
+                record
+                    .leaderless
+                    .take()
+                    .is_some_and(|left| left != endpoint),
+            );
             state.reached.resumes_behind += u64::from(record.position > Some(applied));
         }
         _ => {}
@@ -331,7 +413,9 @@ impl World {
 
     fn trace_watch(&self, at: usize, what: impl std::fmt::Display) {
         let mut state = self.lock();
-        let Some(name) = state.records.get(at).map(|record| record.name.clone()) else { return };
+        let Some(name) = state.records.get(at).map(|record| record.name.clone()) else {
+            return;
+        };
         state.trace_event(now(), format_args!("{name} {what}"));
     }
 }

@@ -165,7 +165,11 @@ pub(crate) enum Role {
 impl World {
     pub(crate) fn new(hosts: usize, settings: Settings) -> World {
         let host = |number| Host {
-            role: if number < settings.members { Role::Initial } else { Role::Empty },
+            role: if number < settings.members {
+                Role::Initial
+            } else {
+                Role::Empty
+            },
             ..Host::default()
         };
         World(Arc::new(Mutex::new(WorldState {
@@ -212,46 +216,75 @@ impl WorldState {
 
     /// Returns the running members of the cluster.
     pub(crate) fn members(&self) -> impl Iterator<Item = Arc<Node>> {
-        self.hosts.iter().filter(|host| !matches!(host.role, Role::Relay(_))).filter_map(|host| host.node.upgrade())
+        self.hosts
+            .iter()
+            .filter(|host| !matches!(host.role, Role::Relay(_)))
+            .filter_map(|host| host.node.upgrade())
     }
 
     /// Returns a host whose member believes that it leads.
     pub(crate) fn leader(&self) -> Option<usize> {
         let leads = |node: Arc<Node>| node.leadership.leader() == Some(node.identity().member_id);
-        self.hosts.iter().position(|host| host.node.upgrade().is_some_and(leads))
+        self.hosts
+            .iter()
+            .position(|host| host.node.upgrade().is_some_and(leads))
     }
 
     /// Returns the hosts of the voters, if all of them serve clients and know the same members, which have all started.
     pub(crate) fn settled_voters(&self) -> Option<Vec<usize>> {
-        let newest = self.members().map(|node| node.view()).max_by_key(|view| view.applied().index)?;
+        let newest = self
+            .members()
+            .map(|node| node.view())
+            .max_by_key(|view| view.applied().index)?;
         let host_of = |id| {
-            let is_settled =
-                |node: Arc<Node>| node.identity().member_id == id && node.view().members() == newest.members();
-            self.hosts.iter().position(|host| host.is_serving && host.node.upgrade().is_some_and(is_settled))
+            let is_settled = |node: Arc<Node>| {
+                node.identity().member_id == id && node.view().members() == newest.members()
+            };
+            self.hosts
+                .iter()
+                .position(|host| host.is_serving && host.node.upgrade().is_some_and(is_settled))
         };
-        let is_settled = !self.is_reconfiguring && newest.members().iter().all(|member| !member.client_urls.is_empty());
+        let is_settled = !self.is_reconfiguring
+            && newest
+                .members()
+                .iter()
+                .all(|member| !member.client_urls.is_empty());
         let voters = newest.members().iter().filter(|member| !member.is_learner);
-        is_settled.then(|| voters.map(|member| host_of(member.id)).collect()).flatten()
+        is_settled
+            .then(|| voters.map(|member| host_of(member.id)).collect())
+            .flatten()
     }
 
     /// Returns whether a harmed host runs a member of another cluster than an intact one that serves.
     pub(crate) fn is_in_another_cluster(&self, host: usize) -> bool {
         let cluster = |host: &Host| host.node.upgrade().map(|node| node.identity().cluster_id);
-        let mut intact = self.hosts.iter().filter(|host| host.is_serving && !host.is_harmed).filter_map(cluster);
-        let own = self.hosts.get(host).filter(|host| host.is_harmed).and_then(cluster);
+        let mut intact = self
+            .hosts
+            .iter()
+            .filter(|host| host.is_serving && !host.is_harmed)
+            .filter_map(cluster);
+        let own = self
+            .hosts
+            .get(host)
+            .filter(|host| host.is_harmed)
+            .and_then(cluster);
         own.is_some_and(|own| intact.any(|other| other != own))
     }
 
     /// Returns whether the flags of a host still lead to another member. If not, a real member finds the others in its
     /// file `identity`, which disks in memory lack.
     pub(crate) fn flags_name_a_member(&self, host: usize) -> bool {
-        let Some(current) = &self.changed_cluster else { return true };
+        let Some(current) = &self.changed_cluster else {
+            return true;
+        };
         let flags = match self.hosts.get(host).map(|host| &host.role) {
             Some(Role::Joins(cluster)) => cluster.clone(),
             _ => crate::member::initial_cluster(self.settings.members),
         };
         let own = format!("{}=", crate::member::name(host));
-        flags.split(',').any(|entry| !entry.starts_with(&own) && current.split(',').any(|member| member == entry))
+        flags.split(',').any(|entry| {
+            !entry.starts_with(&own) && current.split(',').any(|member| member == entry)
+        })
     }
 
     /// Gives a host the flags for the current membership, as the operator does when it replaces a disk.
@@ -275,10 +308,15 @@ impl WorldState {
     /// Sets a wall clock to the right time or a wrong one. Returns its error in milliseconds.
     pub(crate) fn set_clock(&mut self, host: usize, random: &mut Random) -> i64 {
         let most = self.settings.max_clock_error_ms;
-        let error = if random.one_in(2) { 0 } else { random.below(2 * most) as i64 - most as i64 };
+        let error = if random.one_in(2) {
+            0
+        } else {
+            random.below(2 * most) as i64 - most as i64
+        };
         self.reached.wrong_clocks += u64::from(error != 0);
         if let Some(host) = self.hosts.get(host) {
-            host.clock_ms.store(self.skipped_ms + error, Ordering::Relaxed);
+            host.clock_ms
+                .store(self.skipped_ms + error, Ordering::Relaxed);
         }
         error
     }
@@ -300,10 +338,16 @@ impl WorldState {
 
     /// Records that a member has ended because of a loss, which is a violation if there was none.
     pub(crate) fn check_loss(&mut self, host: usize, what: impl std::fmt::Display) {
-        if self.database.as_ref().is_some_and(|database| database.lost_label.is_some()) {
+        if self
+            .database
+            .as_ref()
+            .is_some_and(|database| database.lost_label.is_some())
+        {
             self.trace_event(now(), format_args!("m{host} ends: {what:.80}"));
         } else {
-            self.report(format!("the database has all confirmed rows, but m{host} ends: {what}"));
+            self.report(format!(
+                "the database has all confirmed rows, but m{host} ends: {what}"
+            ));
         }
     }
 
@@ -339,8 +383,10 @@ impl WorldState {
 
     /// Adds the metrics of the previous member on a host to the totals, and stores the metrics of the next one.
     pub(crate) fn count_metrics(&mut self, host: usize, next: Option<Metrics>) {
-        let Some(client_counters) =
-            self.hosts.get_mut(host).and_then(|host| std::mem::replace(&mut host.metrics, next))
+        let Some(client_counters) = self
+            .hosts
+            .get_mut(host)
+            .and_then(|host| std::mem::replace(&mut host.metrics, next))
         else {
             return;
         };
@@ -351,7 +397,9 @@ impl WorldState {
         self.reached.comparisons += client_counters.node.corruption.equal.get();
         self.reached.comparisons_in_part += client_counters.node.corruption.incomplete.get();
         if client_counters.node.corruption.different.get() > 0 && !self.reuses_revisions {
-            self.wrong.push(format!("m{host} reports different members, but they are equal"));
+            self.wrong.push(format!(
+                "m{host} reports different members, but they are equal"
+            ));
         }
     }
 
@@ -361,9 +409,14 @@ impl WorldState {
         if random.one_in(20) {
             return any;
         }
-        let used = (0..).zip(&self.hosts).filter(|(_, host)| host.role != Role::Empty).map(|(number, _)| number);
+        let used = (0..)
+            .zip(&self.hosts)
+            .filter(|(_, host)| host.role != Role::Empty)
+            .map(|(number, _)| number);
         let used: Vec<usize> = used.collect();
-        used.get(random.below(used.len() as u64) as usize).copied().unwrap_or(any)
+        used.get(random.below(used.len() as u64) as usize)
+            .copied()
+            .unwrap_or(any)
     }
 
     /// Returns whether the connection has been dead for longer than the client's ping interval.
@@ -376,7 +429,9 @@ impl WorldState {
 
     /// Returns the revision of a member's store.
     pub(crate) fn applied_revision(&self, endpoint: &str) -> i64 {
-        let host = (0..).zip(&self.hosts).find(|(number, _)| member::endpoint(*number) == endpoint);
+        let host = (0..)
+            .zip(&self.hosts)
+            .find(|(number, _)| member::endpoint(*number) == endpoint);
         let node = host.and_then(|(_, host)| host.node.upgrade());
         node.map_or(i64::MAX, |node| node.view().revision().get())
     }

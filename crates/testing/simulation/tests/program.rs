@@ -4,13 +4,17 @@ use std::io;
 use std::process::{Command, Output};
 
 fn program(args: &[&str]) -> io::Result<Output> {
-    Command::new(env!("CARGO_BIN_EXE_stentor-simulation")).args(args).output()
+    Command::new(env!("CARGO_BIN_EXE_stentor-simulation"))
+        .args(args)
+        .output()
 }
 
 #[test]
 fn runs_are_reproducible() {
     if !cfg!(tokio_unstable) {
-        println!("SKIPPED: reproducible runs require --cfg tokio_unstable, which `cargo xtask test` sets");
+        println!(
+            "SKIPPED: reproducible runs require --cfg tokio_unstable, which `cargo xtask test` sets"
+        );
         return;
     }
     let output = program(&["--seeds", "1", "--from", "3", "--twice", "1"]).unwrap();
@@ -24,8 +28,17 @@ fn runs_are_reproducible() {
 fn each_hazard_is_found_if_the_database_hides_it() {
     for hazard in ["cancelled-waits", "unreplicated-rows", "deposed-primary"] {
         let is_found = (0..20).any(|seed: u64| {
-            let flags = ["--journal", "--hide", hazard, "--seeds=1", "--twice=0", "--from", &seed.to_string()];
-            String::from_utf8_lossy(&program(&flags).unwrap().stdout).contains("has all confirmed rows")
+            let flags = [
+                "--journal",
+                "--hide",
+                hazard,
+                "--seeds=1",
+                "--twice=0",
+                "--from",
+                &seed.to_string(),
+            ];
+            String::from_utf8_lossy(&program(&flags).unwrap().stdout)
+                .contains("has all confirmed rows")
         });
         assert!(is_found, "no run has found {hazard}");
     }

@@ -21,14 +21,20 @@ async fn reports(server: &TestServer, away: impl Future<Output = Result>) -> Res
     let mut lines_before = async |last: &str| -> Result<Vec<String>> {
         let mut lines = Vec::new();
         loop {
-            match tokio::time::timeout(Duration::from_secs(600), reports.recv()).await?.ok_or("it ended")? {
+            match tokio::time::timeout(Duration::from_secs(600), reports.recv())
+                .await?
+                .ok_or("it ended")?
+            {
                 line if line == last => return Ok(lines),
                 line => lines.push(line),
             }
         }
     };
     let script = async {
-        assert_eq!(lines_before("start /task/17/withdrawn").await?, ["start /task/17/kept"]);
+        assert_eq!(
+            lines_before("start /task/17/withdrawn").await?,
+            ["start /task/17/kept"]
+        );
         server.unreachable();
         away.await?;
         server.put("/task/17/x", "").await?;
@@ -63,10 +69,17 @@ async fn with_retained_history_the_agent_misses_nothing() -> Result {
     let server = TestServer::start_with(&["--history-retention=24h"]).await?;
     let mut expected = vec!["stop /task/17/withdrawn".to_owned()];
     for n in 0..TASKS {
-        let lines = ["start /task/17/lasting", "start /task/17/short", "stop /task/17/short"];
+        let lines = [
+            "start /task/17/lasting",
+            "start /task/17/short",
+            "stop /task/17/short",
+        ];
         expected.extend(lines.map(|line| format!("{line}-{n:03}")));
     }
-    assert_eq!(reports(&server, tasks_and_a_compaction(&server)).await?, expected);
+    assert_eq!(
+        reports(&server, tasks_and_a_compaction(&server)).await?,
+        expected
+    );
     Ok(())
 }
 
@@ -76,10 +89,14 @@ async fn without_retained_history_the_agent_sees_one_gap_and_each_lasting_task_o
     let mut lines = reports(&server, tasks_and_a_compaction(&server)).await?;
     let gap = lines.remove(0);
     assert!(
-        gap.starts_with("gap between revisions 3 and 805: history before revision 804 has been compacted"),
+        gap.starts_with(
+            "gap between revisions 3 and 805: history before revision 804 has been compacted"
+        ),
         "{gap}"
     );
-    let mut expected: Vec<_> = (0..TASKS).map(|n| format!("start /task/17/lasting-{n:03}")).collect();
+    let mut expected: Vec<_> = (0..TASKS)
+        .map(|n| format!("start /task/17/lasting-{n:03}"))
+        .collect();
     expected.push("stop /task/17/withdrawn".to_owned());
     lines.sort();
     assert_eq!(lines, expected);
@@ -91,7 +108,13 @@ async fn after_a_restore_the_agent_stops_the_lost_tasks() -> Result {
     let server = TestServer::start_with(&["--history-retention=24h"]).await?;
     let backup = server.save()?;
     let lines = reports(&server, async { Ok(server.restore(&backup).await?) }).await?;
-    assert!(lines[0].starts_with("gap between revisions 3 and 2: the store's history was replaced"), "{lines:?}");
-    assert_eq!(lines[1..], ["stop /task/17/kept", "stop /task/17/withdrawn"]);
+    assert!(
+        lines[0].starts_with("gap between revisions 3 and 2: the store's history was replaced"),
+        "{lines:?}"
+    );
+    assert_eq!(
+        lines[1..],
+        ["stop /task/17/kept", "stop /task/17/withdrawn"]
+    );
     Ok(())
 }

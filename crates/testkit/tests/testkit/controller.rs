@@ -36,13 +36,22 @@ impl Log {
 
     /// Waits until the log ends with these lines.
     async fn ends_with(&self, end: &[&str]) -> Result {
-        self.until(|lines| lines.ends_with(&end.iter().map(ToString::to_string).collect::<Vec<_>>())).await
+        self.until(|lines| {
+            lines.ends_with(&end.iter().map(ToString::to_string).collect::<Vec<_>>())
+        })
+        .await
     }
 
     async fn until(&self, met: impl Fn(&[String]) -> bool) -> Result {
         let mut lines = self.0.subscribe();
-        let met = tokio::time::timeout(TIMEOUT, lines.wait_for(|lines| met(lines))).await.is_ok();
-        if met { Ok(()) } else { Err(format!("not met by {:?}", self.lines()).into()) }
+        let met = tokio::time::timeout(TIMEOUT, lines.wait_for(|lines| met(lines)))
+            .await
+            .is_ok();
+        if met {
+            Ok(())
+        } else {
+            Err(format!("not met by {:?}", self.lines()).into())
+        }
     }
 }
 
@@ -51,17 +60,28 @@ fn jobs(client: &Client) -> Collection<u32> {
 }
 
 /// Starts a controller that logs its runs. Returns its task, and the sender that shuts it down.
-fn start(jobs: &Collection<u32>, log: &Log) -> (JoinHandle<stentor_client::Result<()>>, oneshot::Sender<()>) {
+fn start(
+    jobs: &Collection<u32>,
+    log: &Log,
+) -> (JoinHandle<stentor_client::Result<()>>, oneshot::Sender<()>) {
     let (stop, stopped) = oneshot::channel();
     let controller = jobs.controller().shutdown(stopped);
     let log = log.clone();
     let run = async move {
         let handler = async |job: Arc<stentor_client::Entry<u32>>, _| -> Result<Next> {
-            log.add(format!("{} {}", job.pair().key_str().unwrap_or_default(), job.value()));
+            log.add(format!(
+                "{} {}",
+                job.pair().key_str().unwrap_or_default(),
+                job.value()
+            ));
             Ok(Next::on_change())
         };
         let cleanup = async |job: Arc<stentor_client::Entry<u32>>, _| -> Result {
-            log.add(format!("-{} {}", job.pair().key_str().unwrap_or_default(), job.value()));
+            log.add(format!(
+                "-{} {}",
+                job.pair().key_str().unwrap_or_default(),
+                job.value()
+            ));
             Ok(())
         };
         controller.run_with_cleanup(handler, cleanup).await
@@ -111,14 +131,20 @@ async fn a_key_runs_once_at_a_time_and_again_with_the_newest_value() -> Result {
         let key = job.pair().key_str().unwrap_or_default().to_owned();
         {
             let mut active = active.lock().unwrap_or_else(PoisonError::into_inner);
-            assert!(active.insert(key.clone(), *job.value()).is_none(), "{key} runs twice");
+            assert!(
+                active.insert(key.clone(), *job.value()).is_none(),
+                "{key} runs twice"
+            );
             assert!(active.len() <= 2, "{active:?}");
             if active.len() == 2 {
                 log.add("two".to_owned());
             }
         }
         tokio::time::sleep(Duration::from_secs(10)).await;
-        active.lock().unwrap_or_else(PoisonError::into_inner).remove(&key);
+        active
+            .lock()
+            .unwrap_or_else(PoisonError::into_inner)
+            .remove(&key);
         log.add(format!("{key} {}", job.value()));
         Ok(Next::on_change())
     };
@@ -128,13 +154,22 @@ async fn a_key_runs_once_at_a_time_and_again_with_the_newest_value() -> Result {
         for value in 1..=3 {
             jobs.put("a", &value).await?;
         }
-        log.until(|lines| lines.contains(&"a 3".to_owned()) && lines.contains(&"e 0".to_owned())).await
+        log.until(|lines| lines.contains(&"a 3".to_owned()) && lines.contains(&"e 0".to_owned()))
+            .await
     };
     tokio::select! {
         ended = jobs.controller().concurrency(2).run(handler) => return Err(format!("{ended:?}").into()),
         changed = change => changed?,
     }
-    assert_eq!([log.count("a 0"), log.count("a 1"), log.count("a 2"), log.count("a 3")], [1, 0, 0, 1]);
+    assert_eq!(
+        [
+            log.count("a 0"),
+            log.count("a 1"),
+            log.count("a 2"),
+            log.count("a 3")
+        ],
+        [1, 0, 0, 1]
+    );
     Ok(())
 }
 
@@ -146,36 +181,54 @@ async fn failures_and_panics_are_retried_and_runs_are_scheduled() -> Result {
     jobs.put("b", &1).await?;
     let log = Log::default();
     let begun = Instant::now();
-    let handler =
-        async |job: Arc<stentor_client::Entry<u32>>, context: stentor_client::controller::Context| -> Result<Next> {
-            let key = job.pair().key_str().unwrap_or_default();
-            match (key, context.failures()) {
-                ("a", 0) => Err("an error")?,
-                ("a", 1) => panic!("a panic"),
-                ("a", failures) if failures < 15 => Err("more errors")?,
-                ("a", failures) => log.add(format!("a after {failures}")),
-                _ => log.add("b".to_owned()),
-            }
-            Ok(Next::after(Duration::from_secs(60)))
-        };
+    let handler = async |job: Arc<stentor_client::Entry<u32>>,
+                         context: stentor_client::controller::Context|
+           -> Result<Next> {
+        let key = job.pair().key_str().unwrap_or_default();
+        match (key, context.failures()) {
+            ("a", 0) => Err("an error")?,
+            ("a", 1) => panic!("a panic"),
+            ("a", failures) if failures < 15 => Err("more errors")?,
+            ("a", failures) => log.add(format!("a after {failures}")),
+            _ => log.add("b".to_owned()),
+        }
+        Ok(Next::after(Duration::from_secs(60)))
+    };
     let cleaned = async |_, context: stentor_client::controller::Context| -> Result {
         log.add(format!("cleanup {}", context.failures()));
-        if context.failures() < 2 { Err("not yet".into()) } else { Ok(()) }
+        if context.failures() < 2 {
+            Err("not yet".into())
+        } else {
+            Ok(())
+        }
     };
     let done = async {
-        log.until(|lines| lines.contains(&"a after 15".to_owned())).await?;
+        log.until(|lines| lines.contains(&"a after 15".to_owned()))
+            .await?;
         // `b` doesn't wait for the retries of `a`, and runs every minute.
         let elapsed = begun.elapsed();
         let minutes = elapsed.as_secs() as usize / 60;
-        assert!(minutes > 0 && log.count("b").abs_diff(minutes + 1) <= 1, "{elapsed:?}: {:?}", log.lines());
+        assert!(
+            minutes > 0 && log.count("b").abs_diff(minutes + 1) <= 1,
+            "{elapsed:?}: {:?}",
+            log.lines()
+        );
         jobs.delete("b").await?;
-        log.until(|lines| lines.contains(&"cleanup 2".to_owned())).await
+        log.until(|lines| lines.contains(&"cleanup 2".to_owned()))
+            .await
     };
     tokio::select! {
         ended = jobs.controller().run_with_cleanup(handler, cleaned) => return Err(format!("{ended:?}").into()),
         done = done => done?,
     }
-    assert_eq!([log.count("cleanup 0"), log.count("cleanup 1"), log.count("cleanup 2")], [1, 1, 1]);
+    assert_eq!(
+        [
+            log.count("cleanup 0"),
+            log.count("cleanup 1"),
+            log.count("cleanup 2")
+        ],
+        [1, 1, 1]
+    );
     Ok(())
 }
 
@@ -188,9 +241,16 @@ async fn shutdown_waits_for_the_current_runs() -> Result {
     jobs.put("b", &1).await?;
     let log = Log::default();
     let (stop, stopped) = oneshot::channel::<()>();
-    let controller = jobs.controller().concurrency(1).while_leading(&client.election("/leader")).shutdown(stopped);
+    let controller = jobs
+        .controller()
+        .concurrency(1)
+        .while_leading(&client.election("/leader"))
+        .shutdown(stopped);
     let handler = async |job: Arc<stentor_client::Entry<u32>>, _| -> Result<Next> {
-        log.add(format!("{} begins", job.pair().key_str().unwrap_or_default()));
+        log.add(format!(
+            "{} begins",
+            job.pair().key_str().unwrap_or_default()
+        ));
         tokio::time::sleep(Duration::from_secs(100)).await;
         log.add("ends".to_owned());
         Ok(Next::on_change())
@@ -203,18 +263,29 @@ async fn shutdown_waits_for_the_current_runs() -> Result {
     ended?;
     shut?;
     assert_eq!(log.lines(), ["a begins", "ends"]);
-    assert!(client.election("/leader").leader().await?.is_none(), "it has resigned");
+    assert!(
+        client.election("/leader").leader().await?.is_none(),
+        "it has resigned"
+    );
 
     // A closed client ends a controller with an error.
     let (running, _stop) = start(&jobs, &log);
     log.ends_with(&["b 1"]).await?;
     client.close().await?;
-    assert!(running.await?.is_err_and(|error| matches!(error.kind(), ErrorKind::Closed)));
+    assert!(
+        running
+            .await?
+            .is_err_and(|error| matches!(error.kind(), ErrorKind::Closed))
+    );
     Ok(())
 }
 
 /// Starts a controller that runs while it leads, and takes an hour for each key.
-fn start_candidate(client: &Client, name: &'static str, log: &Log) -> JoinHandle<stentor_client::Result<()>> {
+fn start_candidate(
+    client: &Client,
+    name: &'static str,
+    log: &Log,
+) -> JoinHandle<stentor_client::Result<()>> {
     let jobs = jobs(client);
     let campaign = client.election("/leader").campaign(name);
     let log = log.clone();
@@ -222,7 +293,12 @@ fn start_candidate(client: &Client, name: &'static str, log: &Log) -> JoinHandle
         let handler = async |job: Arc<stentor_client::Entry<u32>>,
                              context: stentor_client::controller::Context|
                -> Result<Next> {
-            let led = context.leadership().ok_or("no leadership")?.txn().await?.succeeded;
+            let led = context
+                .leadership()
+                .ok_or("no leadership")?
+                .txn()
+                .await?
+                .succeeded;
             log.add(format!("{name} {} {led}", job.value()));
             let _end = Logged(&log, name);
             tokio::time::sleep(Duration::from_secs(3600)).await;
@@ -254,9 +330,14 @@ async fn only_the_leader_runs_and_its_runs_end_with_its_leadership() -> Result {
     queue.wait_until(|candidates| candidates.len() == 2).await?;
 
     // Delete the key of the leader, which then campaigns again, behind the second candidate.
-    let leader = hand.election("/leader").leader().await?.ok_or("there is no leader")?;
+    let leader = hand
+        .election("/leader")
+        .leader()
+        .await?
+        .ok_or("there is no leader")?;
     hand.delete(leader.key()).await?;
-    log.until(|lines| lines.contains(&"second 1 true".to_owned())).await?;
+    log.until(|lines| lines.contains(&"second 1 true".to_owned()))
+        .await?;
     assert_eq!(log.count("first ends"), 1);
     queue.wait_until(|candidates| candidates.len() == 2).await?;
 
@@ -313,25 +394,43 @@ async fn resources_of_keys_deleted_during_a_failover_are_removed_at_the_start() 
     let resources = Resources::new(["a", "deleted", "typo"].map(str::to_owned).into());
     let log = Log::default();
     let election = client.election("/leader");
-    let names = || resources.lock().unwrap_or_else(PoisonError::into_inner).iter().cloned().collect::<Vec<_>>();
-    let controller = jobs.controller().while_leading(&election).on_start(async |jobs, context| -> Result {
-        log.add(format!("start {}", context.failures()));
-        match context.failures() {
-            0 => return Err("an error".into()),
-            1 => panic!("a panic"),
-            _ => {}
-        }
-        assert!(context.leadership().is_some_and(|leadership| leadership.is_held()));
-        assert_eq!(jobs.invalid().len(), usize::from(jobs.contains_key("typo")));
-        resources.lock().unwrap_or_else(PoisonError::into_inner).retain(|name| jobs.contains_key(name));
-        Ok(())
-    });
+    let names = || {
+        resources
+            .lock()
+            .unwrap_or_else(PoisonError::into_inner)
+            .iter()
+            .cloned()
+            .collect::<Vec<_>>()
+    };
+    let controller =
+        jobs.controller()
+            .while_leading(&election)
+            .on_start(async |jobs, context| -> Result {
+                log.add(format!("start {}", context.failures()));
+                match context.failures() {
+                    0 => return Err("an error".into()),
+                    1 => panic!("a panic"),
+                    _ => {}
+                }
+                assert!(
+                    context
+                        .leadership()
+                        .is_some_and(|leadership| leadership.is_held())
+                );
+                assert_eq!(jobs.invalid().len(), usize::from(jobs.contains_key("typo")));
+                resources
+                    .lock()
+                    .unwrap_or_else(PoisonError::into_inner)
+                    .retain(|name| jobs.contains_key(name));
+                Ok(())
+            });
     let handler = async |job: Arc<stentor_client::Entry<u32>>, _| -> Result<Next> {
         log.add(format!("run {}", job.value()));
         Ok(Next::on_change())
     };
     let deletions = async {
-        log.ends_with(&["start 0", "start 1", "start 2", "run 1"]).await?;
+        log.ends_with(&["start 0", "start 1", "start 2", "run 1"])
+            .await?;
         assert_eq!(names(), ["a", "typo"]);
 
         // The cleanup is not called for a key that never had a valid value. The next start notices it.
@@ -340,7 +439,8 @@ async fn resources_of_keys_deleted_during_a_failover_are_removed_at_the_start() 
         log.ends_with(&["run 2"]).await?;
         let leader = election.leader().await?.ok_or("there is no leader")?;
         client.delete(leader.key()).await?;
-        log.ends_with(&["run 2", "start 0", "start 1", "start 2", "run 2"]).await?;
+        log.ends_with(&["run 2", "start 0", "start 1", "start 2", "run 2"])
+            .await?;
         assert_eq!(names(), ["a"]);
         Ok(())
     };
@@ -385,9 +485,15 @@ async fn a_controller_ends_with_the_lease_that_it_was_given() -> Result {
     };
     let expire = async {
         log.ends_with(&["run"]).await?;
-        server.expire_lease(lease.id().get()).await.map_err(Into::into)
+        server
+            .expire_lease(lease.id().get())
+            .await
+            .map_err(Into::into)
     };
-    let controller = tokio::time::timeout(TIMEOUT, jobs.controller().while_leading(campaign).run(handler));
+    let controller = tokio::time::timeout(
+        TIMEOUT,
+        jobs.controller().while_leading(campaign).run(handler),
+    );
     let (ended, expired): (_, Result) = tokio::join!(controller, expire);
     expired?;
     assert!(ended?.is_err_and(|error| error.kind() == ErrorKind::LeaseLost));
@@ -403,9 +509,14 @@ async fn a_controller_resigns_although_a_task_keeps_its_context() -> Result {
     let log = Log::default();
     let (stop, stopped) = oneshot::channel::<()>();
     let kept = Mutex::new(Vec::new());
-    let controller = jobs.controller().while_leading(&client.election("/leader")).shutdown(stopped);
+    let controller = jobs
+        .controller()
+        .while_leading(&client.election("/leader"))
+        .shutdown(stopped);
     let handler = async |_, context| -> Result<Next> {
-        kept.lock().unwrap_or_else(PoisonError::into_inner).push(context);
+        kept.lock()
+            .unwrap_or_else(PoisonError::into_inner)
+            .push(context);
         log.add("run".to_owned());
         Ok(Next::on_change())
     };
@@ -427,16 +538,21 @@ async fn a_failing_start_ends_with_the_controller() -> Result {
     let log = Log::default();
     let (stop, stopped) = oneshot::channel::<()>();
     let controller = |client: &Client| {
-        jobs(client).controller().on_start(async |_, context| -> Result {
-            log.add(context.failures().to_string());
-            Err("an error".into())
-        })
+        jobs(client)
+            .controller()
+            .on_start(async |_, context| -> Result {
+                log.add(context.failures().to_string());
+                Err("an error".into())
+            })
     };
     let never_run = async |_, _| -> Result<Next> { panic!("the start has not succeeded") };
-    let (ended, ()) = tokio::join!(controller(&client).shutdown(stopped).run(never_run), async {
-        log.ends_with(&["5"]).await.unwrap();
-        stop.send(()).unwrap();
-    });
+    let (ended, ()) = tokio::join!(
+        controller(&client).shutdown(stopped).run(never_run),
+        async {
+            log.ends_with(&["5"]).await.unwrap();
+            stop.send(()).unwrap();
+        }
+    );
     ended?;
     let (ended, ()) = tokio::join!(controller(&client).run(never_run), async {
         log.ends_with(&["0", "1"]).await.unwrap();
@@ -481,7 +597,10 @@ async fn shutdown_during_an_outage_takes_one_call_timeout() -> Result {
     jobs.put("a", &1).await?;
     let log = Log::default();
     let (stop, stopped) = oneshot::channel::<()>();
-    let controller = jobs.controller().while_leading(&client.election("/leader")).shutdown(stopped);
+    let controller = jobs
+        .controller()
+        .while_leading(&client.election("/leader"))
+        .shutdown(stopped);
     let handler = async |_, _| -> Result<Next> {
         log.add("run".to_owned());
         Ok(Next::on_change())
@@ -496,7 +615,12 @@ async fn shutdown_during_an_outage_takes_one_call_timeout() -> Result {
     ended?;
     let error = client.close().await.unwrap_err();
     assert_eq!(begun.elapsed().as_secs(), 5, "the call timeout");
-    assert!(error.to_string().starts_with("1 lease could not be revoked and expires by itself"), "{error}");
+    assert!(
+        error
+            .to_string()
+            .starts_with("1 lease could not be revoked and expires by itself"),
+        "{error}"
+    );
     Ok(())
 }
 
@@ -510,7 +634,10 @@ async fn controllers_start_although_nothing_else_changes() -> Result {
     }
     let run = async |name: &str| {
         let election = client.election(format!("/leader/{name}"));
-        let controller = client.json::<u32>(format!("/{name}/")).controller().while_leading(&election);
+        let controller = client
+            .json::<u32>(format!("/{name}/"))
+            .controller()
+            .while_leading(&election);
         let handler = async |_, _| -> Result<Next> {
             log.add(name.to_owned());
             Ok(Next::on_change())
@@ -522,6 +649,10 @@ async fn controllers_start_although_nothing_else_changes() -> Result {
         ended = async { tokio::join!(run("one"), run("two"), run("three"), run("four")) } => return Err(format!("{ended:?}").into()),
         all = log.until(|lines| lines.len() == 4) => all?,
     }
-    assert!(begun.elapsed() < Duration::from_secs(5), "{:?}", begun.elapsed());
+    assert!(
+        begun.elapsed() < Duration::from_secs(5),
+        "{:?}",
+        begun.elapsed()
+    );
     Ok(())
 }

@@ -13,7 +13,10 @@ pub(crate) struct RevisionQueue<T> {
 
 impl<T> Default for RevisionQueue<T> {
     fn default() -> RevisionQueue<T> {
-        RevisionQueue { revisions: BTreeMap::new(), sorted: BTreeSet::new() }
+        RevisionQueue {
+            revisions: BTreeMap::new(),
+            sorted: BTreeSet::new(),
+        }
     }
 }
 
@@ -46,7 +49,11 @@ impl<T: Copy + Ord> RevisionQueue<T> {
 
     /// Removes and returns the next item with a revision up to `revision`.
     pub(crate) fn pop_up_to(&mut self, revision: Revision) -> Option<T> {
-        let (_, item) = self.sorted.first().copied().filter(|(lowest, _)| *lowest <= revision)?;
+        let (_, item) = self
+            .sorted
+            .first()
+            .copied()
+            .filter(|(lowest, _)| *lowest <= revision)?;
         self.remove(item);
         Some(item)
     }
@@ -70,7 +77,10 @@ mod tests {
             queue.insert(item, at(revision));
         }
         queue.remove('d');
-        assert_eq!((queue.get('b'), queue.lowest(), queue.highest()), (Some(at(7)), Some(at(5)), Some(at(9))));
+        assert_eq!(
+            (queue.get('b'), queue.lowest(), queue.highest()),
+            (Some(at(7)), Some(at(5)), Some(at(9)))
+        );
         let taken: Vec<char> = std::iter::from_fn(|| queue.pop_up_to(at(8))).collect();
         assert_eq!((taken, queue.len()), (vec!['a', 'b'], 1));
     }

@@ -37,7 +37,11 @@ impl Span {
             RangeEnd::Before(end) => (SpanKind::Interval, [&start[..], &end[..]].concat()),
         };
         // No truncation: a key comes from a request, and requests are limited to far less than 4 GiB.
-        Span { bytes: bytes.into(), start_len: start.len() as u32, kind }
+        Span {
+            bytes: bytes.into(),
+            start_len: start.len() as u32,
+            kind,
+        }
     }
 
     pub(crate) fn range(&self) -> KeyInterval {
@@ -54,7 +58,11 @@ impl Span {
     /// [`Span::into_interval`] doesn't change the result.
     pub(crate) fn long_bytes(&self) -> usize {
         let end = match self.kind {
-            SpanKind::Prefix => self.bytes.iter().rposition(|byte| *byte != 0xff).map_or(0, |last| last + 1),
+            SpanKind::Prefix => self
+                .bytes
+                .iter()
+                .rposition(|byte| *byte != 0xff)
+                .map_or(0, |last| last + 1),
             _ => 0,
         };
         let bytes = self.bytes.len() + end;
@@ -116,8 +124,12 @@ impl Span {
 
 /// Returns whether `start..end` contains exactly the keys with prefix `start`.
 fn is_prefix(start: &[u8], end: &[u8]) -> bool {
-    let Some(at) = start.iter().rposition(|&byte| byte != 0xff) else { return false };
-    let (Some(head), Some((last, same))) = (start.get(..at), end.split_last()) else { return false };
+    let Some(at) = start.iter().rposition(|&byte| byte != 0xff) else {
+        return false;
+    };
+    let (Some(head), Some((last, same))) = (start.get(..at), end.split_last()) else {
+        return false;
+    };
     same == head && start.get(at).is_some_and(|&byte| byte + 1 == *last)
 }
 
@@ -130,15 +142,28 @@ mod tests {
         let ranges = [
             (KeyInterval::key("a"), SpanKind::Key),
             (KeyInterval::prefix("a"), SpanKind::Prefix),
-            (KeyInterval::prefix(vec![b'a', 0xff, 0xff]), SpanKind::Prefix),
+            (
+                KeyInterval::prefix(vec![b'a', 0xff, 0xff]),
+                SpanKind::Prefix,
+            ),
             (KeyInterval::prefix(vec![0xff, 0xff]), SpanKind::From),
             (KeyInterval::from_key("a"), SpanKind::From),
             (KeyInterval::interval("a", "c"), SpanKind::Interval),
             (KeyInterval::interval("a", "aa"), SpanKind::Interval),
             (KeyInterval::interval("ab", "b"), SpanKind::Interval),
         ];
-        let keys: [&[u8]; 10] =
-            [b"a", b"a\0", b"a\xff\xff", b"a\xff\xff\0", b"ab", b"b", b"", b"\xff\xff\xff", b"c", b"aa"];
+        let keys: [&[u8]; 10] = [
+            b"a",
+            b"a\0",
+            b"a\xff\xff",
+            b"a\xff\xff\0",
+            b"ab",
+            b"b",
+            b"",
+            b"\xff\xff\xff",
+            b"c",
+            b"aa",
+        ];
         for (range, kind) in ranges {
             let span = Span::of(&range);
             assert_eq!(span.kind(), kind, "{range:?}");
@@ -146,7 +171,11 @@ mod tests {
             for key in keys {
                 assert_eq!(span.contains(key), range.contains(key), "{range:?} {key:?}");
                 if key >= span.start() {
-                    assert_eq!(span.ends_before(key), range.ends_before(key), "{range:?} {key:?}");
+                    assert_eq!(
+                        span.ends_before(key),
+                        range.ends_before(key),
+                        "{range:?} {key:?}"
+                    );
                 }
             }
             assert_eq!(span.into_interval().range(), range);
@@ -157,7 +186,10 @@ mod tests {
     fn a_long_prefix_counts_the_same_as_its_interval() {
         for (suffix, bytes) in [(&b""[..], 1_200), (b"\xff\xff", 1_202)] {
             let span = Span::of(&KeyInterval::prefix([&[b'a'; 600][..], suffix].concat()));
-            assert_eq!((span.long_bytes(), span.into_interval().long_bytes()), (bytes, bytes));
+            assert_eq!(
+                (span.long_bytes(), span.into_interval().long_bytes()),
+                (bytes, bytes)
+            );
         }
     }
 }

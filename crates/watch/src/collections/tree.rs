@@ -51,7 +51,11 @@ fn compare_ends(a: &Span, b: &Span) -> Ordering {
 
 impl IntervalTree {
     /// Returns the number of an interval that equals `span`.
-    pub(crate) fn find(&self, span: &Span, spans: &impl Spans) -> Result<Option<u32>, InternalError> {
+    pub(crate) fn find(
+        &self,
+        span: &Span,
+        spans: &impl Spans,
+    ) -> Result<Option<u32>, InternalError> {
         let mut at = &self.root;
         while let Some(node) = at {
             at = match order(span, spans.span(node.item)?) {
@@ -64,8 +68,19 @@ impl IntervalTree {
     }
 
     /// Adds a number. Its interval must not be in the tree yet.
-    pub(crate) fn insert(&mut self, item: u32, priority: u32, spans: &impl Spans) -> Result<(), InternalError> {
-        let new = Box::new(Node { item, priority, highest: item, left: None, right: None });
+    pub(crate) fn insert(
+        &mut self,
+        item: u32,
+        priority: u32,
+        spans: &impl Spans,
+    ) -> Result<(), InternalError> {
+        let new = Box::new(Node {
+            item,
+            priority,
+            highest: item,
+            left: None,
+            right: None,
+        });
         self.root = Some(insert_below(self.root.take(), new, spans)?);
         Ok(())
     }
@@ -77,7 +92,12 @@ impl IntervalTree {
     }
 
     /// Replaces a number by another one with the same interval. `spans` must know both.
-    pub(crate) fn replace(&mut self, item: u32, by: u32, spans: &impl Spans) -> Result<(), InternalError> {
+    pub(crate) fn replace(
+        &mut self,
+        item: u32,
+        by: u32,
+        spans: &impl Spans,
+    ) -> Result<(), InternalError> {
         replace_below(&mut self.root, spans.span(item)?, by, spans)
     }
 
@@ -97,7 +117,9 @@ impl Node {
     fn update(&mut self, spans: &impl Spans) -> Result<(), InternalError> {
         self.highest = self.item;
         for child in [&self.left, &self.right].into_iter().flatten() {
-            if compare_ends(spans.span(child.highest)?, spans.span(self.highest)?) == Ordering::Greater {
+            if compare_ends(spans.span(child.highest)?, spans.span(self.highest)?)
+                == Ordering::Greater
+            {
                 self.highest = child.highest;
             }
         }
@@ -108,7 +130,11 @@ impl Node {
 fn insert_below(at: Link, new: Box<Node>, spans: &impl Spans) -> Result<Box<Node>, InternalError> {
     let Some(mut node) = at else { return Ok(new) };
     let is_left = order(spans.span(new.item)?, spans.span(node.item)?) == Ordering::Less;
-    let place = if is_left { &mut node.left } else { &mut node.right };
+    let place = if is_left {
+        &mut node.left
+    } else {
+        &mut node.right
+    };
     let mut child = insert_below(place.take(), new, spans)?;
     if child.priority <= node.priority {
         *place = Some(child);
@@ -116,7 +142,11 @@ fn insert_below(at: Link, new: Box<Node>, spans: &impl Spans) -> Result<Box<Node
         return Ok(node);
     }
     // Rotate: a child with a higher priority becomes the parent.
-    let inner = if is_left { &mut child.right } else { &mut child.left };
+    let inner = if is_left {
+        &mut child.right
+    } else {
+        &mut child.left
+    };
     *place = inner.take();
     node.update(spans)?;
     *inner = Some(node);
@@ -125,7 +155,9 @@ fn insert_below(at: Link, new: Box<Node>, spans: &impl Spans) -> Result<Box<Node
 }
 
 fn remove_below(at: Link, span: &Span, spans: &impl Spans) -> Result<Link, InternalError> {
-    let Some(mut node) = at else { return Err(missing(spans)) };
+    let Some(mut node) = at else {
+        return Err(missing(spans));
+    };
     match order(span, spans.span(node.item)?) {
         Ordering::Equal => return join(node.left, node.right, spans),
         Ordering::Less => node.left = remove_below(node.left.take(), span, spans)?,
@@ -153,8 +185,15 @@ fn join(left: Link, right: Link, spans: &impl Spans) -> Result<Link, InternalErr
     Ok(Some(parent))
 }
 
-fn replace_below(at: &mut Link, span: &Span, by: u32, spans: &impl Spans) -> Result<(), InternalError> {
-    let Some(node) = at else { return Err(missing(spans)) };
+fn replace_below(
+    at: &mut Link,
+    span: &Span,
+    by: u32,
+    spans: &impl Spans,
+) -> Result<(), InternalError> {
+    let Some(node) = at else {
+        return Err(missing(spans));
+    };
     match order(span, spans.span(node.item)?) {
         Ordering::Equal => node.item = by,
         Ordering::Less => replace_below(&mut node.left, span, by, spans)?,
@@ -163,9 +202,18 @@ fn replace_below(at: &mut Link, span: &Span, by: u32, spans: &impl Spans) -> Res
     node.update(spans)
 }
 
-fn stab_below(at: &Link, key: &[u8], spans: &impl Spans, found: &mut impl FnMut(u32)) -> Result<(), InternalError> {
+fn stab_below(
+    at: &Link,
+    key: &[u8],
+    spans: &impl Spans,
+    found: &mut impl FnMut(u32),
+) -> Result<(), InternalError> {
     let Some(node) = at else { return Ok(()) };
-    if spans.span(node.highest)?.end().is_some_and(|end| end <= key) {
+    if spans
+        .span(node.highest)?
+        .end()
+        .is_some_and(|end| end <= key)
+    {
         return Ok(());
     }
     stab_below(&node.left, key, spans, found)?;
@@ -181,7 +229,9 @@ fn stab_below(at: &Link, key: &[u8], spans: &impl Spans, found: &mut impl FnMut(
 
 #[cold]
 fn missing(spans: &impl Spans) -> InternalError {
-    spans.integrity().violated(format_args!("an interval is missing from its tree"))
+    spans
+        .integrity()
+        .violated(format_args!("an interval is missing from its tree"))
 }
 
 #[cfg(test)]
@@ -214,7 +264,8 @@ mod tests {
     }
 
     fn depth(at: &Link) -> usize {
-        at.as_ref().map_or(0, |node| 1 + depth(&node.left).max(depth(&node.right)))
+        at.as_ref()
+            .map_or(0, |node| 1 + depth(&node.left).max(depth(&node.right)))
     }
 
     fn interval(start: Vec<u8>, end: Option<Vec<u8>>) -> Span {
@@ -229,7 +280,9 @@ mod tests {
     fn interval_tree_agrees_with_a_linear_scan() {
         let random = &mut SmallRng::seed_from_u64(7);
         let text = |random: &mut SmallRng| -> Vec<u8> {
-            (0..random.random_range(1..4)).map(|_| random.random_range(b'a'..b'e')).collect()
+            (0..random.random_range(1..4))
+                .map(|_| random.random_range(b'a'..b'e'))
+                .collect()
         };
         let mut tree = IntervalTree::default();
         let mut all = All::default();
@@ -239,7 +292,10 @@ mod tests {
         let mut equal = 0;
         for item in 0..6000u32 {
             let start = text(random);
-            let end = random.random_bool(0.8).then(|| text(random)).filter(|end| *end > start);
+            let end = random
+                .random_bool(0.8)
+                .then(|| text(random))
+                .filter(|end| *end > start);
             let span = interval(start, end);
             all.0.push(span.clone());
             match tree.find(&span, &all).unwrap() {
@@ -258,7 +314,8 @@ mod tests {
                     there.push(item);
                 }
             }
-            while there.len() > 200 || (item > 5500 && !there.is_empty() && random.random_bool(0.7)) {
+            while there.len() > 200 || (item > 5500 && !there.is_empty() && random.random_bool(0.7))
+            {
                 let gone = there.swap_remove(random.random_range(0..there.len()));
                 tree.remove(gone, &all).unwrap();
             }
@@ -266,13 +323,22 @@ mod tests {
             let mut found = Vec::new();
             tree.stab(&key, &all, &mut |item| found.push(item)).unwrap();
             found.sort_unstable();
-            let mut expected: Vec<u32> = there.iter().copied().filter(|i| all.0[*i as usize].contains(&key)).collect();
+            let mut expected: Vec<u32> = there
+                .iter()
+                .copied()
+                .filter(|i| all.0[*i as usize].contains(&key))
+                .collect();
             expected.sort_unstable();
             assert_eq!(found, expected, "{:?}", key.escape_ascii());
             found_any += found.len();
         }
-        assert!(found_any > 10_000 && replaced > 100 && equal > 200, "{found_any} {replaced} {equal}");
-        there.iter().for_each(|item| tree.remove(*item, &all).unwrap());
+        assert!(
+            found_any > 10_000 && replaced > 100 && equal > 200,
+            "{found_any} {replaced} {equal}"
+        );
+        there
+            .iter()
+            .for_each(|item| tree.remove(*item, &all).unwrap());
         assert!(tree.is_empty());
     }
 
@@ -282,7 +348,10 @@ mod tests {
         let mut tree = IntervalTree::default();
         let mut all = All::default();
         for item in 0..20_000u32 {
-            let span = interval(format!("{item:06}").into(), Some(format!("{item:06}!").into()));
+            let span = interval(
+                format!("{item:06}").into(),
+                Some(format!("{item:06}!").into()),
+            );
             let priority = keyed.hash_one(&span) as u32;
             all.0.push(span);
             tree.insert(item, priority, &all).unwrap();

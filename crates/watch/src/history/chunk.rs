@@ -70,9 +70,9 @@ impl PrevKv {
         match self {
             PrevKv::Absent => Ok(None),
             PrevKv::Pair(pair) => Ok(Some(pair)),
-            PrevKv::Size(len) => {
-                Err(InternalError::report(format_args!("a previous pair of {len} bytes was not read")))
-            }
+            PrevKv::Size(len) => Err(InternalError::report(format_args!(
+                "a previous pair of {len} bytes was not read"
+            ))),
         }
     }
 }
@@ -103,7 +103,9 @@ impl<'a> Events<'a> {
         positions: &'a [u32],
         prev_kvs: Option<&'a [PrevKv]>,
     ) -> Result<Events<'a>, InternalError> {
-        let is_inside = positions.last().is_none_or(|last| (*last as usize) < chunk.records.len());
+        let is_inside = positions
+            .last()
+            .is_none_or(|last| (*last as usize) < chunk.records.len());
         if !is_inside || prev_kvs.is_some_and(|prev_kvs| prev_kvs.len() != positions.len()) {
             return Err(InternalError::report(format_args!(
                 "{} positions up to {:?} and {:?} previous pairs, in a chunk of {} changes",
@@ -113,7 +115,11 @@ impl<'a> Events<'a> {
                 chunk.records.len()
             )));
         }
-        Ok(Events { chunk, positions, prev_kvs })
+        Ok(Events {
+            chunk,
+            positions,
+            prev_kvs,
+        })
     }
 
     pub(crate) fn is_empty(self) -> bool {
@@ -122,16 +128,24 @@ impl<'a> Events<'a> {
 
     pub(crate) fn iter(self) -> impl Iterator<Item = (&'a Record, Option<&'a PrevKv>)> {
         let prev_kv = move |at: usize| self.prev_kvs?.get(at);
-        self.records().enumerate().map(move |(at, record)| (record, prev_kv(at)))
+        self.records()
+            .enumerate()
+            .map(move |(at, record)| (record, prev_kv(at)))
     }
 
     /// Returns the size of the encoded events in bytes.
     pub(crate) fn encoded_len(self) -> usize {
-        self.iter().map(|(record, prev_kv)| EncodedEvent::len_with(record, prev_kv.and_then(PrevKv::pair_len))).sum()
+        self.iter()
+            .map(|(record, prev_kv)| {
+                EncodedEvent::len_with(record, prev_kv.and_then(PrevKv::pair_len))
+            })
+            .sum()
     }
 
     pub(crate) fn records(self) -> impl Iterator<Item = &'a Record> {
-        self.positions.iter().map(|at| &self.chunk.records[*at as usize])
+        self.positions
+            .iter()
+            .map(|at| &self.chunk.records[*at as usize])
     }
 }
 
@@ -191,7 +205,9 @@ impl Chunk {
     /// Returns the encoded size of the pair that one of the records has replaced, which is 0 until someone stores it.
     /// A large response starts with its length, and only its first watcher should have to read all pairs for that.
     pub(crate) fn prev_size(&self, record: &Record) -> &AtomicU32 {
-        let sizes = self.prev_sizes.get_or_init(|| self.records.iter().map(|_| AtomicU32::new(0)).collect());
+        let sizes = self
+            .prev_sizes
+            .get_or_init(|| self.records.iter().map(|_| AtomicU32::new(0)).collect());
         &sizes[self.position_of(record.id) as usize]
     }
 
@@ -209,13 +225,18 @@ impl Chunk {
 
     /// Returns the commit time of the first change of revisions `from` to `to`, in milliseconds since the Unix epoch.
     pub(crate) fn first_unix_ms(&self, from: Revision, to: Revision) -> Option<u64> {
-        let first = self.between(from, to).first().map(|record| record.time_unix_ms);
+        let first = self
+            .between(from, to)
+            .first()
+            .map(|record| record.time_unix_ms);
         first.or_else(|| Some(self.outline(to)?.unix_ms))
     }
 
     /// Returns whether the chunk has every change that `revision` made to `span`, or to any key if that is `None`.
     pub(crate) fn covers(&self, revision: Revision, span: Option<&Span>) -> bool {
-        self.from <= revision && revision <= self.to && self.span.as_ref().is_none_or(|own| Some(own) == span)
+        self.from <= revision
+            && revision <= self.to
+            && self.span.as_ref().is_none_or(|own| Some(own) == span)
     }
 
     /// Returns the approximate memory of the records, in bytes.
@@ -236,7 +257,11 @@ impl Chunk {
         selection.positions.clear();
         selection.to = to.min(self.to);
         let start = self.records.partition_point(|r| r.id.revision < from);
-        let few = if self.by_key.get().is_some() { MAX_SCANNED_IF_SORTED } else { MAX_SCANNED };
+        let few = if self.by_key.get().is_some() {
+            MAX_SCANNED_IF_SORTED
+        } else {
+            MAX_SCANNED
+        };
         let mut bytes = 0;
         let mut unwanted = 0;
         let mut last = Revision::ZERO;
@@ -266,7 +291,12 @@ impl Chunk {
     fn shorten(&self, enough: usize, selection: &mut Selection) {
         let mut bytes = 0;
         let mut last = Revision::ZERO;
-        for (n, record) in selection.positions.iter().map(|at| &self.records[*at as usize]).enumerate() {
+        for (n, record) in selection
+            .positions
+            .iter()
+            .map(|at| &self.records[*at as usize])
+            .enumerate()
+        {
             if bytes > enough && record.id.revision != last {
                 selection.to = record.id.revision.previous();
                 selection.positions.truncate(n);
@@ -277,14 +307,28 @@ impl Chunk {
         }
     }
 
-    fn select_by_key(&self, span: &Span, start: usize, to: Revision, options: Options, selection: &mut Selection) {
-        let end = self.records.partition_point(|r| r.id.revision <= to).max(start);
+    fn select_by_key(
+        &self,
+        span: &Span,
+        start: usize,
+        to: Revision,
+        options: Options,
+        selection: &mut Selection,
+    ) {
+        let end = self
+            .records
+            .partition_point(|r| r.id.revision <= to)
+            .max(start);
         let by_key = self.by_key.get_or_init(|| self.sort_by_key());
         let first = by_key.partition_point(|&at| self.key(at) < span.start());
         let kept = selection.positions.len();
-        let inside = by_key[first..].iter().copied().take_while(|&at| !span.ends_before(self.key(at)));
-        let wanted =
-            inside.filter(|&at| (start..end).contains(&(at as usize)) && options.pass(&self.records[at as usize]));
+        let inside = by_key[first..]
+            .iter()
+            .copied()
+            .take_while(|&at| !span.ends_before(self.key(at)));
+        let wanted = inside.filter(|&at| {
+            (start..end).contains(&(at as usize)) && options.pass(&self.records[at as usize])
+        });
         selection.positions.extend(wanted);
         selection.positions[kept..].sort_unstable();
     }
@@ -318,7 +362,11 @@ pub(crate) struct Builder {
 
 impl Builder {
     pub(crate) fn new(from: Revision, max_bytes: usize) -> Builder {
-        Builder { from, max_bytes, ..Builder::default() }
+        Builder {
+            from,
+            max_bytes,
+            ..Builder::default()
+        }
     }
 
     /// Announces the revision of the next record. Returns false if the chunk is full, and from then on.
@@ -352,12 +400,15 @@ impl Builder {
         let bytes = self.bytes + self.open_bytes;
         // The first revision is completed even if it doesn't fit.
         let room = self.max_bytes.checked_sub(bytes).unwrap_or(self.max_bytes);
-        bytes.checked_div(self.records.len()).map_or(1, |each| room / each + 1)
+        bytes
+            .checked_div(self.records.len())
+            .map_or(1, |each| room / each + 1)
     }
 
     /// Returns the first revision if it alone already exceeds `bytes`.
     pub(crate) fn larger_than(&self, bytes: usize) -> Option<Revision> {
-        self.open.filter(|_| self.revisions == 0 && self.open_bytes > bytes)
+        self.open
+            .filter(|_| self.revisions == 0 && self.open_bytes > bytes)
     }
 
     fn close(&mut self) {
@@ -371,7 +422,10 @@ impl Builder {
 
     /// Finishes the chunk. `end` is the last revision that was read completely, unless the chunk filled up before.
     pub(crate) fn finish(self, end: Revision) -> Chunk {
-        let last = self.records.last().map_or(self.from.previous(), |r| r.id.revision);
+        let last = self
+            .records
+            .last()
+            .map_or(self.from.previous(), |r| r.id.revision);
         let to = if self.full { last } else { end.max(last) };
         Chunk::new(self.from, to, self.records.into())
     }
@@ -396,7 +450,10 @@ mod tests {
             put_key(&store, key, 1_000);
         }
         let view = store.view();
-        view.history(Revision::FIRST, view.revision()).unwrap().map(Result::unwrap).collect()
+        view.history(Revision::FIRST, view.revision())
+            .unwrap()
+            .map(Result::unwrap)
+            .collect()
     }
 
     #[test]
@@ -409,7 +466,13 @@ mod tests {
         let chunk = Chunk::new(Revision::FIRST, last, records.into());
         let span = Span::of(&KeyInterval::key("k"));
         let mut selection = Selection::default();
-        chunk.select(&span, (chunk.from, chunk.to), 2_500, Options::default(), &mut selection);
+        chunk.select(
+            &span,
+            (chunk.from, chunk.to),
+            2_500,
+            Options::default(),
+            &mut selection,
+        );
         assert_eq!(selection.positions.len(), 3);
         assert_eq!(selection.to, third);
     }

@@ -26,7 +26,11 @@ pub(crate) struct ChunkCache {
 
 impl ChunkCache {
     pub(crate) fn new(max_bytes: usize) -> ChunkCache {
-        ChunkCache { chunks: Mutex::default(), max_bytes, reads: Default::default() }
+        ChunkCache {
+            chunks: Mutex::default(),
+            max_bytes,
+            reads: Default::default(),
+        }
     }
 
     /// Returns the approximate memory in bytes.

@@ -55,7 +55,11 @@ impl Remaining {
             ControlFlow::Continue(())
         })?;
         let chunk = Chunk::new(self.from.revision, self.last.revision, records.into());
-        Ok(Excerpt { chunk: Arc::new(chunk), from: self.from, end })
+        Ok(Excerpt {
+            chunk: Arc::new(chunk),
+            from: self.from,
+            end,
+        })
     }
 }
 
@@ -63,13 +67,16 @@ impl Excerpt {
     /// Returns whether the excerpt covers all that remains, or at least enough bytes of it.
     pub(crate) fn serves(&self, remaining: &Remaining) -> bool {
         let has_enough = || {
-            let mut records = (self.chunk.position_of(remaining.from)..).map_while(|at| self.chunk.get(at));
+            let mut records =
+                (self.chunk.position_of(remaining.from)..).map_while(|at| self.chunk.get(at));
             let mut bytes = 0;
             records.any(|record| {
                 bytes += record.encoded_pair().len();
                 bytes >= remaining.enough
             })
         };
-        self.from <= remaining.from && remaining.from < self.end && (remaining.last < self.end || has_enough())
+        self.from <= remaining.from
+            && remaining.from < self.end
+            && (remaining.last < self.end || has_enough())
     }
 }

@@ -52,7 +52,12 @@ pub trait HistoryView: Send {
     /// not block, and must take a time in proportion to `limit` at most.
     ///
     /// `None` means that there are more than `limit`, or that only a scan can find them, which is the default.
-    fn changes_since(&self, _range: &KeyInterval, _from: Revision, _limit: usize) -> Option<Vec<ChangeId>> {
+    fn changes_since(
+        &self,
+        _range: &KeyInterval,
+        _from: Revision,
+        _limit: usize,
+    ) -> Option<Vec<ChangeId>> {
         None
     }
 
@@ -83,7 +88,11 @@ pub trait HistoryView: Send {
     ///
     /// # Errors
     /// Fails if history can't be read.
-    fn pairs_before(&self, changes: &[&Record], _max_bytes: usize) -> Result<Vec<Option<Bytes>>, Error> {
+    fn pairs_before(
+        &self,
+        changes: &[&Record],
+        _max_bytes: usize,
+    ) -> Result<Vec<Option<Bytes>>, Error> {
         Ok(vec![None; changes.len()])
     }
 }
@@ -121,7 +130,12 @@ impl HistoryView for View {
         Ok(())
     }
 
-    fn changes_since(&self, range: &KeyInterval, from: Revision, limit: usize) -> Option<Vec<ChangeId>> {
+    fn changes_since(
+        &self,
+        range: &KeyInterval,
+        from: Revision,
+        limit: usize,
+    ) -> Option<Vec<ChangeId>> {
         self.index().changes_since(range, from, limit)
     }
 
@@ -133,7 +147,11 @@ impl HistoryView for View {
         View::pair_before(self, change)
     }
 
-    fn pairs_before(&self, changes: &[&Record], max_bytes: usize) -> Result<Vec<Option<Bytes>>, Error> {
+    fn pairs_before(
+        &self,
+        changes: &[&Record],
+        max_bytes: usize,
+    ) -> Result<Vec<Option<Bytes>>, Error> {
         View::pairs_before(self, changes, max_bytes)
     }
 }

@@ -51,7 +51,11 @@ impl Outline {
         let id = record.id;
         self.unix_ms = record.time_unix_ms;
         let Some(run) = self.runs.last_mut().filter(|run| &run.last_key[..] < key) else {
-            return self.runs.push(Run { samples: vec![(key.into(), id)], last_key: key.into(), last: id });
+            return self.runs.push(Run {
+                samples: vec![(key.into(), id)],
+                last_key: key.into(),
+                last: id,
+            });
         };
         self.unsampled_bytes += weight(record);
         if self.unsampled_bytes >= SAMPLE_EVERY_BYTES.max(SAMPLE_SHARE * key.len()) {
@@ -65,8 +69,15 @@ impl Outline {
     /// Returns the approximate memory in bytes.
     pub(crate) fn bytes(&self) -> usize {
         let samples = self.runs.iter().flat_map(|run| &run.samples);
-        let samples: usize = samples.map(|sample| size_of_val(sample) + sample.0.len()).sum();
-        samples + self.runs.iter().map(|run| size_of::<Run>() + run.last_key.len()).sum::<usize>()
+        let samples: usize = samples
+            .map(|sample| size_of_val(sample) + sample.0.len())
+            .sum();
+        samples
+            + self
+                .runs
+                .iter()
+                .map(|run| size_of::<Run>() + run.last_key.len())
+                .sum::<usize>()
     }
 
     /// Returns the first and the last of the next changes, from `from` on, that may have keys in `span`. Their keys are
@@ -74,9 +85,12 @@ impl Outline {
     pub(crate) fn next_part(&self, span: &Span, from: ChangeId) -> Option<(ChangeId, ChangeId)> {
         let passed = self.runs.partition_point(|run| run.last < from);
         self.runs[passed..].iter().find_map(|run| {
-            let below = run.samples.partition_point(|(key, _)| &key[..] <= span.start());
+            let below = run
+                .samples
+                .partition_point(|(key, _)| &key[..] <= span.start());
             let (key, id) = run.samples.get(below.saturating_sub(1))?;
-            let is_apart = &run.last_key[..] < span.start() || (below == 0 && span.ends_before(key));
+            let is_apart =
+                &run.last_key[..] < span.start() || (below == 0 && span.ends_before(key));
             (!is_apart).then_some((from.max(*id), run.last))
         })
     }

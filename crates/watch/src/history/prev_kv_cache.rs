@@ -28,7 +28,10 @@ struct Entries {
 
 impl PrevKvCache {
     pub(crate) fn new(max_bytes: usize) -> PrevKvCache {
-        PrevKvCache { max_bytes, entries: Mutex::default() }
+        PrevKvCache {
+            max_bytes,
+            entries: Mutex::default(),
+        }
     }
 
     /// Returns the approximate memory in bytes.
@@ -41,7 +44,11 @@ impl PrevKvCache {
     }
 
     pub(crate) fn insert(&self, change: ChangeId, pair: Bytes) {
-        let Entries { pairs, order, bytes } = &mut *self.entries.lock();
+        let Entries {
+            pairs,
+            order,
+            bytes,
+        } = &mut *self.entries.lock();
         let weight = pair.len() + ENTRY_BYTES;
         if pairs.insert(change, pair).is_none() {
             order.push_back((change, weight));

@@ -51,13 +51,28 @@ impl Recent {
     /// Adds a commit. If it doesn't follow the previous one, because a snapshot has replaced the store, all earlier
     /// commits are dropped. A partial commit is dropped as well, and so is one with a break in history.
     pub(crate) fn push(&mut self, commit: &Commit) -> Continuity {
-        let first = commit.records.first().map_or(commit.revision.next(), |r| r.id.revision);
+        let first = commit
+            .records
+            .first()
+            .map_or(commit.revision.next(), |r| r.id.revision);
         let before = self.newest;
         // Revisions without changes are no gap.
-        let first = if commit.is_replacement { first } else { first.min(before.next()) };
+        let first = if commit.is_replacement {
+            first
+        } else {
+            first.min(before.next())
+        };
         let is_whole = commit.large_deletes.is_empty() && commit.floor <= before.next();
-        let first = if is_whole { first } else { commit.revision.next() };
-        let follows = if first == before.next() { Continuity::Directly } else { Continuity::AfterGap(before) };
+        let first = if is_whole {
+            first
+        } else {
+            commit.revision.next()
+        };
+        let follows = if first == before.next() {
+            Continuity::Directly
+        } else {
+            Continuity::AfterGap(before)
+        };
         if follows != Continuity::Directly {
             self.forget_up_to(first.previous());
         }
@@ -110,7 +125,14 @@ impl Recent {
             return None;
         }
         let first = self.commits.partition_point(|commit| commit.to < from);
-        Some(self.commits.iter().skip(first).take(MAX_TAKEN).cloned().collect())
+        Some(
+            self.commits
+                .iter()
+                .skip(first)
+                .take(MAX_TAKEN)
+                .cloned()
+                .collect(),
+        )
     }
 
     /// Returns the commit of `revision` if it is the newest or a large one. Merging it with its successors would gain
@@ -121,15 +143,22 @@ impl Recent {
             return Some(newest.clone());
         }
         let at = self.commits.partition_point(|commit| commit.to < revision);
-        self.commits.get(at).filter(|chunk| chunk.covers(revision, None) && chunk.bytes() >= large).cloned()
+        self.commits
+            .get(at)
+            .filter(|chunk| chunk.covers(revision, None) && chunk.bytes() >= large)
+            .cloned()
     }
 
     /// Returns the state of the record's key at the end of the previous revision, if that is in memory.
     pub(crate) fn prev_kv(&self, record: &Record) -> Option<PrevKv> {
         let mut of = record;
         loop {
-            let Some(id) = of.previous else { return Some(PrevKv::Absent) };
-            let Some(found) = self.find(id) else { return self.prev_kvs.get(record.id).map(PrevKv::Pair) };
+            let Some(id) = of.previous else {
+                return Some(PrevKv::Absent);
+            };
+            let Some(found) = self.find(id) else {
+                return self.prev_kvs.get(record.id).map(PrevKv::Pair);
+            };
             if id.revision < record.id.revision {
                 return Some(if found.is_delete() {
                     PrevKv::Absent
@@ -143,8 +172,12 @@ impl Recent {
     }
 
     pub(crate) fn find(&self, id: ChangeId) -> Option<&Record> {
-        let at = self.commits.partition_point(|commit| commit.to < id.revision);
+        let at = self
+            .commits
+            .partition_point(|commit| commit.to < id.revision);
         let commit = self.commits.get(at)?;
-        commit.get(commit.position_of(id)).filter(|record| record.id == id)
+        commit
+            .get(commit.position_of(id))
+            .filter(|record| record.id == id)
     }
 }

@@ -74,7 +74,9 @@ impl Filter {
     pub(crate) fn add(&self, stream: StreamId, span: &Span) {
         match span.kind() {
             SpanKind::Key => self.add_hashed(stream, span),
-            SpanKind::Prefix if self.lengths.write().add(span.start().len()) => self.add_hashed(stream, span),
+            SpanKind::Prefix if self.lengths.write().add(span.start().len()) => {
+                self.add_hashed(stream, span)
+            }
             SpanKind::Prefix | SpanKind::From | SpanKind::Interval => {
                 self.intervals.write().add(stream, span, &self.keyed);
             }
@@ -86,7 +88,8 @@ impl Filter {
     /// # Errors
     /// Fails if the range was not registered. The stream may then have missed changes.
     pub(crate) fn remove(&self, stream: StreamId, span: &Span) -> Result<(), InternalError> {
-        let is_hashed = matches!(span.kind(), SpanKind::Key | SpanKind::Prefix) && self.remove_hashed(stream, span);
+        let is_hashed = matches!(span.kind(), SpanKind::Key | SpanKind::Prefix)
+            && self.remove_hashed(stream, span);
         let is_removed = match span.kind() {
             SpanKind::Prefix if is_hashed => self.lengths.write().remove(span.start().len()),
             _ => is_hashed || self.intervals.write().remove(stream, span),
@@ -94,12 +97,17 @@ impl Filter {
         if is_removed {
             return Ok(());
         }
-        Err(self.integrity.violated(format_args!("{:?} of {stream:?} is missing from the filter", span.range())))
+        Err(self.integrity.violated(format_args!(
+            "{:?} of {stream:?} is missing from the filter",
+            span.range()
+        )))
     }
 
     fn add_hashed(&self, stream: StreamId, span: &Span) {
         let hash = self.hash(span.kind(), span.start());
-        self.shard(hash).lock().add(hash as u32, stream, &self.integrity);
+        self.shard(hash)
+            .lock()
+            .add(hash as u32, stream, &self.integrity);
     }
 
     fn remove_hashed(&self, stream: StreamId, span: &Span) -> bool {
@@ -115,12 +123,20 @@ impl Filter {
     /// Calls `found` with each stream that a change of any of `keys` may concern, possibly more than once. However many
     /// of the keys lie in a range, its streams are reported a few times at most: deleting a prefix can remove a million
     /// keys that a thousand streams watch.
-    pub(crate) fn matching<'k>(&self, keys: impl IntoIterator<Item = &'k [u8]>, mut found: impl FnMut(StreamId)) {
+    pub(crate) fn matching<'k>(
+        &self,
+        keys: impl IntoIterator<Item = &'k [u8]>,
+        mut found: impl FnMut(StreamId),
+    ) {
         let mut keys = keys.into_iter().peekable();
         let mut reported = HashSet::new();
         while keys.peek().is_some() {
             // Release the locks between batches, so that creating a watcher isn't blocked for long.
-            self.matching_some(keys.by_ref().take(KEYS_AT_A_TIME), &mut reported, &mut found);
+            self.matching_some(
+                keys.by_ref().take(KEYS_AT_A_TIME),
+                &mut reported,
+                &mut found,
+            );
         }
     }
 
@@ -152,9 +168,20 @@ impl Filter {
         }
     }
 
-    fn look_up(&self, kind: SpanKind, bytes: &[u8], reported: &mut HashSet<u64>, found: &mut impl FnMut(StreamId)) {
+    fn look_up(
+        &self,
+        kind: SpanKind,
+        bytes: &[u8],
+        reported: &mut HashSet<u64>,
+        found: &mut impl FnMut(StreamId),
+    ) {
         let hash = self.hash(kind, bytes);
-        self.shard(hash).lock().find(hash as u32, || reported.insert(hash), &self.integrity, found);
+        self.shard(hash).lock().find(
+            hash as u32,
+            || reported.insert(hash),
+            &self.integrity,
+            found,
+        );
     }
 }
 
@@ -175,7 +202,9 @@ impl Lengths {
 
     /// Reverts [`Lengths::add`]. Returns false if the length is not registered.
     pub(crate) fn remove(&mut self, len: usize) -> bool {
-        let Ok(at) = self.0.binary_search_by_key(&len, |(len, _)| *len) else { return false };
+        let Ok(at) = self.0.binary_search_by_key(&len, |(len, _)| *len) else {
+            return false;
+        };
         self.0[at].1 -= 1;
         if self.0[at].1 == 0 {
             self.0.remove(at);
@@ -215,17 +244,28 @@ fn spread(hash: u32) -> u64 {
 
 impl Shard {
     fn add(&mut self, hash: u32, stream: StreamId, integrity: &Integrity) {
-        let found = self.table.entry(spread(hash), |entry| entry.hash == hash, |entry| spread(entry.hash));
+        let found = self.table.entry(
+            spread(hash),
+            |entry| entry.hash == hash,
+            |entry| spread(entry.hash),
+        );
         let entry = match found {
             Found::Occupied(occupied) => occupied.into_mut(),
             Found::Vacant(vacant) => {
-                vacant.insert(Entry { hash, stream: stream.0 });
+                vacant.insert(Entry {
+                    hash,
+                    stream: stream.0,
+                });
                 return;
             }
         };
-        let index = entry.shared().unwrap_or_else(|| self.shared.insert(vec![(StreamId(entry.stream), 1)]));
+        let index = entry
+            .shared()
+            .unwrap_or_else(|| self.shared.insert(vec![(StreamId(entry.stream), 1)]));
         entry.stream = SHARED | index as u32;
-        let Some(streams) = self.shared.get_mut(index) else { return missing(integrity) };
+        let Some(streams) = self.shared.get_mut(index) else {
+            return missing(integrity);
+        };
         match streams.binary_search_by_key(&stream, |(stream, _)| *stream) {
             Ok(at) => streams[at].1 += 1,
             Err(at) => streams.insert(at, (stream, 1)),
@@ -234,7 +274,12 @@ impl Shard {
 
     /// Removes one range. Returns whether it was registered.
     fn remove(&mut self, hash: u32, stream: StreamId) -> bool {
-        let Ok(mut occupied) = self.table.find_entry(spread(hash), |entry| entry.hash == hash) else { return false };
+        let Ok(mut occupied) = self
+            .table
+            .find_entry(spread(hash), |entry| entry.hash == hash)
+        else {
+            return false;
+        };
         let entry = occupied.get_mut();
         let Some(index) = entry.shared() else {
             let is_it = entry.stream == stream.0;
@@ -244,8 +289,12 @@ impl Shard {
             }
             return is_it;
         };
-        let Some(streams) = self.shared.get_mut(index) else { return false };
-        let Ok(at) = streams.binary_search_by_key(&stream, |(stream, _)| *stream) else { return false };
+        let Some(streams) = self.shared.get_mut(index) else {
+            return false;
+        };
+        let Ok(at) = streams.binary_search_by_key(&stream, |(stream, _)| *stream) else {
+            return false;
+        };
         streams[at].1 -= 1;
         if streams[at].1 == 0 {
             streams.remove(at);
@@ -265,9 +314,15 @@ impl Shard {
         integrity: &Integrity,
         found: &mut impl FnMut(StreamId),
     ) {
-        let Some(entry) = self.table.find(spread(hash), |entry| entry.hash == hash) else { return };
-        let Some(index) = entry.shared() else { return found(StreamId(entry.stream)) };
-        let Some(streams) = self.shared.get(index) else { return missing(integrity) };
+        let Some(entry) = self.table.find(spread(hash), |entry| entry.hash == hash) else {
+            return;
+        };
+        let Some(index) = entry.shared() else {
+            return found(StreamId(entry.stream));
+        };
+        let Some(streams) = self.shared.get(index) else {
+            return missing(integrity);
+        };
         if are_wanted() {
             streams.iter().for_each(|(stream, _)| found(*stream));
         }
@@ -276,14 +331,17 @@ impl Shard {
     /// Shrinks the table after most ranges were removed.
     fn shrink(&mut self) {
         if self.table.capacity() > 64 && self.table.len() < self.table.capacity() / 8 {
-            self.table.shrink_to(self.table.len() * 2, |entry| spread(entry.hash));
+            self.table
+                .shrink_to(self.table.len() * 2, |entry| spread(entry.hash));
         }
     }
 }
 
 #[cold]
 fn missing(integrity: &Integrity) {
-    integrity.violated(format_args!("the streams of a hash are missing from the filter"));
+    integrity.violated(format_args!(
+        "the streams of a hash are missing from the filter"
+    ));
 }
 
 /// The ranges of all streams that are neither single keys nor prefixes.
@@ -305,12 +363,16 @@ struct Interval {
 
 impl AllIntervals {
     fn get(&self, item: u32) -> Result<&Interval, InternalError> {
-        self.intervals.get(item as usize).ok_or_else(|| self.dangling(item))
+        self.intervals
+            .get(item as usize)
+            .ok_or_else(|| self.dangling(item))
     }
 
     #[cold]
     fn dangling(&self, item: u32) -> InternalError {
-        self.integrity.violated(format_args!("the filter refers to interval {item}, which was removed"))
+        self.integrity.violated(format_args!(
+            "the filter refers to interval {item}, which was removed"
+        ))
     }
 }
 
@@ -333,13 +395,23 @@ enum StreamIntervals {
 
 impl Intervals {
     fn new(integrity: Arc<Integrity>) -> Intervals {
-        let all = AllIntervals { intervals: Slab::new(), integrity };
-        Intervals { tree: IntervalTree::default(), all, streams: HashMap::new() }
+        let all = AllIntervals {
+            intervals: Slab::new(),
+            integrity,
+        };
+        Intervals {
+            tree: IntervalTree::default(),
+            all,
+            streams: HashMap::new(),
+        }
     }
 
     fn add(&mut self, stream: StreamId, span: &Span, keyed: &RandomState) {
         let span = span.clone().into_interval();
-        let own = self.streams.entry(stream).or_insert_with(|| StreamIntervals::Each(Vec::new()));
+        let own = self
+            .streams
+            .entry(stream)
+            .or_insert_with(|| StreamIntervals::Each(Vec::new()));
         match own {
             StreamIntervals::Each(spans) if spans.len() < MAX_INTERVALS => {
                 spans.push(span.clone());
@@ -368,10 +440,14 @@ impl Intervals {
     /// Removes one range. Returns whether it was registered.
     fn remove(&mut self, stream: StreamId, span: &Span) -> bool {
         let span = span.clone().into_interval();
-        let MapEntry::Occupied(mut own) = self.streams.entry(stream) else { return false };
+        let MapEntry::Occupied(mut own) = self.streams.entry(stream) else {
+            return false;
+        };
         let gone = match own.get_mut() {
             StreamIntervals::Each(spans) => {
-                let Some(at) = spans.iter().position(|s| *s == span) else { return false };
+                let Some(at) = spans.iter().position(|s| *s == span) else {
+                    return false;
+                };
                 let gone = spans.swap_remove(at);
                 if spans.is_empty() {
                     own.remove();
@@ -394,7 +470,9 @@ impl Intervals {
 
     /// Adds an interval of a stream to the tree.
     fn put(&mut self, stream: StreamId, span: Span, keyed: &RandomState) {
-        let Ok(found) = self.tree.find(&span, &self.all) else { return };
+        let Ok(found) = self.tree.find(&span, &self.all) else {
+            return;
+        };
         if let Some(item) = found {
             match self.all.intervals.get_mut(item as usize) {
                 Some(interval) => interval.streams.push(stream),
@@ -403,20 +481,27 @@ impl Intervals {
             return;
         }
         let priority = keyed.hash_one(&span) as u32;
-        let item = self.all.intervals.insert(Interval { span, streams: vec![stream] }) as u32;
+        let item = self.all.intervals.insert(Interval {
+            span,
+            streams: vec![stream],
+        }) as u32;
         self.tree.insert(item, priority, &self.all).ok();
     }
 
     /// Reverts [`Intervals::put`].
     fn take(&mut self, stream: StreamId, span: &Span) {
-        let Ok(found) = self.tree.find(span, &self.all) else { return };
+        let Ok(found) = self.tree.find(span, &self.all) else {
+            return;
+        };
         let registered = found.and_then(|item| {
             let interval = self.all.intervals.get_mut(item as usize)?;
             let at = interval.streams.iter().position(|other| *other == stream)?;
             Some((item, interval, at))
         });
         let Some((item, interval, at)) = registered else {
-            self.all.integrity.violated(format_args!("an interval of {stream:?} is missing from the filter"));
+            self.all.integrity.violated(format_args!(
+                "an interval of {stream:?} is missing from the filter"
+            ));
             return;
         };
         interval.streams.swap_remove(at);
@@ -457,7 +542,9 @@ mod tests {
     fn filter_returns_exactly_the_matching_streams() {
         let random = &mut SmallRng::seed_from_u64(5);
         let text = |random: &mut SmallRng| -> Vec<u8> {
-            (0..random.random_range(1..5)).map(|_| random.random_range(b'a'..b'e')).collect()
+            (0..random.random_range(1..5))
+                .map(|_| random.random_range(b'a'..b'e'))
+                .collect()
         };
         let filter = Filter::default();
         let mut all: BTreeSet<(u32, Vec<u8>)> = BTreeSet::new();
@@ -485,14 +572,24 @@ mod tests {
                 filter.remove(StreamId(stream), &Span::of(&range)).unwrap();
             }
             let key = text(random);
-            let expected: BTreeSet<u32> =
-                ranges.iter().filter(|(_, range)| range.contains(&key)).map(|(stream, _)| *stream).collect();
+            let expected: BTreeSet<u32> = ranges
+                .iter()
+                .filter(|(_, range)| range.contains(&key))
+                .map(|(stream, _)| *stream)
+                .collect();
             matches += expected.len();
             assert_eq!(streams(&filter, &key), expected);
         }
         assert!(matches > 10_000, "{matches}");
-        ranges.iter().for_each(|(stream, range)| filter.remove(StreamId(*stream), &Span::of(range)).unwrap());
-        assert!(filter.shards.iter().all(|shard| shard.lock().table.is_empty()));
+        ranges.iter().for_each(|(stream, range)| {
+            filter.remove(StreamId(*stream), &Span::of(range)).unwrap()
+        });
+        assert!(
+            filter
+                .shards
+                .iter()
+                .all(|shard| shard.lock().table.is_empty())
+        );
         assert!(filter.lengths.read().0.is_empty());
         assert!(filter.intervals.read().streams.is_empty());
     }
@@ -503,7 +600,10 @@ mod tests {
         let filter = Filter::default();
         for stream in 0..STREAMS {
             filter.add(StreamId(stream), &Span::of(&KeyInterval::prefix("k")));
-            filter.add(StreamId(stream), &Span::of(&KeyInterval::interval("k1", "k9")));
+            filter.add(
+                StreamId(stream),
+                &Span::of(&KeyInterval::interval("k1", "k9")),
+            );
         }
         filter.add(StreamId(STREAMS), &Span::of(&KeyInterval::key("k77")));
         let keys: Vec<_> = (0..3 * KEYS_AT_A_TIME).map(|n| format!("k{n}")).collect();
@@ -523,17 +623,37 @@ mod tests {
         // 1,000 prefixes of different lengths, 1,000 nested intervals.
         let key = "k".repeat(1_001);
         for n in 1..=1_000 {
-            filter.add(StreamId(0), &Span::of(&KeyInterval::prefix(key[..n].to_owned())));
-            filter.add(StreamId(1), &Span::of(&KeyInterval::interval(format!("a{n:04}"), format!("z{:04}", 9999 - n))));
+            filter.add(
+                StreamId(0),
+                &Span::of(&KeyInterval::prefix(key[..n].to_owned())),
+            );
+            filter.add(
+                StreamId(1),
+                &Span::of(&KeyInterval::interval(
+                    format!("a{n:04}"),
+                    format!("z{:04}", 9999 - n),
+                )),
+            );
         }
         assert_eq!(filter.lengths.read().0.len(), MAX_LENGTHS);
         let mut looks = 0;
         filter.matching([key.as_bytes()], |_| looks += 1);
         assert!(looks <= MAX_LENGTHS + 2, "{looks}");
         for n in (1..=1_000).rev() {
-            filter.remove(StreamId(0), &Span::of(&KeyInterval::prefix(key[..n].to_owned()))).unwrap();
             filter
-                .remove(StreamId(1), &Span::of(&KeyInterval::interval(format!("a{n:04}"), format!("z{:04}", 9999 - n))))
+                .remove(
+                    StreamId(0),
+                    &Span::of(&KeyInterval::prefix(key[..n].to_owned())),
+                )
+                .unwrap();
+            filter
+                .remove(
+                    StreamId(1),
+                    &Span::of(&KeyInterval::interval(
+                        format!("a{n:04}"),
+                        format!("z{:04}", 9999 - n),
+                    )),
+                )
                 .unwrap();
         }
         assert!(streams(&filter, key.as_bytes()).is_empty());

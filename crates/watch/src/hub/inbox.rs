@@ -29,7 +29,12 @@ struct Notifications {
 
 impl Notifications {
     fn first(&self) -> Option<(Revision, u64)> {
-        self.revisions.front().copied().into_iter().chain(self.all_from).min()
+        self.revisions
+            .front()
+            .copied()
+            .into_iter()
+            .chain(self.all_from)
+            .min()
     }
 }
 
@@ -45,12 +50,15 @@ pub(crate) struct Notified {
 impl Notified {
     /// Returns whether a change at `revision` may concern the stream.
     pub(crate) fn has(&self, revision: Revision) -> bool {
-        self.all_from.is_some_and(|from| from <= revision) || self.revisions.binary_search(&revision).is_ok()
+        self.all_from.is_some_and(|from| from <= revision)
+            || self.revisions.binary_search(&revision).is_ok()
     }
 
     /// Returns the first included revision at or above `revision`.
     pub(crate) fn next(&self, revision: Revision) -> Option<Revision> {
-        let at = self.revisions.partition_point(|notified| *notified < revision);
+        let at = self
+            .revisions
+            .partition_point(|notified| *notified < revision);
         let all = self.all_from.map(|from| from.max(revision));
         self.revisions.get(at).copied().into_iter().chain(all).min()
     }
@@ -78,7 +86,11 @@ impl Inbox {
     /// Records that any change from `revision` to `newest` may concern the stream, because they were not checked.
     pub(crate) fn notify_all(&self, revision: Revision, newest: Revision, unix_ms: u64) {
         let mut state = self.0.lock();
-        state.all_from = Some(state.all_from.map_or((revision, unix_ms), |from| from.min((revision, unix_ms))));
+        state.all_from = Some(
+            state
+                .all_from
+                .map_or((revision, unix_ms), |from| from.min((revision, unix_ms))),
+        );
         state.last = newest;
         state.is_signaled = true;
     }
@@ -116,8 +128,19 @@ impl Inbox {
     /// Returns what [`Inbox::take`] would return, without removing it.
     pub(crate) fn peek(&self, to: Revision) -> Notified {
         let state = self.0.lock();
-        let revisions = state.revisions.iter().map(|(revision, _)| *revision).filter(|r| *r <= to).collect();
-        Notified { revisions, all_from: state.all_from.map(|(from, _)| from).filter(|from| *from <= to) }
+        let revisions = state
+            .revisions
+            .iter()
+            .map(|(revision, _)| *revision)
+            .filter(|r| *r <= to)
+            .collect();
+        Notified {
+            revisions,
+            all_from: state
+                .all_from
+                .map(|(from, _)| from)
+                .filter(|from| *from <= to),
+        }
     }
 
     /// Removes and returns the recorded revisions up to `to`.
@@ -140,7 +163,8 @@ impl Inbox {
     /// either seen here or followed by a wake-up.
     pub(crate) fn poll(&self, cx: &mut Context<'_>, tip: impl FnOnce() -> Revision) -> Poll<()> {
         let mut state = self.0.lock();
-        let due = std::mem::take(&mut state.is_signaled) || state.first().is_some_and(|(first, _)| first <= tip());
+        let due = std::mem::take(&mut state.is_signaled)
+            || state.first().is_some_and(|(first, _)| first <= tip());
         if due {
             return Poll::Ready(());
         }
@@ -170,22 +194,53 @@ mod tests {
         }
         assert_eq!(inbox.first(at(1)), None);
         assert_eq!(inbox.first_since(at(2)), Some((at(2), 7)));
-        assert_eq!(inbox.peek(at(7)), Notified { revisions: vec![at(2), at(4), at(6)], all_from: None });
-        let notified = inbox.take(at(7));
-        assert_eq!((notified.next(at(3)), notified.next(at(7))), (Some(at(4)), None));
-        assert_eq!((notified.revisions, notified.all_from), (vec![at(2), at(4), at(6)], None));
-        let notified = inbox.take(at(140));
-        assert_eq!((notified.revisions.len(), notified.all_from), (61, Some(at(130))));
         assert_eq!(
-            (notified.next(at(128)), notified.next(at(129)), notified.next(at(500))),
+            inbox.peek(at(7)),
+            Notified {
+                revisions: vec![at(2), at(4), at(6)],
+                all_from: None
+            }
+        );
+        let notified = inbox.take(at(7));
+        assert_eq!(
+            (notified.next(at(3)), notified.next(at(7))),
+            (Some(at(4)), None)
+        );
+        assert_eq!(
+            (notified.revisions, notified.all_from),
+            (vec![at(2), at(4), at(6)], None)
+        );
+        let notified = inbox.take(at(140));
+        assert_eq!(
+            (notified.revisions.len(), notified.all_from),
+            (61, Some(at(130)))
+        );
+        assert_eq!(
+            (
+                notified.next(at(128)),
+                notified.next(at(129)),
+                notified.next(at(500))
+            ),
             (Some(at(128)), Some(at(130)), Some(at(500)))
         );
         // Later revisions are not known individually.
         assert_eq!(inbox.first(at(1000)), Some(at(141)));
-        assert_eq!(inbox.take(at(300)), Notified { revisions: vec![], all_from: Some(at(141)) });
+        assert_eq!(
+            inbox.take(at(300)),
+            Notified {
+                revisions: vec![],
+                all_from: Some(at(141))
+            }
+        );
         assert_eq!(inbox.first(at(1000)), None);
         inbox.notify(at(302), 0);
-        assert_eq!(inbox.take(at(302)), Notified { revisions: vec![at(302)], all_from: None });
+        assert_eq!(
+            inbox.take(at(302)),
+            Notified {
+                revisions: vec![at(302)],
+                all_from: None
+            }
+        );
     }
 
     #[test]

@@ -116,14 +116,25 @@ impl Hub {
     pub fn new<E: Extension>(store: &Arc<Store<E>>, options: HubOptions) -> Arc<Hub> {
         // No commit may arrive before the hub knows its tip: it would take all earlier revisions for empty ones.
         store.observe_with(|view| {
-            let tip = StoreRevisions { revision: view.revision(), compacted: view.compacted() };
+            let tip = StoreRevisions {
+                revision: view.revision(),
+                compacted: view.compacted(),
+            };
             Hub::with_history(store.clone(), tip, options)
         })
     }
 
     /// Creates a hub over any history. The writer must report each commit through [`Observer`].
-    pub fn with_history(history: Arc<dyn History>, tip: StoreRevisions, options: HubOptions) -> Arc<Hub> {
-        let recent = Recent::after(tip.revision, options.recent_bytes, PrevKvCache::new(options.cache_bytes / 4));
+    pub fn with_history(
+        history: Arc<dyn History>,
+        tip: StoreRevisions,
+        options: HubOptions,
+    ) -> Arc<Hub> {
+        let recent = Recent::after(
+            tip.revision,
+            options.recent_bytes,
+            PrevKvCache::new(options.cache_bytes / 4),
+        );
         Arc::new(Hub {
             history,
             recent: RwLock::new(recent),
@@ -145,7 +156,10 @@ impl Hub {
 
     /// Returns the newest and the compacted revision.
     pub fn revisions(&self) -> StoreRevisions {
-        StoreRevisions { revision: self.revision(), compacted: Revision::new(self.compacted.load(Ordering::SeqCst)) }
+        StoreRevisions {
+            revision: self.revision(),
+            compacted: Revision::new(self.compacted.load(Ordering::SeqCst)),
+        }
     }
 
     /// Returns the newest revision.
@@ -155,8 +169,13 @@ impl Hub {
 
     /// Counts watchers by state, and the bytes held for them. Visits every stream.
     pub fn gauges(&self) -> Gauges {
-        let mut gauges = Gauges { bytes: self.held_bytes(), ..Gauges::default() };
-        self.streams().iter().for_each(|stream| gauges.add(&stream.report()));
+        let mut gauges = Gauges {
+            bytes: self.held_bytes(),
+            ..Gauges::default()
+        };
+        self.streams()
+            .iter()
+            .for_each(|stream| gauges.add(&stream.report()));
         gauges
     }
 
@@ -173,7 +192,10 @@ impl Hub {
 
     /// Returns the events and bytes sent on all streams, including closed ones.
     pub fn sent(&self) -> SentEvents {
-        SentEvents { events: self.totals.events.get(), bytes: self.totals.bytes.get() }
+        SentEvents {
+            events: self.totals.events.get(),
+            bytes: self.totals.bytes.get(),
+        }
     }
 
     /// Returns the number of watchers cancelled, by reason.
@@ -191,15 +213,25 @@ impl Hub {
 
     /// Returns the number of changes that were read from history for unsynced watchers.
     pub fn changes_read(&self) -> ChangesRead {
-        ChangesRead { looked_up: self.totals.looked_up.get(), scanned: self.totals.scanned.get() }
+        ChangesRead {
+            looked_up: self.totals.looked_up.get(),
+            scanned: self.totals.scanned.get(),
+        }
     }
 
     /// Returns all open streams, for introspection.
     pub fn streams(&self) -> Vec<OpenStream> {
-        self.streams.read().iter().map(|(_, stream)| OpenStream(stream.clone())).collect()
+        self.streams
+            .read()
+            .iter()
+            .map(|(_, stream)| OpenStream(stream.clone()))
+            .collect()
     }
 
-    pub(crate) fn open(&self, make: impl FnOnce(StreamId, u64) -> Arc<SharedStream>) -> Arc<SharedStream> {
+    pub(crate) fn open(
+        &self,
+        make: impl FnOnce(StreamId, u64) -> Arc<SharedStream>,
+    ) -> Arc<SharedStream> {
         static SERIAL: AtomicU64 = AtomicU64::new(1);
         let serial = SERIAL.fetch_add(1, Ordering::Relaxed);
         let mut streams = self.streams.write();
@@ -218,8 +250,16 @@ impl Hub {
 
     /// Counts a long range against the limit. Returns `false` if it would be exceeded.
     pub(crate) fn reserve_range(&self, bytes: usize) -> bool {
-        let reserve = |taken: usize| taken.checked_add(bytes).filter(|sum| *sum <= self.options.range_bytes);
-        bytes == 0 || self.range_bytes.fetch_update(Ordering::Relaxed, Ordering::Relaxed, reserve).is_ok()
+        let reserve = |taken: usize| {
+            taken
+                .checked_add(bytes)
+                .filter(|sum| *sum <= self.options.range_bytes)
+        };
+        bytes == 0
+            || self
+                .range_bytes
+                .fetch_update(Ordering::Relaxed, Ordering::Relaxed, reserve)
+                .is_ok()
     }
 
     pub(crate) fn release_ranges(&self, bytes: usize) {
@@ -266,7 +306,10 @@ impl Hub {
     fn wake(&self, notified: &[StreamId]) {
         let streams = self.streams.read();
         // Some streams may have been closed since.
-        notified.iter().filter_map(|id| streams.get(id.0 as usize)).for_each(|stream| stream.inbox.wake());
+        notified
+            .iter()
+            .filter_map(|id| streams.get(id.0 as usize))
+            .for_each(|stream| stream.inbox.wake());
     }
 
     /// Bytes to read from history at a time, so that all readers together fit the cache.
@@ -276,7 +319,8 @@ impl Hub {
 
     /// Like [`Hub::chunk_bytes`], for a stream that needs this many chunks at a time.
     pub(crate) fn chunk_bytes_among(&self, chunks: usize) -> usize {
-        let share = self.options.cache_bytes / (2 * self.readers.load(Ordering::Relaxed).max(1)) / chunks;
+        let share =
+            self.options.cache_bytes / (2 * self.readers.load(Ordering::Relaxed).max(1)) / chunks;
         share.max(MIN_CHUNK_BYTES).min(self.options.chunk_bytes)
     }
 
@@ -287,7 +331,10 @@ impl Hub {
 
     /// Returns the size in bytes above which a revision is read by one stream at a time. By default, no put is that large.
     pub(crate) fn large_revision_bytes(&self) -> usize {
-        self.options.chunk_bytes.saturating_mul(2).min(self.max_revision_bytes())
+        self.options
+            .chunk_bytes
+            .saturating_mul(2)
+            .min(self.max_revision_bytes())
     }
 
     /// Returns the size in bytes up to which a revision is read into memory as a whole.
@@ -296,16 +343,25 @@ impl Hub {
     }
 
     /// Returns a chunk that [covers](Chunk::covers) `revision` if it is available without reading from disk.
-    pub(crate) fn chunk_in_memory(&self, revision: Revision, span: Option<&Span>) -> Option<Arc<Chunk>> {
+    pub(crate) fn chunk_in_memory(
+        &self,
+        revision: Revision,
+        span: Option<&Span>,
+    ) -> Option<Arc<Chunk>> {
         let (alone, oldest, newest) = {
             let recent = self.recent.read();
-            (recent.alone(revision, LARGE_BYTES), recent.oldest, recent.newest)
+            (
+                recent.alone(revision, LARGE_BYTES),
+                recent.oldest,
+                recent.newest,
+            )
         };
         if alone.is_some() {
             return alone;
         }
         // If a cached chunk ends right here, the recent commits may reach further.
-        let is_best = |chunk: &Arc<Chunk>| chunk.to > revision || !(oldest..newest).contains(&revision);
+        let is_best =
+            |chunk: &Arc<Chunk>| chunk.to > revision || !(oldest..newest).contains(&revision);
         if let Some(chunk) = self.chunks.get(revision, span).filter(is_best) {
             return Some(chunk);
         }
@@ -321,8 +377,12 @@ impl Hub {
         loop {
             let from = complete.map_or(revision, Revision::next);
             // Stops after the newest commit, or if the next ones were evicted.
-            let Some(commits) = self.recent.read().commits(from) else { break };
-            let Some(last) = commits.last().map(|chunk| chunk.to) else { break };
+            let Some(commits) = self.recent.read().commits(from) else {
+                break;
+            };
+            let Some(last) = commits.last().map(|chunk| chunk.to) else {
+                break;
+            };
             for record in commits.iter().flat_map(|chunk| chunk.between(from, last)) {
                 if !builder.push(record.clone()) {
                     return Some(Arc::new(builder.finish(last)));
@@ -357,7 +417,10 @@ impl Hub {
     fn notify(&self, commit: &Commit, streams: &Slab<Arc<SharedStream>>) -> Vec<StreamId> {
         let mut notified = Vec::new();
         let mut matching = Vec::new();
-        for records in commit.records.chunk_by(|a, b| a.id.revision == b.id.revision) {
+        for records in commit
+            .records
+            .chunk_by(|a, b| a.id.revision == b.id.revision)
+        {
             // A group is never empty.
             let [first, ..] = records else { continue };
             self.matching(records.iter().map(Record::key), &mut matching);
@@ -416,13 +479,25 @@ impl Observer for Hub {
         let compacts = self.compacted.load(Ordering::SeqCst) != compacted;
         if let Continuity::AfterGap(last) = follows {
             self.chunks.clear();
-            let unix_ms = commit.records.first().map_or(0, |record| record.time_unix_ms);
+            let unix_ms = commit
+                .records
+                .first()
+                .map_or(0, |record| record.time_unix_ms);
             // Match the keys of a large delete here, so that unrelated streams need not read its history.
             let mut concerned = Vec::new();
-            self.matching(commit.large_deletes.iter().flat_map(LargeDeleteKeys::keys), &mut concerned);
-            let is_unknown = commit.large_deletes.is_empty() || commit.floor > last.next() || self.filter.is_damaged();
-            for stream in all().filter(|stream| is_unknown || concerned.binary_search(&stream.id).is_ok()) {
-                stream.inbox.notify_all(last.next(), commit.revision, unix_ms);
+            self.matching(
+                commit.large_deletes.iter().flat_map(LargeDeleteKeys::keys),
+                &mut concerned,
+            );
+            let is_unknown = commit.large_deletes.is_empty()
+                || commit.floor > last.next()
+                || self.filter.is_damaged();
+            for stream in
+                all().filter(|stream| is_unknown || concerned.binary_search(&stream.id).is_ok())
+            {
+                stream
+                    .inbox
+                    .notify_all(last.next(), commit.revision, unix_ms);
             }
         }
         self.compacted.store(compacted, Ordering::SeqCst);
@@ -473,50 +548,92 @@ mod tests {
         let hub = Hub::new(&store, HubOptions::default());
         let mut stream = WatchStream::open(&hub, StreamOptions::default());
         let ask = |stream: &mut WatchStream, start_revision| {
-            stream.create(WatchCreateRequest { key: "k".into(), start_revision, ..Default::default() });
+            stream.create(WatchCreateRequest {
+                key: "k".into(),
+                start_revision,
+                ..Default::default()
+            });
             stream.request_progress();
             let created = stream.next_response().unwrap();
             assert!(created.created && stream.next_response().is_none());
             created.watch_id
         };
         for n in 0..10_000 {
-            let id = ask(&mut stream, if n % 2 == 0 { 1_000_000 + n } else { 1_000_000 - n });
+            let id = ask(
+                &mut stream,
+                if n % 2 == 0 {
+                    1_000_000 + n
+                } else {
+                    1_000_000 - n
+                },
+            );
             stream.cancel(id);
-            assert!(stream.next_response().is_some_and(|response| response.canceled));
+            assert!(
+                stream
+                    .next_response()
+                    .is_some_and(|response| response.canceled)
+            );
         }
         assert_eq!(hub.scheduled_wakes.len(), 1);
         // A stream that was woken too early schedules its next wake-up.
         let id = ask(&mut stream, 4);
         stream.cancel(id);
-        assert!(stream.next_response().is_some_and(|response| response.canceled));
+        assert!(
+            stream
+                .next_response()
+                .is_some_and(|response| response.canceled)
+        );
         ask(&mut stream, 6);
         let cx = &mut Context::from_waker(Waker::noop());
         let mut notes = Vec::new();
         for _ in 2..=7 {
             put_key(&store, "other", 0);
             while stream.poll_changed(cx).is_ready() {
-                notes.extend(std::iter::from_fn(|| stream.next_response()).filter(|response| !response.canceled));
+                notes.extend(
+                    std::iter::from_fn(|| stream.next_response())
+                        .filter(|response| !response.canceled),
+                );
             }
         }
-        let notes: Vec<_> = notes.iter().map(|note| (note.watch_id, note.header.unwrap().revision)).collect();
+        let notes: Vec<_> = notes
+            .iter()
+            .map(|note| (note.watch_id, note.header.unwrap().revision))
+            .collect();
         assert_eq!(notes, [(-1, 5)]);
     }
 
     #[test]
     fn cached_previous_values_have_a_memory_limit() {
         let store = empty_store();
-        let options = HubOptions { recent_bytes: 100_000, cache_bytes: 4 << 20, ..HubOptions::default() };
+        let options = HubOptions {
+            recent_bytes: 100_000,
+            cache_bytes: 4 << 20,
+            ..HubOptions::default()
+        };
         let hub = Hub::new(&store, options.clone());
         let mut stream = WatchStream::open(&hub, StreamOptions::default());
         for n in 0..50 {
             put_key(&store, &format!("k{n}"), 100_000);
         }
-        let request =
-            WatchCreateRequest { key: "k".into(), range_end: "l".into(), prev_kv: true, ..Default::default() };
+        let request = WatchCreateRequest {
+            key: "k".into(),
+            range_end: "l".into(),
+            prev_kv: true,
+            ..Default::default()
+        };
         stream.create(request);
-        assert!(stream.next_response().is_some_and(|response| response.created));
+        assert!(
+            stream
+                .next_response()
+                .is_some_and(|response| response.created)
+        );
         for n in 0..50 {
-            store.delete_range(DeleteRangeRequest { key: format!("k{n}").into(), ..Default::default() }).unwrap();
+            store
+                .delete_range(DeleteRangeRequest {
+                    key: format!("k{n}").into(),
+                    ..Default::default()
+                })
+                .unwrap();
             let event = stream.next_response().unwrap().events.remove(0);
             assert_eq!(event.prev_kv.unwrap().value.len(), 100_000);
             assert!(hub.recent.read().bytes() <= options.recent_bytes + options.cache_bytes / 4);
@@ -530,7 +647,11 @@ mod tests {
         let hub = Hub::new(&store, HubOptions::default());
         let mut stream = WatchStream::open(&hub, StreamOptions::default());
         let mut create = |key: String, range_end: &'static str| {
-            let request = WatchCreateRequest { key: key.into(), range_end: range_end.into(), ..Default::default() };
+            let request = WatchCreateRequest {
+                key: key.into(),
+                range_end: range_end.into(),
+                ..Default::default()
+            };
             stream.create(request);
         };
         for n in 0..50 {
@@ -539,7 +660,10 @@ mod tests {
         }
         create("k".repeat(50), "");
         let record = |sub| {
-            let id = ChangeId { revision: Revision::FIRST.next(), sub };
+            let id = ChangeId {
+                revision: Revision::FIRST.next(),
+                sub,
+            };
             Record::delete(id, 0, None, "k".repeat(50).into())
         };
         let mut streams = Vec::new();
@@ -552,15 +676,25 @@ mod tests {
         let store = empty_store();
         let hub = Hub::new(&store, HubOptions::default());
         let mut stream = WatchStream::open(&hub, StreamOptions::default());
-        stream.create(WatchCreateRequest { key: "k".into(), ..Default::default() });
-        assert!(stream.next_response().is_some_and(|response| response.created));
+        stream.create(WatchCreateRequest {
+            key: "k".into(),
+            ..Default::default()
+        });
+        assert!(
+            stream
+                .next_response()
+                .is_some_and(|response| response.created)
+        );
         // Lose the stream's range, and notice it when it is removed again. The report panics in debug builds.
         let id = StreamId(0);
         let span = Span::of(&KeyInterval::key("k"));
         hub.filter.remove(id, &span).unwrap();
         let _ = catch_unwind(AssertUnwindSafe(|| hub.filter.remove(id, &span)));
         put_key(&store, "k", 0);
-        assert_eq!(stream.next_response().map(|response| response.events.len()), Some(1));
+        assert_eq!(
+            stream.next_response().map(|response| response.events.len()),
+            Some(1)
+        );
         hub.filter.add(id, &span);
     }
 }

@@ -93,7 +93,10 @@ pub(crate) struct ScheduledWakes {
 
 impl Default for ScheduledWakes {
     fn default() -> ScheduledWakes {
-        ScheduledWakes { first: AtomicI64::new(i64::MAX), streams: Mutex::default() }
+        ScheduledWakes {
+            first: AtomicI64::new(i64::MAX),
+            streams: Mutex::default(),
+        }
     }
 }
 
@@ -101,7 +104,10 @@ impl ScheduledWakes {
     /// Schedules a wake-up, unless the stream has an earlier one.
     pub(crate) fn schedule(&self, stream: StreamId, revision: Revision) {
         let mut streams = self.streams.lock();
-        if streams.get(stream).is_none_or(|scheduled| revision < scheduled) {
+        if streams
+            .get(stream)
+            .is_none_or(|scheduled| revision < scheduled)
+        {
             streams.insert(stream, revision);
         }
         self.first.fetch_min(revision.get(), Ordering::SeqCst);
@@ -118,7 +124,10 @@ impl ScheduledWakes {
         }
         let mut streams = self.streams.lock();
         let due = std::iter::from_fn(|| streams.pop_up_to(tip)).collect();
-        self.first.store(streams.lowest().map_or(i64::MAX, Revision::get), Ordering::SeqCst);
+        self.first.store(
+            streams.lowest().map_or(i64::MAX, Revision::get),
+            Ordering::SeqCst,
+        );
         due
     }
 }

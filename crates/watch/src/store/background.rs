@@ -25,11 +25,23 @@ pub(crate) struct Worker<M> {
 }
 
 impl<M: Send + 'static> Worker<M> {
-    pub(crate) fn start(name: &str, run: impl FnOnce(Receiver<Option<M>>) + Send + 'static) -> Result<Worker<M>> {
+    pub(crate) fn start(
+        name: &str,
+        run: impl FnOnce(Receiver<Option<M>>) + Send + 'static,
+    ) -> Result<Worker<M>> {
         let (sender, receiver) = mpsc::channel();
-        match thread::Builder::new().name(name.to_owned()).spawn(move || run(receiver)) {
-            Ok(thread) => Ok(Worker { sender, thread: Some(thread) }),
-            Err(source) => Err(Error::Io { doing: "start a thread".to_owned(), source }),
+        match thread::Builder::new()
+            .name(name.to_owned())
+            .spawn(move || run(receiver))
+        {
+            Ok(thread) => Ok(Worker {
+                sender,
+                thread: Some(thread),
+            }),
+            Err(source) => Err(Error::Io {
+                doing: "start a thread".to_owned(),
+                source,
+            }),
         }
     }
 }
@@ -38,7 +50,11 @@ impl<M> Drop for Worker<M> {
     fn drop(&mut self) {
         let _ = self.sender.send(None);
         // A waker that runs its task inline can drop the store on this very thread.
-        if let Some(thread) = self.thread.take().filter(|thread| thread.thread().id() != thread::current().id()) {
+        if let Some(thread) = self
+            .thread
+            .take()
+            .filter(|thread| thread.thread().id() != thread::current().id())
+        {
             // A panic was reported already.
             let _ = thread.join();
         }

@@ -65,13 +65,19 @@ impl Error {
     pub(crate) fn of(store: &Store, error: impl Into<stentor_mvcc::Error>) -> Error {
         use stentor_mvcc::Error::Refused;
         match error.into() {
-            Refused(EtcdError::Compacted) => {
-                Error::Compacted { compact_revision: store.view().compacted().unwrap_or_default() }
-            }
-            Refused(EtcdError::FutureRev) => Error::FutureRevision { current: store.view().revision() },
+            Refused(EtcdError::Compacted) => Error::Compacted {
+                compact_revision: store.view().compacted().unwrap_or_default(),
+            },
+            Refused(EtcdError::FutureRev) => Error::FutureRevision {
+                current: store.view().revision(),
+            },
             Refused(EtcdError::EmptyKey) => Error::InvalidArgument("the key is empty"),
-            Refused(EtcdError::DuplicateKey) => Error::InvalidArgument("the transaction writes a key twice"),
-            Refused(EtcdError::TooManyOps) => Error::InvalidArgument("the transaction has too many operations"),
+            Refused(EtcdError::DuplicateKey) => {
+                Error::InvalidArgument("the transaction writes a key twice")
+            }
+            Refused(EtcdError::TooManyOps) => {
+                Error::InvalidArgument("the transaction has too many operations")
+            }
             Refused(EtcdError::KeyNotFound) => {
                 Error::InvalidArgument("a put keeps the value or lease of a missing key")
             }

@@ -25,27 +25,55 @@ fn keys_are_read_now_and_earlier() {
     let first = store.put("a", "1").unwrap();
     let second = store.put("a", "2").unwrap();
     assert_eq!(store.get("a").unwrap().unwrap().value_str(), Some("2"));
-    assert_eq!(store.get_at("a", first).unwrap().unwrap().value_str(), Some("1"));
+    assert_eq!(
+        store.get_at("a", first).unwrap().unwrap().value_str(),
+        Some("1")
+    );
     assert_eq!(store.get_at("a", Revision::ZERO).unwrap(), None);
-    assert!(matches!(store.get_at("a", second.next()), Err(Error::FutureRevision { current }) if current == second));
+    assert!(
+        matches!(store.get_at("a", second.next()), Err(Error::FutureRevision { current }) if current == second)
+    );
 
-    store.txn().then_all((0..1000).map(|n| put(format!("b/{n}"), ""))).commit().unwrap();
+    store
+        .txn()
+        .then_all((0..1000).map(|n| put(format!("b/{n}"), "")))
+        .commit()
+        .unwrap();
     let range = || KeyRange::prefix("b/");
     let listed = store.list(range()).unwrap();
     let scan = store.scan(range());
-    assert_eq!((store.count(range()).unwrap(), store.delete_range(range()).unwrap().count), (1000, 1000));
-    assert_eq!(scan.collect::<Result<Vec<_>>>().unwrap(), listed.into_pairs());
+    assert_eq!(
+        (
+            store.count(range()).unwrap(),
+            store.delete_range(range()).unwrap().count
+        ),
+        (1000, 1000)
+    );
+    assert_eq!(
+        scan.collect::<Result<Vec<_>>>().unwrap(),
+        listed.into_pairs()
+    );
 
     assert!(matches!(store.put("", ""), Err(Error::InvalidArgument(_))));
-    assert!(matches!(store.delete_range(KeyRange::interval("b", "")), Err(Error::InvalidArgument(_))));
-    assert!(matches!(next(&mut store.watch(KeyRange::key(""))), Err(Error::InvalidArgument(_))));
+    assert!(matches!(
+        store.delete_range(KeyRange::interval("b", "")),
+        Err(Error::InvalidArgument(_))
+    ));
+    assert!(matches!(
+        next(&mut store.watch(KeyRange::key(""))),
+        Err(Error::InvalidArgument(_))
+    ));
 }
 
 #[test]
 fn a_scan_of_more_keys_needs_no_more_memory() {
     let peak_bytes = |keys: usize| {
         let store = store();
-        store.txn().then_all((0..keys).map(|n| put(format!("{n:04}"), ""))).commit().unwrap();
+        store
+            .txn()
+            .then_all((0..keys).map(|n| put(format!("{n:04}"), "")))
+            .commit()
+            .unwrap();
         let scan = || assert_eq!(store.scan(KeyRange::all()).count(), keys);
         // The engine in memory allocates a reference count for each value when it is first shared.
         scan();
@@ -63,12 +91,23 @@ fn a_segment_excludes_the_keys_between_its_parts() {
     let watch = store.watch(segment());
     // Enough for a page of the scan to have no key of the segment.
     let others = (0..600).map(|n| put(format!("a-{n}"), ""));
-    store.txn().then(put("a", "")).then_all(others).then(put("a/b", "")).commit().unwrap();
+    store
+        .txn()
+        .then(put("a", ""))
+        .then_all(others)
+        .then(put("a/b", ""))
+        .commit()
+        .unwrap();
     let pairs = ["a", "a/b"].map(|key| store.get(key).unwrap().unwrap());
     assert_eq!(store.list(segment()).unwrap().pairs(), pairs);
-    assert_eq!(store.scan(segment()).collect::<Result<Vec<_>>>().unwrap(), pairs);
+    assert_eq!(
+        store.scan(segment()).collect::<Result<Vec<_>>>().unwrap(),
+        pairs
+    );
     let mut watch = watch.until_now();
-    let watched: Vec<_> = std::iter::from_fn(|| watch.blocking_next()).map(|event| event.unwrap().into_kv()).collect();
+    let watched: Vec<_> = std::iter::from_fn(|| watch.blocking_next())
+        .map(|event| event.unwrap().into_kv())
+        .collect();
     assert_eq!(watched, pairs);
     assert_eq!(store.count(segment()).unwrap(), 2);
     assert_eq!(store.delete_range(segment()).unwrap().count, 2);
@@ -80,8 +119,14 @@ fn a_lease_is_refused_in_any_branch() {
     let store = store();
     let leased = || put("a", "").lease(LeaseId::new(7).unwrap());
     let txn = || store.txn().then(put("b", ""));
-    for txn in [txn().then(leased()), txn().or_else(leased()), txn().then(nested().then(leased()))] {
-        assert!(matches!(txn.commit(), Err(Error::InvalidArgument(why)) if why.contains("no leases")));
+    for txn in [
+        txn().then(leased()),
+        txn().or_else(leased()),
+        txn().then(nested().then(leased())),
+    ] {
+        assert!(
+            matches!(txn.commit(), Err(Error::InvalidArgument(why)) if why.contains("no leases"))
+        );
     }
     assert_eq!(store.count(KeyRange::all()).unwrap(), 0);
 }
@@ -90,15 +135,40 @@ fn a_lease_is_refused_in_any_branch() {
 fn transactions_take_one_branch() {
     let store = store();
     let seen = store.put("a", "1").unwrap();
-    let txn = store.txn().when(key("a").mod_revision().eq(seen)).when(key("a").value().lt("2"));
-    let txn = txn.when(key("b").is_missing()).then(delete("a")).then(put("b", "1")).or_else(get("b"));
+    let txn = store
+        .txn()
+        .when(key("a").mod_revision().eq(seen))
+        .when(key("a").value().lt("2"));
+    let txn = txn
+        .when(key("b").is_missing())
+        .then(delete("a"))
+        .then(put("b", "1"))
+        .or_else(get("b"));
     let moved = txn.clone().commit().unwrap();
     assert_eq!((moved.succeeded, moved.revision), (true, seen.next()));
-    assert_eq!(moved.results, [OpResult::Delete { count: 1, prev: Vec::new() }, OpResult::Put(None)]);
+    assert_eq!(
+        moved.results,
+        [
+            OpResult::Delete {
+                count: 1,
+                prev: Vec::new()
+            },
+            OpResult::Put(None)
+        ]
+    );
     let again = txn.or_else(list(KeyRange::all())).commit().unwrap();
     assert!(!again.succeeded);
-    assert_eq!(again.results[1], OpResult::List { pairs: vec![again.pair(0).unwrap().clone()], more: false });
-    assert!(matches!(store.txn().then(put("a", "")).then(put("a", "")).commit(), Err(Error::InvalidArgument(_))));
+    assert_eq!(
+        again.results[1],
+        OpResult::List {
+            pairs: vec![again.pair(0).unwrap().clone()],
+            more: false
+        }
+    );
+    assert!(matches!(
+        store.txn().then(put("a", "")).then(put("a", "")).commit(),
+        Err(Error::InvalidArgument(_))
+    ));
 }
 
 #[test]
@@ -106,9 +176,17 @@ fn the_position_passes_only_complete_revisions() {
     let store = store();
     let before = store.put("a", "old").unwrap();
     let mut watch = store.watch(KeyRange::interval("a", "c")).prev_kv();
-    let both = store.txn().then(delete("a")).then(put("b", "")).commit().unwrap().revision;
+    let both = store
+        .txn()
+        .then(delete("a"))
+        .then(put("b", ""))
+        .commit()
+        .unwrap()
+        .revision;
     let deleted = next(&mut watch).unwrap();
-    assert!(deleted.is_delete() && matches!(deleted.prev(), Prev::Value(pair) if pair.value() == "old"));
+    assert!(
+        deleted.is_delete() && matches!(deleted.prev(), Prev::Value(pair) if pair.value() == "old")
+    );
     assert_eq!(watch.position(), before);
     assert!(next(&mut watch).unwrap().is_put());
     assert_eq!(watch.position(), both);
@@ -118,10 +196,19 @@ fn the_position_passes_only_complete_revisions() {
     store.put("z", "").unwrap();
     let last = store.put("z", "").unwrap();
     store.compact(last).unwrap();
-    assert!(matches!(watch.blocking_next_timeout(Duration::ZERO), Some(Err(Error::DeadlineExceeded))));
+    assert!(matches!(
+        watch.blocking_next_timeout(Duration::ZERO),
+        Some(Err(Error::DeadlineExceeded))
+    ));
     assert_eq!(watch.position(), last);
     let later = store.put("a", "").unwrap();
-    assert_eq!((next(&mut watch).unwrap().revision(), next(&mut unpolled).unwrap().revision()), (later, later));
+    assert_eq!(
+        (
+            next(&mut watch).unwrap().revision(),
+            next(&mut unpolled).unwrap().revision()
+        ),
+        (later, later)
+    );
 }
 
 #[test]
@@ -131,11 +218,19 @@ fn watches_that_are_cancelled_while_they_read_history_lose_nothing() {
     let store = open();
     // Each revision is sent in several pieces.
     for _ in 0..20 {
-        store.txn().then_all((0..10).map(|n| put(n.to_string(), [0; 20_000]))).commit().unwrap();
+        store
+            .txn()
+            .then_all((0..10).map(|n| put(n.to_string(), [0; 20_000])))
+            .commit()
+            .unwrap();
     }
     drop(store);
     let store = open();
-    let mut watch = store.watch(KeyRange::all()).from(Revision::ZERO).prev_kv().until_now();
+    let mut watch = store
+        .watch(KeyRange::all())
+        .from(Revision::ZERO)
+        .prev_kv()
+        .until_now();
     store.put("too late", "").unwrap();
     let mut seen = Vec::new();
     let begun = Instant::now();
@@ -150,15 +245,21 @@ fn watches_that_are_cancelled_while_they_read_history_lose_nothing() {
         }
         assert!(begun.elapsed() < TIMEOUT);
     }
-    let expected = (2..22).flat_map(|revision| (0..10).map(move |n| (revision, n.to_string().into())));
-    assert_eq!(seen.into_iter().collect::<Result<Vec<_>>>().unwrap(), expected.collect::<Vec<(i64, bytes::Bytes)>>());
+    let expected =
+        (2..22).flat_map(|revision| (0..10).map(move |n| (revision, n.to_string().into())));
+    assert_eq!(
+        seen.into_iter().collect::<Result<Vec<_>>>().unwrap(),
+        expected.collect::<Vec<(i64, bytes::Bytes)>>()
+    );
 }
 
 #[test]
 fn slow_and_fast_watches_see_all_concurrent_writes() {
     let store = store();
     let (slow, fast) = (store.watch(KeyRange::all()), store.watch(KeyRange::all()));
-    let read = |mut watch: Watch| (2..2002).for_each(|due| assert_eq!(next(&mut watch).unwrap().revision().get(), due));
+    let read = |mut watch: Watch| {
+        (2..2002).for_each(|due| assert_eq!(next(&mut watch).unwrap().revision().get(), due))
+    };
     thread::scope(|scope| {
         scope.spawn(|| read(fast));
         for _ in 0..4 {
@@ -176,10 +277,17 @@ fn compaction_ends_older_watches_and_reclaims_space() {
     let last = store.put("k", "").unwrap();
     store.compact(last).unwrap();
     let mut watch = store.watch(KeyRange::all()).from(first);
-    assert!(matches!(next(&mut watch), Err(Error::Compacted { compact_revision }) if compact_revision == last));
+    assert!(
+        matches!(next(&mut watch), Err(Error::Compacted { compact_revision }) if compact_revision == last)
+    );
     assert!(watch.blocking_next().is_none());
-    assert!(matches!(store.get_at("k", first), Err(Error::Compacted { compact_revision }) if compact_revision == last));
-    assert!(matches!(next(&mut store.watch(KeyRange::all()).after(last.next())), Err(Error::FutureRevision { .. })));
+    assert!(
+        matches!(store.get_at("k", first), Err(Error::Compacted { compact_revision }) if compact_revision == last)
+    );
+    assert!(matches!(
+        next(&mut store.watch(KeyRange::all()).after(last.next())),
+        Err(Error::FutureRevision { .. })
+    ));
     let begun = Instant::now();
     while store.0.store.view().logical_bytes() >= 1000 {
         assert!(begun.elapsed() < TIMEOUT);
@@ -209,12 +317,24 @@ fn the_example_resumes_after_a_restart() {
     let directory = tempfile::tempdir().unwrap();
     let path = &directory.path().join("new/data");
     example::order(path, &["milk", "tea"]).unwrap();
-    assert_eq!(example::bill(path).unwrap(), ["/invoices/2/orders/milk", "/invoices/2/orders/tea"]);
+    assert_eq!(
+        example::bill(path).unwrap(),
+        ["/invoices/2/orders/milk", "/invoices/2/orders/tea"]
+    );
     assert!(example::bill(path).unwrap().is_empty());
     example::order(path, &["tea"]).unwrap();
     example::order(path, &["tea"]).unwrap();
-    assert_eq!(example::bill(path).unwrap(), ["/invoices/4/orders/tea", "/invoices/5/orders/tea"]);
-    assert_eq!(WatchableStore::open(path).unwrap().count(KeyRange::prefix("/invoices/")).unwrap(), 4);
+    assert_eq!(
+        example::bill(path).unwrap(),
+        ["/invoices/4/orders/tea", "/invoices/5/orders/tea"]
+    );
+    assert_eq!(
+        WatchableStore::open(path)
+            .unwrap()
+            .count(KeyRange::prefix("/invoices/"))
+            .unwrap(),
+        4
+    );
 }
 
 #[cfg(feature = "rocksdb")]

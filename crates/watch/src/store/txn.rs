@@ -21,8 +21,8 @@ use stentor_proto::etcdserverpb::TxnRequest;
 use stentor_proto::etcdserverpb::request_op::Request;
 use stentor_proto::kv::Namespace;
 pub use stentor_proto::kv::{
-    Compare, DeleteOp, GetOp, ListOp, Nested, Op, OpResult, Operand, PutOp, Subject, TxnOutcome, delete, delete_range,
-    each, get, key, list, nested, put,
+    Compare, DeleteOp, GetOp, ListOp, Nested, Op, OpResult, Operand, PutOp, Subject, TxnOutcome,
+    delete, delete_range, each, get, key, list, nested, put,
 };
 
 use super::{Error, Result, WatchableStore};
@@ -38,29 +38,44 @@ pub struct Txn<'a> {
 impl WatchableStore {
     /// Begins a transaction; see the [module](crate::txn).
     pub fn txn(&self) -> Txn<'_> {
-        Txn { store: self, body: nested() }
+        Txn {
+            store: self,
+            body: nested(),
+        }
     }
 }
 
 impl Txn<'_> {
     /// Adds a condition. The transaction succeeds if all conditions hold.
     pub fn when(self, condition: Compare) -> Self {
-        Txn { body: self.body.when(condition), ..self }
+        Txn {
+            body: self.body.when(condition),
+            ..self
+        }
     }
 
     /// Adds an operation that runs if all conditions hold.
     pub fn then(self, step: impl Into<Op>) -> Self {
-        Txn { body: self.body.then(step), ..self }
+        Txn {
+            body: self.body.then(step),
+            ..self
+        }
     }
 
     /// Adds operations that run if all conditions hold.
     pub fn then_all<I: IntoIterator<Item: Into<Op>>>(self, steps: I) -> Self {
-        Txn { body: self.body.then_all(steps), ..self }
+        Txn {
+            body: self.body.then_all(steps),
+            ..self
+        }
     }
 
     /// Adds an operation that runs if a condition does not hold.
     pub fn or_else(self, step: impl Into<Op>) -> Self {
-        Txn { body: self.body.or_else(step), ..self }
+        Txn {
+            body: self.body.or_else(step),
+            ..self
+        }
     }
 
     /// Runs the transaction. All of its changes have one revision, and are [durable](WatchableStore#durability) when this returns.
@@ -73,20 +88,30 @@ impl Txn<'_> {
         let root = Namespace::default();
         let request = root.txn(&self.body)?;
         if has_lease(&request) {
-            return Err(Error::InvalidArgument("this store has no leases, so the key would never expire"));
+            return Err(Error::InvalidArgument(
+                "this store has no leases, so the key would never expire",
+            ));
         }
-        let response = self.store.0.store.txn(request).map_err(|error| self.store.error(error))?;
+        let response = self
+            .store
+            .0
+            .store
+            .txn(request)
+            .map_err(|error| self.store.error(error))?;
         root.outcome(&self.body, response).ok_or_else(mismatch)
     }
 }
 
 /// Returns whether a put in any branch has a lease.
 fn has_lease(txn: &TxnRequest) -> bool {
-    txn.success.iter().chain(&txn.failure).any(|op| match &op.request {
-        Some(Request::RequestPut(put)) => put.lease != 0,
-        Some(Request::RequestTxn(nested)) => has_lease(nested),
-        _ => false,
-    })
+    txn.success
+        .iter()
+        .chain(&txn.failure)
+        .any(|op| match &op.request {
+            Some(Request::RequestPut(put)) => put.lease != 0,
+            Some(Request::RequestTxn(nested)) => has_lease(nested),
+            _ => false,
+        })
 }
 
 pub(crate) fn mismatch() -> Error {

@@ -114,23 +114,45 @@ impl Watches {
             }
         })?;
         let hub = Hub::new(store, HubOptions::default());
-        let handles = Handles { store: store.clone(), hub, reader: reader.sender.clone() };
-        let registry = Registry { handles, slots: BTreeMap::new(), next: 0 };
-        Ok(Watches { shared: Arc::new(Mutex::new(Some(registry))), _reader: reader })
+        let handles = Handles {
+            store: store.clone(),
+            hub,
+            reader: reader.sender.clone(),
+        };
+        let registry = Registry {
+            handles,
+            slots: BTreeMap::new(),
+            next: 0,
+        };
+        Ok(Watches {
+            shared: Arc::new(Mutex::new(Some(registry))),
+            _reader: reader,
+        })
     }
 
     pub(crate) fn watch(&self, range: KeyRange, after: Revision) -> Watch {
         let shared = Arc::downgrade(&self.shared);
         let events = VecDeque::new();
-        Watch { shared, range, prev_kv: false, until: Revision::MAX, received: after, events, stream: Err(None) }
-            .after(after)
+        Watch {
+            shared,
+            range,
+            prev_kv: false,
+            until: Revision::MAX,
+            received: after,
+            events,
+            stream: Err(None),
+        }
+        .after(after)
     }
 }
 
 impl Drop for Watches {
     fn drop(&mut self) {
         let registry = self.shared.lock().take();
-        for slot in registry.into_iter().flat_map(|registry| registry.slots.into_values()) {
+        for slot in registry
+            .into_iter()
+            .flat_map(|registry| registry.slots.into_values())
+        {
             let waker = slot.lock().take().and_then(|live| live.waker);
             waker.into_iter().for_each(Waker::wake);
         }
@@ -174,7 +196,9 @@ impl Watch {
     /// them, the next watch repeats that revision. The position also passes revisions without events in the range,
     /// whenever the watch is polled.
     pub fn position(&self) -> Revision {
-        self.events.front().map_or(self.received, |next| next.revision().previous())
+        self.events
+            .front()
+            .map_or(self.received, |next| next.revision().previous())
     }
 
     /// Waits for the next event. Returns `None` after an error, or at the end that [`until_now`](Self::until_now) has set.
@@ -218,27 +242,39 @@ impl Watch {
         if self.range.covering().is_empty() {
             return Err(Error::InvalidArgument("the range is empty"));
         }
-        self.with_registry(|Registry { handles, slots, next }| {
-            let current = handles.store.view().revision();
-            if self.received > current {
-                return Err(Error::FutureRevision { current });
-            }
-            let mut stream = WatchStream::open(&handles.hub, StreamOptions::default());
-            let start_revision = self.received.next().get();
-            let prev_kv = self.prev_kv;
-            stream.create(WatchCreateRequest { key, range_end, start_revision, prev_kv, ..Default::default() });
-            let live = Live {
-                stream,
-                handles: handles.clone(),
-                response: OneResponse::default(),
-                is_reading: false,
-                waker: None,
-            };
-            let slot = Arc::new(Mutex::new(Some(live)));
-            *next += 1;
-            slots.insert(*next, slot.clone());
-            Ok((*next, slot))
-        })
+        self.with_registry(
+            |Registry {
+                 handles,
+                 slots,
+                 next,
+             }| {
+                let current = handles.store.view().revision();
+                if self.received > current {
+                    return Err(Error::FutureRevision { current });
+                }
+                let mut stream = WatchStream::open(&handles.hub, StreamOptions::default());
+                let start_revision = self.received.next().get();
+                let prev_kv = self.prev_kv;
+                stream.create(WatchCreateRequest {
+                    key,
+                    range_end,
+                    start_revision,
+                    prev_kv,
+                    ..Default::default()
+                });
+                let live = Live {
+                    stream,
+                    handles: handles.clone(),
+                    response: OneResponse::default(),
+                    is_reading: false,
+                    waker: None,
+                };
+                let slot = Arc::new(Mutex::new(Some(live)));
+                *next += 1;
+                slots.insert(*next, slot.clone());
+                Ok((*next, slot))
+            },
+        )
     }
 
     fn poll_event(&mut self, cx: &mut Context<'_>) -> Poll<Option<Result<WatchEvent>>> {
@@ -259,7 +295,9 @@ impl Watch {
             };
             match step {
                 Ok(Step::Events(events)) => {
-                    for event in events.into_iter().filter_map(|event| Namespace::default().event(event, self.prev_kv))
+                    for event in events
+                        .into_iter()
+                        .filter_map(|event| Namespace::default().event(event, self.prev_kv))
                     {
                         self.received = event.revision().min(self.until);
                         if event.revision() <= self.until && self.range.contains(event.kv().key()) {
@@ -303,14 +341,19 @@ impl Live {
             let is_idle = match self.stream.fill(&mut self.response) {
                 FillOutcome::Read(read) => {
                     self.is_reading = true;
-                    self.handles.reader.send(Some((slot.clone(), read))).map_err(|_| Error::Closed)?;
+                    self.handles
+                        .reader
+                        .send(Some((slot.clone(), read)))
+                        .map_err(|_| Error::Closed)?;
                     false
                 }
                 FillOutcome::Broken(StreamError::IncompleteResponse) => {
                     Err(Error::of(&self.handles.store, EtcdError::Compacted))?
                 }
                 FillOutcome::Broken(error) => Err(Error::storage(error))?,
-                FillOutcome::More if !self.response.is_complete() => return Poll::Ready(Ok(Step::Yield)),
+                FillOutcome::More if !self.response.is_complete() => {
+                    return Poll::Ready(Ok(Step::Yield));
+                }
                 FillOutcome::Full | FillOutcome::More => false,
                 FillOutcome::Idle => true,
             };
@@ -327,8 +370,17 @@ impl Live {
 
 fn decode(response: OneResponse) -> Result<Vec<mvccpb::Event>> {
     match WatchResponse::decode(Bytes::from(response.bytes)).map_err(Error::storage)? {
-        WatchResponse { compact_revision: at @ 1.., .. } => Err(Error::Compacted { compact_revision: revision(at) }),
-        WatchResponse { canceled: true, cancel_reason, .. } => Err(Error::storage(cancel_reason)),
+        WatchResponse {
+            compact_revision: at @ 1..,
+            ..
+        } => Err(Error::Compacted {
+            compact_revision: revision(at),
+        }),
+        WatchResponse {
+            canceled: true,
+            cancel_reason,
+            ..
+        } => Err(Error::storage(cancel_reason)),
         response => Ok(response.events),
     }
 }
@@ -363,6 +415,9 @@ impl Drop for Watch {
 
 impl fmt::Debug for Watch {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Watch").field("range", &self.range).field("position", &self.position()).finish_non_exhaustive()
+        f.debug_struct("Watch")
+            .field("range", &self.range)
+            .field("position", &self.position())
+            .finish_non_exhaustive()
     }
 }

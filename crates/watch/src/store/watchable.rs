@@ -6,7 +6,9 @@ use stentor_mvcc::engine::Engine;
 use stentor_mvcc::engine::memory::MemoryEngine;
 use stentor_mvcc::{Options, Store, View};
 use stentor_proto::etcdserverpb::RangeRequest;
-use stentor_proto::kv::{Deleted, IntoBytes, KeyRange, KeyValue, Listing, Namespace, Revision, revision};
+use stentor_proto::kv::{
+    Deleted, IntoBytes, KeyRange, KeyValue, Listing, Namespace, Revision, revision,
+};
 use stentor_proto::{KeyInterval, mvccpb};
 
 use super::background::{self, Worker};
@@ -118,11 +120,20 @@ impl WatchableStore {
     }
 
     pub(crate) fn on(engine: impl Engine) -> Result<WatchableStore> {
-        let options = Options { max_txn_ops: MAX_TXN_OPS, ..Options::default() };
+        let options = Options {
+            max_txn_ops: MAX_TXN_OPS,
+            ..Options::default()
+        };
         let store = Arc::new(Store::open(engine, options).map_err(Error::storage)?);
         let kept = store.clone();
-        let upkeep = Worker::start("stentor-upkeep", move |messages| background::upkeep(&kept, &messages))?;
-        Ok(WatchableStore(Arc::new(Inner { watches: Watches::start(&store)?, upkeep, store })))
+        let upkeep = Worker::start("stentor-upkeep", move |messages| {
+            background::upkeep(&kept, &messages)
+        })?;
+        Ok(WatchableStore(Arc::new(Inner {
+            watches: Watches::start(&store)?,
+            upkeep,
+            store,
+        })))
     }
 
     /// Returns the newest revision.
@@ -140,7 +151,10 @@ impl WatchableStore {
     /// # Errors
     /// Returns [`Error::Compacted`] or [`Error::FutureRevision`] if the store doesn't have the revision.
     pub fn get_at(&self, key: impl IntoBytes, revision: Revision) -> Result<Option<KeyValue>> {
-        Ok(self.list_at(KeyRange::key(key), revision)?.into_pairs().pop())
+        Ok(self
+            .list_at(KeyRange::key(key), revision)?
+            .into_pairs()
+            .pop())
     }
 
     /// Reads a range into memory. For large ones, use [`scan`](Self::scan).
@@ -160,16 +174,31 @@ impl WatchableStore {
 
     fn list_in(&self, view: &View, range: &KeyRange, revision: Revision) -> Result<Listing> {
         let (key, range_end) = to_wire(range.covering())?;
-        let request = RangeRequest { key, range_end, revision: revision.get(), ..RangeRequest::default() };
+        let request = RangeRequest {
+            key,
+            range_end,
+            revision: revision.get(),
+            ..RangeRequest::default()
+        };
         let found = view.range(&request).map_err(|error| self.error(error))?;
-        Ok(Listing::new(pairs_in(range, found.kvs), revision, 0, found.more))
+        Ok(Listing::new(
+            pairs_in(range, found.kvs),
+            revision,
+            0,
+            found.more,
+        ))
     }
 
     /// Iterates over a range as it is now, in key order, with few pairs in memory. It doesn't see later writes. Compacted
     /// space is not reclaimed while the iterator exists.
     pub fn scan(&self, range: KeyRange) -> impl Iterator<Item = Result<KeyValue>> {
         let view = self.0.store.view();
-        let request = |(key, range_end)| RangeRequest { key, range_end, limit: SCAN_PAIRS, ..RangeRequest::default() };
+        let request = |(key, range_end)| RangeRequest {
+            key,
+            range_end,
+            limit: SCAN_PAIRS,
+            ..RangeRequest::default()
+        };
         let mut next = Some(to_wire(range.covering()).map(request));
         let mut page = Vec::new().into_iter();
         std::iter::from_fn(move || {
@@ -177,7 +206,12 @@ impl WatchableStore {
                 let read = next.take()?.and_then(|request| {
                     let found = view.range(&request).map_err(|error| self.error(error))?;
                     let last = found.kvs.last().filter(|_| found.more);
-                    next = last.map(|last| Ok(RangeRequest { key: [&last.key[..], b"\0"].concat().into(), ..request }));
+                    next = last.map(|last| {
+                        Ok(RangeRequest {
+                            key: [&last.key[..], b"\0"].concat().into(),
+                            ..request
+                        })
+                    });
                     Ok(pairs_in(&range, found.kvs))
                 });
                 match read {
@@ -199,7 +233,11 @@ impl WatchableStore {
     /// Creates or changes a key. Returns the new revision once the write is [durable](WatchableStore#durability).
     pub fn put(&self, key: impl IntoBytes, value: impl IntoBytes) -> Result<Revision> {
         let request = Namespace::default().put(txn::put(key, value))?;
-        let response = self.0.store.put(request).map_err(|error| self.error(error))?;
+        let response = self
+            .0
+            .store
+            .put(request)
+            .map_err(|error| self.error(error))?;
         Ok(revision(response.header.unwrap_or_default().revision))
     }
 
@@ -210,7 +248,11 @@ impl WatchableStore {
 
     /// Deletes all keys of a range in one revision.
     pub fn delete_range(&self, range: KeyRange) -> Result<Deleted> {
-        self.txn().then(txn::delete_range(range)).commit()?.into_deleted().ok_or_else(txn::mismatch)
+        self.txn()
+            .then(txn::delete_range(range))
+            .commit()?
+            .into_deleted()
+            .ok_or_else(txn::mismatch)
     }
 
     /// Removes the history before a revision. That revision can still be read and watched from, and no current value is
@@ -222,7 +264,10 @@ impl WatchableStore {
     /// # Errors
     /// Returns [`Error::Compacted`] if this revision was compacted already, and [`Error::FutureRevision`].
     pub fn compact(&self, revision: Revision) -> Result<()> {
-        self.0.store.compact(revision).map_err(|error| self.error(error))?;
+        self.0
+            .store
+            .compact(revision)
+            .map_err(|error| self.error(error))?;
         let _ = self.0.upkeep.sender.send(Some(()));
         Ok(())
     }
@@ -256,7 +301,9 @@ pub(crate) fn to_wire(interval: &KeyInterval) -> Result<(Bytes, Bytes)> {
 
 impl fmt::Debug for WatchableStore {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("WatchableStore").field("revision", &self.revision()).finish_non_exhaustive()
+        f.debug_struct("WatchableStore")
+            .field("revision", &self.revision())
+            .finish_non_exhaustive()
     }
 }
 

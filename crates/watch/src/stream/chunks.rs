@@ -63,38 +63,66 @@ impl Chunks {
         unsynced: usize,
     ) -> Result<Arc<Chunk>, Read> {
         self.readers = unsynced as u32;
-        let held = self.chunk.take().filter(|chunk| chunk.covers(watcher.from, Some(&watcher.span)));
-        match held.map_or_else(|| catch_up::from_memory(&self.hub, watcher, tip, phase, way), Ok) {
+        let held = self
+            .chunk
+            .take()
+            .filter(|chunk| chunk.covers(watcher.from, Some(&watcher.span)));
+        match held.map_or_else(
+            || catch_up::from_memory(&self.hub, watcher, tip, phase, way),
+            Ok,
+        ) {
             Ok(chunk) => Ok(self.chunk.insert(chunk).clone()),
             Err(missed) => {
                 // Watchers take turns, and the sparse chunk of each one should stay in the cache until its next turn.
                 let chunk_bytes = self.hub.chunk_bytes_among(unsynced);
-                Err(Read { chunk_bytes, ..self.read(Request::Changes { watcher: key, missed }) })
+                Err(Read {
+                    chunk_bytes,
+                    ..self.read(Request::Changes {
+                        watcher: key,
+                        missed,
+                    })
+                })
             }
         }
     }
 
     /// Returns a complete chunk with the records of `revision`, if that is among the recent commits.
     pub(super) fn for_synced(&mut self, revision: Revision) -> Option<Arc<Chunk>> {
-        self.with_records(revision).filter(|_| revision >= self.hub.oldest_in_memory())
+        self.with_records(revision)
+            .filter(|_| revision >= self.hub.oldest_in_memory())
     }
 
     /// Returns a complete chunk with the records of `revision`, if it is in memory. Only unsynced watchers use outlines.
     pub(super) fn with_records(&mut self, revision: Revision) -> Option<Arc<Chunk>> {
-        self.in_memory(revision, None).filter(|chunk| chunk.outline(chunk.to).is_none())
+        self.in_memory(revision, None)
+            .filter(|chunk| chunk.outline(chunk.to).is_none())
     }
 
     /// Returns a chunk that [covers](Chunk::covers) `revision` if it is in memory, and holds on to it.
-    pub(super) fn in_memory(&mut self, revision: Revision, span: Option<&Span>) -> Option<Arc<Chunk>> {
-        let held = self.chunk.take().filter(|chunk| chunk.covers(revision, span));
+    pub(super) fn in_memory(
+        &mut self,
+        revision: Revision,
+        span: Option<&Span>,
+    ) -> Option<Arc<Chunk>> {
+        let held = self
+            .chunk
+            .take()
+            .filter(|chunk| chunk.covers(revision, span));
         self.chunk = held.or_else(|| self.hub.chunk_in_memory(revision, span));
         self.chunk.clone()
     }
 
     /// Returns a chunk with the next events of a large response, and the change up to which it is complete; or the read
     /// that provides one.
-    pub(super) fn next_events(&mut self, remaining: Remaining) -> Result<(Arc<Chunk>, ChangeId), Read> {
-        if let Some(excerpt) = self.excerpt.as_ref().filter(|excerpt| excerpt.serves(&remaining)) {
+    pub(super) fn next_events(
+        &mut self,
+        remaining: Remaining,
+    ) -> Result<(Arc<Chunk>, ChangeId), Read> {
+        if let Some(excerpt) = self
+            .excerpt
+            .as_ref()
+            .filter(|excerpt| excerpt.serves(&remaining))
+        {
             return Ok((excerpt.chunk.clone(), excerpt.end));
         }
         self.excerpt = None;
@@ -117,16 +145,37 @@ impl Chunks {
         revision: Revision,
         outline: &Outline,
     ) -> Result<Option<EventRange>, Read> {
-        let known = self.measurement.take().filter(|known| known.watcher == key && known.next.revision == revision);
-        let known = known.map_or(Measurement { watcher: key, next: revision.into(), events: None }, |known| *known);
-        let Some((next, last)) = outline.next_part(&watcher.span, known.next) else { return Ok(known.events) };
+        let known = self
+            .measurement
+            .take()
+            .filter(|known| known.watcher == key && known.next.revision == revision);
+        let known = known.map_or(
+            Measurement {
+                watcher: key,
+                next: revision.into(),
+                events: None,
+            },
+            |known| *known,
+        );
+        let Some((next, last)) = outline.next_part(&watcher.span, known.next) else {
+            return Ok(known.events);
+        };
         let measurement = Box::new(Measurement { next, ..known });
-        Err(self.read(Request::Measure { measurement, span: watcher.span.clone(), options: watcher.options, last }))
+        Err(self.read(Request::Measure {
+            measurement,
+            span: watcher.span.clone(),
+            options: watcher.options,
+            last,
+        }))
     }
 
     /// Returns the previous key-value pairs of changes, up to the first one that has to be read from history. Beyond
     /// `piece` bytes of events the size of a pair is sufficient, since those events are encoded later.
-    pub(super) fn prev_kvs(&self, changes: Events<'_>, piece: usize) -> impl Iterator<Item = PrevKv> {
+    pub(super) fn prev_kvs(
+        &self,
+        changes: Events<'_>,
+        piece: usize,
+    ) -> impl Iterator<Item = PrevKv> {
         let mut bytes = 0;
         changes.records().map_while(move |record| {
             let prev_kv = self.prev_kv(record)?;
@@ -139,7 +188,10 @@ impl Chunks {
         if is_creation(record) {
             return Some(PrevKv::Absent);
         }
-        self.prev_kvs.get(&record.id).cloned().or_else(|| self.hub.prev_kv_in_memory(record))
+        self.prev_kvs
+            .get(&record.id)
+            .cloned()
+            .or_else(|| self.hub.prev_kv_in_memory(record))
     }
 
     /// Returns how many bytes of previous pairs are worth reading ahead. They are wasted unless the cache keeps them.
@@ -150,7 +202,12 @@ impl Chunks {
     /// Creates a read. The stream waits for it.
     pub(super) fn read(&mut self, request: Request) -> Read {
         self.is_reading = true;
-        Read { hub: self.hub.clone(), prev_kvs: self.hub.prev_kvs(), chunk_bytes: self.hub.chunk_bytes(), request }
+        Read {
+            hub: self.hub.clone(),
+            prev_kvs: self.hub.prev_kvs(),
+            chunk_bytes: self.hub.chunk_bytes(),
+            request,
+        }
     }
 
     /// Holds previous pairs that were read for changes of `chunk`.

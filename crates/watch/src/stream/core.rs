@@ -31,7 +31,9 @@ use super::watchers::Watchers;
 use super::{SharedStream, Stop};
 use crate::catch_up::{self, Way};
 use crate::collections::span::Span;
-use crate::engine::{FillOutcome, Hub, Outbox, ReadDone, StoreRevisions, StreamError, StreamOptions};
+use crate::engine::{
+    FillOutcome, Hub, Outbox, ReadDone, StoreRevisions, StreamError, StreamOptions,
+};
 use crate::history::failure::ReadFailure;
 use crate::integrity::InternalError;
 use crate::outbox::EventRange;
@@ -46,7 +48,8 @@ const MAX_STEPS: usize = 1_000;
 const QUANTUM_BYTES: u64 = 64 << 10;
 
 /// Reason for cancelling a watcher whose next response can't be sent.
-const TOO_LARGE: &str = "stentor: the events of one revision exceed the 4 GiB of a gRPC message: watch with `fragment`";
+const TOO_LARGE: &str =
+    "stentor: the events of one revision exceed the 4 GiB of a gRPC message: watch with `fragment`";
 
 /// The state of a stream, except for what the writing thread accesses.
 pub(crate) struct Core {
@@ -86,7 +89,10 @@ struct Fairness {
 impl Fairness {
     /// Lets the unsynced watchers go next.
     fn end_synced_turn(&mut self) {
-        *self = Fairness { unsynced_first: true, synced_bytes: 0 };
+        *self = Fairness {
+            unsynced_first: true,
+            synced_bytes: 0,
+        };
     }
 }
 
@@ -108,7 +114,10 @@ impl Core {
             hub: hub.clone(),
             permissions: options.authority.version(),
             was_authenticated: false,
-            remote: options.source.clone().map(|source| Box::new(Remote::new(source, shared.clone()))),
+            remote: options
+                .source
+                .clone()
+                .map(|source| Box::new(Remote::new(source, shared.clone()))),
             options,
             ids: WatchIds::default(),
             watchers: Watchers::new(hub.filter.keyed.clone()),
@@ -127,10 +136,15 @@ impl Core {
 
     /// Unregisters the stream's watchers from the hub.
     pub(super) fn close(&mut self, shared: &SharedStream) {
-        let receiving = self.watchers.iter().filter(|(_, watcher)| !watcher.options.exclude_everything());
+        let receiving = self
+            .watchers
+            .iter()
+            .filter(|(_, watcher)| !watcher.options.exclude_everything());
         let spans: HashSet<&Span> = receiving.map(|(_, watcher)| &watcher.span).collect();
         // A range that is missing was reported, and the stream ends anyway.
-        spans.into_iter().for_each(|span| drop(self.hub.filter.remove(shared.id, span)));
+        spans
+            .into_iter()
+            .for_each(|span| drop(self.hub.filter.remove(shared.id, span)));
         self.remote = None;
         self.usage.close(&self.hub);
     }
@@ -143,13 +157,20 @@ impl Core {
             return;
         }
         if let Err(reason) = self.try_create(shared, request) {
-            self.output.reply(Reply::Refused { revision: self.hub.revision(), reason });
+            self.output.reply(Reply::Refused {
+                revision: self.hub.revision(),
+                reason,
+            });
         }
         self.report_usage();
     }
 
     /// Returns the reason for a refusal, in the words of etcd.
-    fn try_create(&mut self, shared: &SharedStream, request: &WatchCreateRequest) -> Result<(), String> {
+    fn try_create(
+        &mut self,
+        shared: &SharedStream,
+        request: &WatchCreateRequest,
+    ) -> Result<(), String> {
         let start = Revision::new(request.start_revision).ok_or(EtcdError::Compacted.text())?;
         let range = range_of(request);
         match self.options.authority.check(&range) {
@@ -164,7 +185,11 @@ impl Core {
         if range.is_empty() {
             return Err("mvcc: watcher range is empty".into());
         }
-        let is_remote = |id| self.remote.as_ref().is_some_and(|remote| remote.watchers().contains_key(&id));
+        let is_remote = |id| {
+            self.remote
+                .as_ref()
+                .is_some_and(|remote| remote.watchers().contains_key(&id))
+        };
         let is_in_use = |id| self.watchers.by_id(id).is_some() || is_remote(id);
         let id = self
             .ids
@@ -179,16 +204,30 @@ impl Core {
         // Read this only after the watcher was registered: the stream is notified of every change above this revision.
         let announced = self.hub.announced();
         let compacted = self.hub.revisions().compacted;
-        self.output.reply(Reply::Created { id, revision: announced });
-        let from = if start == Revision::ZERO { announced.next() } else { start };
-        let floor = if start == Revision::ZERO { announced } else { start };
+        self.output.reply(Reply::Created {
+            id,
+            revision: announced,
+        });
+        let from = if start == Revision::ZERO {
+            announced.next()
+        } else {
+            start
+        };
+        let floor = if start == Revision::ZERO {
+            announced
+        } else {
+            start
+        };
         let may_start_compacted = || compacted.is_some() && self.may_start_compacted(&range, from);
         let is_local = |remote: &Remote| {
-            remote.is_copied(&range) && (remote::is_in_copy(from, compacted) || may_start_compacted())
+            remote.is_copied(&range)
+                && (remote::is_in_copy(from, compacted) || may_start_compacted())
         };
         if !self.remote.as_deref().is_none_or(is_local) {
             self.make_remote(shared, key, from, floor);
-        } else if let Some(compacted) = compacted.filter(|&compacted| from < compacted && !may_start_compacted()) {
+        } else if let Some(compacted) =
+            compacted.filter(|&compacted| from < compacted && !may_start_compacted())
+        {
             self.cancel_unreadable(shared, key, ReadFailure::Compacted(compacted));
         } else {
             self.start(shared, key, from, floor, announced);
@@ -198,12 +237,24 @@ impl Core {
 
     /// Starts the delivery at `from` for a watcher that was added before `announced` was read. It gets no progress
     /// notification below `floor`.
-    fn start(&mut self, shared: &SharedStream, key: WatcherKey, from: Revision, floor: Revision, announced: Revision) {
+    fn start(
+        &mut self,
+        shared: &SharedStream,
+        key: WatcherKey,
+        from: Revision,
+        floor: Revision,
+        announced: Revision,
+    ) {
         // A stream that no change has concerned has slept, so its matched revision may be old.
         self.advance_matched(shared, self.hub.revisions());
         let matched = self.synced.matched();
         self.progress.set_floor(key, floor, from, matched);
-        if from > announced || self.watchers.get(key).is_some_and(|watcher| watcher.options.exclude_everything()) {
+        if from > announced
+            || self
+                .watchers
+                .get(key)
+                .is_some_and(|watcher| watcher.options.exclude_everything())
+        {
             self.watchers.join_synced(key, from, matched);
         } else {
             // The inbox may lack this watcher's changes up to `announced`, even those above the matched revision.
@@ -230,7 +281,10 @@ impl Core {
         } else if !self.ids.take_ended(id) {
             return;
         }
-        self.output.reply(Reply::Canceled { id, revision: self.hub.revision() });
+        self.output.reply(Reply::Canceled {
+            id,
+            revision: self.hub.revision(),
+        });
         self.report_usage();
     }
 
@@ -241,7 +295,8 @@ impl Core {
             None => self.remote.as_mut().and_then(|remote| remote.remove(id)),
         };
         let Some(watcher) = removed else { return false };
-        self.usage.release_range(&self.hub, watcher.span.long_bytes());
+        self.usage
+            .release_range(&self.hub, watcher.span.long_bytes());
         true
     }
 
@@ -275,8 +330,15 @@ impl Core {
         if std::mem::replace(&mut self.permissions, version) == version {
             return false;
         }
-        let refused =
-            |watcher: &Watcher| Some((watcher.id, self.options.authority.check_again(&watcher.span.range()).err()?));
+        let refused = |watcher: &Watcher| {
+            Some((
+                watcher.id,
+                self.options
+                    .authority
+                    .check_again(&watcher.span.range())
+                    .err()?,
+            ))
+        };
         let refused = self.all_watchers().filter_map(refused).collect();
         self.revoke(shared, refused) == Work::Done
     }
@@ -288,11 +350,19 @@ impl Core {
             self.output.closing = Some(StreamError::Credentials);
             return Work::Done;
         }
-        let work = if refused.is_empty() { Work::Nothing } else { Work::Done };
+        let work = if refused.is_empty() {
+            Work::Nothing
+        } else {
+            Work::Done
+        };
         for (id, reason) in refused {
             self.remove_by_id(shared, id);
             self.ids.end(id);
-            self.output.reply(Reply::Revoked { id, revision: self.hub.revision(), reason });
+            self.output.reply(Reply::Revoked {
+                id,
+                revision: self.hub.revision(),
+                reason,
+            });
         }
         work
     }
@@ -301,7 +371,8 @@ impl Core {
 
     pub(super) fn request_progress(&mut self) {
         if self.remote_watchers().any(|remote| !remote.is_copied) {
-            self.progress.schedule_for(self.hub.revision(), &mut self.watchers, |_| true);
+            self.progress
+                .schedule_for(self.hub.revision(), &mut self.watchers, |_| true);
             self.request_remote_progress(|_| true);
         } else if !self.watchers.is_empty() || self.remote_watchers().next().is_some() {
             self.progress.request(self.hub.revision());
@@ -320,7 +391,11 @@ impl Core {
     }
 
     pub(super) fn stop(&mut self) {
-        self.progress.schedule(Notification::Always, self.hub.revision(), &mut self.watchers);
+        self.progress.schedule(
+            Notification::Always,
+            self.hub.revision(),
+            &mut self.watchers,
+        );
     }
 
     /// Schedules notifications for idle watchers after a compaction, since it may have removed the revision from which
@@ -329,8 +404,11 @@ impl Core {
         if tip.compacted != self.tip.compacted {
             // Don't use the revision that the store has reached meanwhile: the stream may not be woken for it. The
             // compacted revision can become visible before the revision of its own commit.
-            let revision = tip.compacted.map_or(tip.revision, |compacted| compacted.max(tip.revision));
-            self.progress.schedule(Notification::Always, revision, &mut self.watchers);
+            let revision = tip
+                .compacted
+                .map_or(tip.revision, |compacted| compacted.max(tip.revision));
+            self.progress
+                .schedule(Notification::Always, revision, &mut self.watchers);
         }
         self.tip = tip;
     }
@@ -345,14 +423,22 @@ impl Core {
         let matched = self.synced.matched();
         let has_unsynced = !self.unsynced.is_empty() || self.remote_watchers().next().is_some();
         let wake_at = |revision| self.hub.wake_at(shared, revision);
-        let id = self.progress.next(&mut self.watchers, matched, has_unsynced, wake_at)?;
-        Some(Reply::Progress { id, revision: matched })
+        let id = self
+            .progress
+            .next(&mut self.watchers, matched, has_unsynced, wake_at)?;
+        Some(Reply::Progress {
+            id,
+            revision: matched,
+        })
     }
 
     // Delivery.
 
     pub(super) fn fill(&mut self, shared: &SharedStream, out: &mut dyn Outbox) -> FillOutcome {
-        let next = match self.run(shared, out).and_then(|next| self.ensure_intact().map(|()| next)) {
+        let next = match self
+            .run(shared, out)
+            .and_then(|next| self.ensure_intact().map(|()| next))
+        {
             Ok(next) => next,
             Err(Stop::Read(read)) => FillOutcome::Read(read),
             Err(Stop::TooLarge(key)) => {
@@ -400,7 +486,8 @@ impl Core {
             }
             // Replies precede events: a client must learn of a watcher's id before its first event.
             if let Some(reply) = self.output.next_reply() {
-                self.output.send_message(&reply.encode(&self.options.header), out);
+                self.output
+                    .send_message(&reply.encode(&self.options.header), out);
                 continue;
             }
             if let Some(error) = self.output.closing {
@@ -425,7 +512,8 @@ impl Core {
             self.observe_tip(tip);
             self.advance_matched(shared, tip);
             if let Some(notification) = self.next_notification(shared) {
-                self.output.send_message(&notification.encode(&self.options.header), out);
+                self.output
+                    .send_message(&notification.encode(&self.options.header), out);
                 continue;
             }
             let local = self.deliver(shared, tip, out)?;
@@ -440,11 +528,19 @@ impl Core {
     /// Returns an error if the stream can't continue.
     fn ensure_intact(&self) -> Result<(), Stop> {
         let damage = self.watchers.is_damaged().then_some(StreamError::Internal);
-        self.output.error().or(damage).map_or(Ok(()), |error| Err(Stop::Failed(error)))
+        self.output
+            .error()
+            .or(damage)
+            .map_or(Ok(()), |error| Err(Stop::Failed(error)))
     }
 
     /// Lets the synced watchers or one unsynced watcher send events, in turns.
-    fn deliver(&mut self, shared: &SharedStream, tip: StoreRevisions, out: &mut dyn Outbox) -> Result<Work, Stop> {
+    fn deliver(
+        &mut self,
+        shared: &SharedStream,
+        tip: StoreRevisions,
+        out: &mut dyn Outbox,
+    ) -> Result<Work, Stop> {
         self.backlog = None;
         if self.fairness.unsynced_first {
             match self.deliver_unsynced(shared, tip, out)? {
@@ -468,7 +564,10 @@ impl Core {
             }
             // `tip` was read before the inbox, so the inbox is complete up to it. A tip that was read afterwards could
             // include a commit that has arrived in between, and its events would be skipped.
-            let next = shared.inbox.first(tip.revision).unwrap_or(tip.revision.next());
+            let next = shared
+                .inbox
+                .first(tip.revision)
+                .unwrap_or(tip.revision.next());
             self.synced.skip_to(next);
             self.watchers.start_up_to(self.synced.matched().next());
         }
@@ -504,8 +603,14 @@ impl Core {
     }
 
     /// Matches the next revisions against the synced watchers. Matching watchers become victims.
-    fn match_next(&mut self, shared: &SharedStream, tip: StoreRevisions) -> Result<Work, InternalError> {
-        let Some((first, first_unix_ms)) = shared.inbox.first_since(tip.revision) else { return Ok(Work::Nothing) };
+    fn match_next(
+        &mut self,
+        shared: &SharedStream,
+        tip: StoreRevisions,
+    ) -> Result<Work, InternalError> {
+        let Some((first, first_unix_ms)) = shared.inbox.first_since(tip.revision) else {
+            return Ok(Work::Nothing);
+        };
         let first = first.max(self.synced.matched().next());
         if first > tip.revision {
             // Happens only after an older store has replaced this one.
@@ -514,7 +619,10 @@ impl Core {
         }
         let Some(chunk) = self.chunks.for_synced(first) else {
             // The client has read nothing for long, or the commits were never here, as after a snapshot.
-            self.unsync_concerned((first, tip.revision), Some(first_unix_ms).filter(|ms| *ms > 0))?;
+            self.unsync_concerned(
+                (first, tip.revision),
+                Some(first_unix_ms).filter(|ms| *ms > 0),
+            )?;
             // Only now may the synced watchers skip these revisions: those that need them have their own cursors.
             drop(shared.inbox.take(tip.revision));
             self.synced.skip_to(tip.revision.next());
@@ -525,12 +633,15 @@ impl Core {
         // from `first` on, and no progress is reported.
         let notified = shared.inbox.take(to);
         self.synced.skip_to(to.next());
-        let Some(since_unix_ms) = chunk.first_unix_ms(first, to) else { return Ok(Work::Done) };
+        let Some(since_unix_ms) = chunk.first_unix_ms(first, to) else {
+            return Ok(Work::Done);
+        };
         let mut victims = VecDeque::new();
-        self.watchers.each_match(chunk.between(first, to), &notified, |key, watcher| {
-            watcher.state = SyncState::Victim;
-            victims.push_back(key);
-        });
+        self.watchers
+            .each_match(chunk.between(first, to), &notified, |key, watcher| {
+                watcher.state = SyncState::Victim;
+                victims.push_back(key);
+            });
         if !victims.is_empty() {
             self.synced.begin_batch(first, to, victims, since_unix_ms);
         }
@@ -545,7 +656,9 @@ impl Core {
         out: &mut dyn Outbox,
     ) -> Result<u64, Stop> {
         // The watcher may have been cancelled.
-        let Some(watcher) = self.watchers.get(key) else { return Ok(0) };
+        let Some(watcher) = self.watchers.get(key) else {
+            return Ok(0);
+        };
         let from = watcher.from.max(from);
         let selected = match self.encoder.shared(watcher, from, to) {
             Some(selected) => Ok(selected),
@@ -556,7 +669,13 @@ impl Core {
                 };
                 let revisions = (from, to.min(chunk.to));
                 let response_bytes = self.options.response_bytes;
-                let selected = self.encoder.select((key, watcher), &chunk, revisions, response_bytes, &mut self.chunks);
+                let selected = self.encoder.select(
+                    (key, watcher),
+                    &chunk,
+                    revisions,
+                    response_bytes,
+                    &mut self.chunks,
+                );
                 // Use the end of the batch: a chunk that ends earlier limits other watchers in the same way.
                 selected.inspect(|selected| self.encoder.share(watcher, from, to, *selected))
             }
@@ -604,11 +723,16 @@ impl Core {
             watcher.state != SyncState::Unsynced
                 && watcher.from <= to
                 && !watcher.options.exclude_everything()
-                && catch_up::search(&*history, &watcher.span, (from.max(watcher.from), to), 0).is_none()
+                && catch_up::search(&*history, &watcher.span, (from.max(watcher.from), to), 0)
+                    .is_none()
         });
         // With more watchers than revisions, as after a large delete, one scan is better than a lookup for each.
         let revisions = to.next().get() - from.get();
-        let way = if concerned.len() as i64 > revisions { Way::ScanTo(to) } else { Way::Undecided };
+        let way = if concerned.len() as i64 > revisions {
+            Way::ScanTo(to)
+        } else {
+            Way::Undecided
+        };
         for key in concerned {
             self.fall_behind(key, from, since_unix_ms)?;
             self.unsynced.set_way(key, way);
@@ -643,7 +767,10 @@ impl Core {
         out: &mut dyn Outbox,
     ) -> Result<Work, Stop> {
         let share = self.options.response_bytes.max(1) as u64;
-        let key = match self.unsynced.next_turn(&self.watchers, tip.revision, share)? {
+        let key = match self
+            .unsynced
+            .next_turn(&self.watchers, tip.revision, share)?
+        {
             Turn::Watcher(key) => key,
             Turn::WaitFor(revision) => {
                 self.hub.wake_at(shared, revision);
@@ -659,30 +786,50 @@ impl Core {
         let from = watcher.from;
         let unsynced = self.unsynced.len();
         let phase = self.unsynced.phase(key, from);
-        let chunk = self.chunks.for_unsynced((key, watcher), tip.revision, phase, self.unsynced.way(key)?, unsynced);
+        let chunk = self.chunks.for_unsynced(
+            (key, watcher),
+            tip.revision,
+            phase,
+            self.unsynced.way(key)?,
+            unsynced,
+        );
         let chunk = chunk.inspect_err(|_| self.unsynced.retry_turn(key))?;
         let to = chunk.to.min(tip.revision);
         if let Some(unix_ms) = chunk.first_unix_ms(from, to) {
             self.unsynced.set_behind_since(key, unix_ms)?;
         }
         let response_bytes = self.options.response_bytes;
-        let selected = self.encoder.select((key, watcher), &chunk, (from, to), response_bytes, &mut self.chunks);
+        let selected = self.encoder.select(
+            (key, watcher),
+            &chunk,
+            (from, to),
+            response_bytes,
+            &mut self.chunks,
+        );
         let selected = selected.inspect_err(|_| self.unsynced.retry_turn(key))?;
         self.fairness.unsynced_first = false;
         if let Some(events) = selected.events {
             // If nothing is left, the watcher has caught up, and the header can name the newest revision.
             let has_caught_up = selected.next > tip.revision;
-            let revision = if has_caught_up { selected.next.previous() } else { events.last.revision };
+            let revision = if has_caught_up {
+                selected.next.previous()
+            } else {
+                events.last.revision
+            };
             self.send_events(key, events, revision, out)?;
         }
         let bytes = selected.events.map_or(0, |events| events.bytes as u64);
         self.watchers.existing_mut(key)?.from = selected.next;
         let matched = self.synced.matched();
-        if self.unsynced.end_turn(key, selected.next, matched, bytes, share)? {
+        if self
+            .unsynced
+            .end_turn(key, selected.next, matched, bytes, share)?
+        {
             self.watchers.join_synced(key, selected.next, matched);
             // The watcher may be ahead of the other synced ones. A progress notification below its cursor would be a
             // step back.
-            self.progress.set_floor(key, selected.next.previous(), selected.next, matched);
+            self.progress
+                .set_floor(key, selected.next.previous(), selected.next, matched);
             self.progress.resume(key, self.watchers.existing_mut(key)?);
         }
         Ok(Work::Done)
@@ -697,7 +844,14 @@ impl Core {
         out: &mut dyn Outbox,
     ) -> Result<(), Stop> {
         let watcher = self.watchers.existing_mut(key)?;
-        self.encoder.send(events, watcher, revision, &self.options, &mut self.output, out);
+        self.encoder.send(
+            events,
+            watcher,
+            revision,
+            &self.options,
+            &mut self.output,
+            out,
+        );
         self.usage.sent.events += events.count as u64;
         self.usage.sent.bytes += events.bytes as u64;
         Ok(())
@@ -713,24 +867,51 @@ impl Core {
     pub(super) fn read_done(&mut self, shared: &SharedStream, done: ReadDone) {
         self.chunks.is_reading = false;
         match done.found {
-            Found::Changes { watcher, result: Ok(Some((chunk, way))) } => {
+            Found::Changes {
+                watcher,
+                result: Ok(Some((chunk, way))),
+            } => {
                 self.unsynced.set_way(watcher, way);
                 if !chunk.is_sparse() {
                     self.unsynced.prioritize_readers_of(&chunk, &self.watchers);
                 }
                 self.chunks.chunk = Some(chunk);
             }
-            Found::Changes { result: Ok(None), .. } => self.chunks.exhausted_at = Some(self.tip),
+            Found::Changes {
+                result: Ok(None), ..
+            } => self.chunks.exhausted_at = Some(self.tip),
             Found::Unchanged { watcher, compacted } => self.skip_compacted(watcher, compacted),
-            Found::PrevKvs { chunk, result: Ok(found), .. } => self.chunks.hold_prev_kvs(chunk, found),
-            Found::Measured { result: Ok(measurement), .. } => self.chunks.measurement = Some(Box::new(measurement)),
-            Found::PrevKvs { watcher: Some(key), result: Err(failure), .. }
-            | Found::Changes { watcher: key, result: Err(failure) }
-            | Found::Measured { watcher: key, result: Err(failure) } => {
+            Found::PrevKvs {
+                chunk,
+                result: Ok(found),
+                ..
+            } => self.chunks.hold_prev_kvs(chunk, found),
+            Found::Measured {
+                result: Ok(measurement),
+                ..
+            } => self.chunks.measurement = Some(Box::new(measurement)),
+            Found::PrevKvs {
+                watcher: Some(key),
+                result: Err(failure),
+                ..
+            }
+            | Found::Changes {
+                watcher: key,
+                result: Err(failure),
+            }
+            | Found::Measured {
+                watcher: key,
+                result: Err(failure),
+            } => {
                 self.cancel_unreadable(shared, key, failure);
             }
             Found::Excerpt(Ok(excerpt)) => self.chunks.excerpt = Some(excerpt),
-            Found::Excerpt(Err(_)) | Found::PrevKvs { watcher: None, result: Err(_), .. } => {
+            Found::Excerpt(Err(_))
+            | Found::PrevKvs {
+                watcher: None,
+                result: Err(_),
+                ..
+            } => {
                 self.output.fail(StreamError::IncompleteResponse);
             }
         }
@@ -740,8 +921,15 @@ impl Core {
     /// Cancels a watcher that can't get its events, and queues a response with the reason. After a compaction, it
     /// continues at the source if there is one.
     fn cancel_unreadable(&mut self, shared: &SharedStream, key: WatcherKey, failure: ReadFailure) {
-        let Some((id, from)) = self.watchers.get(key).map(|watcher| (watcher.id, self.cursor(watcher))) else { return };
-        if matches!(failure, ReadFailure::Compacted(_)) && self.make_remote(shared, key, from, from) {
+        let Some((id, from)) = self
+            .watchers
+            .get(key)
+            .map(|watcher| (watcher.id, self.cursor(watcher)))
+        else {
+            return;
+        };
+        if matches!(failure, ReadFailure::Compacted(_)) && self.make_remote(shared, key, from, from)
+        {
             return;
         }
         self.cancel_with(shared, id, failure);
@@ -754,7 +942,11 @@ impl Core {
                 self.hub.totals.canceled_by_compaction.add(1);
                 Reply::Compacted { id, compacted }
             }
-            ReadFailure::Failed(reason) => Reply::Failed { id, revision: self.hub.revision(), reason },
+            ReadFailure::Failed(reason) => Reply::Failed {
+                id,
+                revision: self.hub.revision(),
+                reason,
+            },
             ReadFailure::Unavailable => {
                 self.output.closing = Some(StreamError::Storage);
                 return;
@@ -781,11 +973,18 @@ impl Core {
 
 /// Returns whether a refusal is about the credentials of the stream, and says nothing about what its user may read.
 fn needs_login(refusal: EtcdError) -> bool {
-    matches!(refusal, EtcdError::InvalidAuthToken | EtcdError::AuthOldRevision | EtcdError::UserEmpty)
+    matches!(
+        refusal,
+        EtcdError::InvalidAuthToken | EtcdError::AuthOldRevision | EtcdError::UserEmpty
+    )
 }
 
 fn range_of(request: &WatchCreateRequest) -> KeyInterval {
     // An empty key means the lowest key; with an open end it selects everything.
-    let key = if request.key.is_empty() { Bytes::from_static(b"\0") } else { request.key.clone() };
+    let key = if request.key.is_empty() {
+        Bytes::from_static(b"\0")
+    } else {
+        request.key.clone()
+    };
     KeyInterval::from_wire(key, request.range_end.clone())
 }

@@ -33,7 +33,9 @@ pub(super) struct Selected {
 impl Selected {
     /// Returns false if the events exceed the largest message, and the watcher doesn't accept fragments.
     fn can_be_sent_to(&self, watcher: &Watcher) -> bool {
-        self.events.is_none_or(|events| events.bytes <= MAX_EVENTS_BYTES) || watcher.options.fragment()
+        self.events
+            .is_none_or(|events| events.bytes <= MAX_EVENTS_BYTES)
+            || watcher.options.fragment()
     }
 }
 
@@ -75,11 +77,20 @@ impl Encoder {
     /// Releases the encoded events.
     pub(super) fn release(&mut self) {
         let header = std::mem::take(&mut self.header);
-        *self = Encoder { header, header_revision: self.header_revision, ..Encoder::default() };
+        *self = Encoder {
+            header,
+            header_revision: self.header_revision,
+            ..Encoder::default()
+        };
     }
 
     /// Returns the last events if a watcher gets the same ones from the revisions `from` to `to`.
-    pub(super) fn shared(&self, watcher: &Watcher, from: Revision, to: Revision) -> Option<Selected> {
+    pub(super) fn shared(
+        &self,
+        watcher: &Watcher,
+        from: Revision,
+        to: Revision,
+    ) -> Option<Selected> {
         let (content, selected) = self.shared.as_ref()?;
         let is_same = content.from == from
             && content.to == to
@@ -89,8 +100,19 @@ impl Encoder {
     }
 
     /// Allows sending the events that were selected last to other watchers like this one.
-    pub(super) fn share(&mut self, watcher: &Watcher, from: Revision, to: Revision, selected: Selected) {
-        let content = Content { span: watcher.span.clone(), options: watcher.options.of_content(), from, to };
+    pub(super) fn share(
+        &mut self,
+        watcher: &Watcher,
+        from: Revision,
+        to: Revision,
+        selected: Selected,
+    ) {
+        let content = Content {
+            span: watcher.span.clone(),
+            options: watcher.options.of_content(),
+            from,
+            to,
+        };
         self.shared = Some((content, selected));
     }
 
@@ -103,21 +125,36 @@ impl Encoder {
         response_bytes: usize,
         chunks: &mut Chunks,
     ) -> Result<Selected, Stop> {
-        let checked =
-            |selected: Selected| if selected.can_be_sent_to(watcher) { Ok(selected) } else { Err(Stop::TooLarge(key)) };
+        let checked = |selected: Selected| {
+            if selected.can_be_sent_to(watcher) {
+                Ok(selected)
+            } else {
+                Err(Stop::TooLarge(key))
+            }
+        };
         if let Some(outline) = chunk.outline(to) {
             let events = chunks.measure((key, watcher), chunk.to, outline)?;
             self.shared = None;
             self.events.clear();
-            return checked(Selected { next: chunk.to.next(), events });
+            return checked(Selected {
+                next: chunk.to.next(),
+                events,
+            });
         }
         let options = watcher.options;
         let selection = &mut self.selection;
-        chunk.select(&watcher.span, (from, to), response_bytes, options, selection);
+        chunk.select(
+            &watcher.span,
+            (from, to),
+            response_bytes,
+            options,
+            selection,
+        );
         let mut known = None;
         if options.prev_kv() {
-            let mut prev_kvs: Vec<_> =
-                chunks.prev_kvs(Events::new(chunk, &selection.positions, None)?, PIECE_BYTES).collect();
+            let mut prev_kvs: Vec<_> = chunks
+                .prev_kvs(Events::new(chunk, &selection.positions, None)?, PIECE_BYTES)
+                .collect();
             if prev_kvs.len() < selection.positions.len()
                 && !truncate_to_known(chunk, selection, &mut prev_kvs, response_bytes)?
             {
@@ -127,13 +164,23 @@ impl Encoder {
                 let watcher = Some(key);
                 let chunk = chunk.clone();
                 let positions = selection.positions.clone();
-                return Err(Stop::Read(chunks.read(Request::PrevKvs { watcher, chunk, positions, enough })));
+                return Err(Stop::Read(chunks.read(Request::PrevKvs {
+                    watcher,
+                    chunk,
+                    positions,
+                    enough,
+                })));
             }
             known = Some(prev_kvs);
         }
         let events = Events::new(chunk, &selection.positions, known.as_deref())?;
         self.shared = None;
-        checked(pack(events, selection.to, response_bytes, &mut self.events)?)
+        checked(pack(
+            events,
+            selection.to,
+            response_bytes,
+            &mut self.events,
+        )?)
     }
 
     /// Sends the events that were selected last to a watcher.
@@ -148,19 +195,27 @@ impl Encoder {
     ) {
         if self.header_revision != revision || self.header.is_empty() {
             let header = Some((options.header)(revision));
-            self.header = WatchResponse { header, ..Default::default() }.encode_to_vec();
+            self.header = WatchResponse {
+                header,
+                ..Default::default()
+            }
+            .encode_to_vec();
             self.header_revision = revision;
         }
         watcher.count(events.count as u64, events.bytes as u64);
         self.head.clear();
         append_head(&mut self.head, &self.header, watcher.id);
-        let is_fragmented =
-            watcher.options.fragment() && events.count > 1 && self.head.len() + events.bytes >= options.fragment_bytes;
+        let is_fragmented = watcher.options.fragment()
+            && events.count > 1
+            && self.head.len() + events.bytes >= options.fragment_bytes;
         if !is_fragmented && events.bytes == self.events.len() {
             return output.send(&self.head, &self.events, out);
         }
         let fragment_bytes = is_fragmented.then_some(options.fragment_bytes);
-        output.begin_large(LargeResponse::new(watcher, self.head.clone(), events, fragment_bytes), out);
+        output.begin_large(
+            LargeResponse::new(watcher, self.head.clone(), events, fragment_bytes),
+            out,
+        );
     }
 }
 
@@ -173,7 +228,9 @@ fn truncate_to_known(
     response_bytes: usize,
 ) -> Result<bool, InternalError> {
     let changes = Events::new(chunk, &selection.positions, None)?;
-    let Some(unknown) = changes.records().nth(known.len()) else { return Ok(true) };
+    let Some(unknown) = changes.records().nth(known.len()) else {
+        return Ok(true);
+    };
     let revision = unknown.id.revision;
     let start = chunk.position_of(revision.into());
     let whole = selection.positions.partition_point(|at| *at < start);
@@ -188,7 +245,12 @@ fn truncate_to_known(
 }
 
 /// Encodes events up to the size of a response, in whole revisions and at least one. They are complete up to `to`.
-fn pack(events: Events<'_>, to: Revision, response_bytes: usize, out: &mut Vec<u8>) -> Result<Selected, InternalError> {
+fn pack(
+    events: Events<'_>,
+    to: Revision,
+    response_bytes: usize,
+    out: &mut Vec<u8>,
+) -> Result<Selected, InternalError> {
     out.clear();
     // Growing step by step would copy everything once more.
     out.reserve_exact(events.encoded_len().min(PIECE_BYTES));
@@ -202,12 +264,18 @@ fn pack(events: Events<'_>, to: Revision, response_bytes: usize, out: &mut Vec<u
         let range = EventRange::extended(packed, record, prev_kv.and_then(PrevKv::pair_len));
         if let Some(whole) = whole.filter(|_| range.bytes > response_bytes) {
             out.truncate(whole.bytes);
-            return Ok(Selected { next: record.id.revision, events: Some(whole) });
+            return Ok(Selected {
+                next: record.id.revision,
+                events: Some(whole),
+            });
         }
         if range.bytes <= PIECE_BYTES {
             EncodedEvent::new(record, prev_kv.map_or(Ok(None), PrevKv::pair)?).append_to(out);
         }
         packed = Some(range);
     }
-    Ok(Selected { next: to.next(), events: packed })
+    Ok(Selected {
+        next: to.next(),
+        events: packed,
+    })
 }

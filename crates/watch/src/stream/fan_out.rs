@@ -29,11 +29,14 @@ pub(super) fn of(watchers: &Watchers, max_bytes: usize) -> Vec<(Bytes, FanOut)> 
     let mut ranges = HashMap::<_, FanOut>::new();
     let mut bytes = 0;
     for (_, watcher) in watchers.iter() {
-        if watcher.sent().events == 0 && matches!(watcher.state, SyncState::Synced | SyncState::Future) {
+        if watcher.sent().events == 0
+            && matches!(watcher.state, SyncState::Synced | SyncState::Future)
+        {
             continue;
         }
         let span = &watcher.span;
-        let size = span.start().len() + span.end().unwrap_or(span.start()).len() + size_of::<FanOut>();
+        let size =
+            span.start().len() + span.end().unwrap_or(span.start()).len() + size_of::<FanOut>();
         if let Some(range) = ranges.get_mut(span) {
             range.add(watcher.options.fan_out());
         } else if bytes + size <= max_bytes {
@@ -46,7 +49,11 @@ pub(super) fn of(watchers: &Watchers, max_bytes: usize) -> Vec<(Bytes, FanOut)> 
     let mut bounds = BTreeMap::<Bytes, (FanOut, FanOut)>::new();
     for (span, fan_out) in ranges {
         let range = span.range();
-        bounds.entry(range.start().clone()).or_default().0.add(fan_out);
+        bounds
+            .entry(range.start().clone())
+            .or_default()
+            .0
+            .add(fan_out);
         let end = match range.end() {
             RangeEnd::Single => [span.start(), b"\0"].concat().into(),
             RangeEnd::Before(end) => end.clone(),
@@ -54,11 +61,13 @@ pub(super) fn of(watchers: &Watchers, max_bytes: usize) -> Vec<(Bytes, FanOut)> 
         };
         bounds.entry(end).or_default().1.add(fan_out);
     }
-    let sums = bounds.into_iter().scan(FanOut::default(), |sum, (key, (starting, ending))| {
-        sum.add(starting);
-        sum.puts -= ending.puts;
-        sum.deletes -= ending.deletes;
-        Some((key, *sum))
-    });
+    let sums = bounds
+        .into_iter()
+        .scan(FanOut::default(), |sum, (key, (starting, ending))| {
+            sum.add(starting);
+            sum.puts -= ending.puts;
+            sum.deletes -= ending.deletes;
+            Some((key, *sum))
+        });
     sums.collect()
 }

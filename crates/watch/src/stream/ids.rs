@@ -21,7 +21,11 @@ pub(super) struct WatchIds {
 impl WatchIds {
     /// Returns the requested id, or the next one of the counter if it is 0. Returns `None` if the requested id is in
     /// use.
-    pub(super) fn choose(&mut self, requested: i64, is_in_use: impl Fn(i64) -> bool) -> Option<i64> {
+    pub(super) fn choose(
+        &mut self,
+        requested: i64,
+        is_in_use: impl Fn(i64) -> bool,
+    ) -> Option<i64> {
         if requested != 0 {
             if is_in_use(requested) {
                 return None;

@@ -46,8 +46,16 @@ impl LargeResponse {
     ) -> LargeResponse {
         let whole = head.len() + events.bytes;
         let part = match fragment_bytes {
-            None => Part { left: whole, has_begun: false, is_last: true },
-            Some(_) => Part { left: 0, has_begun: true, is_last: false },
+            None => Part {
+                left: whole,
+                has_begun: false,
+                is_last: true,
+            },
+            Some(_) => Part {
+                left: 0,
+                has_begun: true,
+                is_last: false,
+            },
         };
         let remaining = Remaining {
             span: watcher.span.clone(),
@@ -56,7 +64,13 @@ impl LargeResponse {
             last: events.last,
             enough: 0,
         };
-        LargeResponse { head, remaining, offset: 0, part, fragment_bytes }
+        LargeResponse {
+            head,
+            remaining,
+            offset: 0,
+            part,
+            fragment_bytes,
+        }
     }
 
     /// Returns the length of the response in bytes, or `None` if it is sent in fragments, which have their own lengths.
@@ -65,10 +79,17 @@ impl LargeResponse {
     }
 
     /// Encodes the next piece. Begins each fragment in `out`.
-    pub(super) fn next_piece(&mut self, chunks: &mut Chunks, out: &mut dyn Outbox) -> Result<Vec<u8>, Stop> {
+    pub(super) fn next_piece(
+        &mut self,
+        chunks: &mut Chunks,
+        out: &mut dyn Outbox,
+    ) -> Result<Vec<u8>, Stop> {
         let next_fragment = self.fragment_bytes.filter(|_| self.part.left == 0);
         let enough = next_fragment.unwrap_or(PIECE_BYTES) + self.offset;
-        let (chunk, end) = chunks.next_events(Remaining { enough, ..self.remaining.clone() })?;
+        let (chunk, end) = chunks.next_events(Remaining {
+            enough,
+            ..self.remaining.clone()
+        })?;
         let mut positions = self.positions(&chunk, enough);
         let mut known = None;
         if self.remaining.options.prev_kv() {
@@ -83,7 +104,12 @@ impl LargeResponse {
             }
             if prev_kvs.len() < positions.len() && bytes < enough {
                 let enough = enough.max(chunks.read_ahead_bytes());
-                return Err(Stop::Read(chunks.read(Request::PrevKvs { watcher: None, chunk, positions, enough })));
+                return Err(Stop::Read(chunks.read(Request::PrevKvs {
+                    watcher: None,
+                    chunk,
+                    positions,
+                    enough,
+                })));
             }
             positions.truncate(prev_kvs.len());
             known = Some(prev_kvs);
@@ -101,7 +127,10 @@ impl LargeResponse {
         let mut bytes = 0;
         let mut positions = Vec::new();
         let mut at = chunk.position_of(self.remaining.from);
-        while let Some(record) = chunk.get(at).filter(|record| record.id <= self.remaining.last && bytes < enough) {
+        while let Some(record) = chunk
+            .get(at)
+            .filter(|record| record.id <= self.remaining.last && bytes < enough)
+        {
             if self.remaining.wants(record) {
                 bytes += record.encoded_pair().len();
                 positions.push(at);
@@ -127,7 +156,11 @@ impl LargeResponse {
         if is_last {
             left -= FRAGMENT.len();
         }
-        Part { left, has_begun: false, is_last }
+        Part {
+            left,
+            has_begun: false,
+            is_last,
+        }
     }
 
     /// Encodes about [`PIECE_BYTES`] of the current message from events that are complete up to `end` (exclusive).
@@ -163,10 +196,16 @@ impl LargeResponse {
             self.remaining.from = end;
         }
         let differs = Stop::Failed(StreamError::IncompleteResponse);
-        let Some(left) = self.part.left.checked_sub(piece.len()) else { return Err(differs) };
+        let Some(left) = self.part.left.checked_sub(piece.len()) else {
+            return Err(differs);
+        };
         self.part.left = left;
         let has_more = self.remaining.from <= self.remaining.last;
-        if is_over == self.is_over() && (is_over || has_more) { Ok(piece) } else { Err(differs) }
+        if is_over == self.is_over() && (is_over || has_more) {
+            Ok(piece)
+        } else {
+            Err(differs)
+        }
     }
 
     /// Returns whether the whole response was encoded.

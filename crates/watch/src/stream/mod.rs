@@ -35,7 +35,9 @@ use std::task::{Context, Poll};
 use bytes::Bytes;
 use prost::Message;
 use stentor_proto::etcdserverpb::watch_request::RequestUnion;
-use stentor_proto::etcdserverpb::{ResponseHeader, WatchCreateRequest, WatchRequest, WatchResponse};
+use stentor_proto::etcdserverpb::{
+    ResponseHeader, WatchCreateRequest, WatchRequest, WatchResponse,
+};
 use stentor_proto::{EtcdError, KeyInterval, Revision};
 
 use self::core::Core;
@@ -110,7 +112,10 @@ impl Default for StreamOptions {
     /// Headers with only a revision, fragments of up to 2 MiB, responses of about 32 KiB, and permission to watch
     /// everything.
     fn default() -> StreamOptions {
-        let header = |revision: Revision| ResponseHeader { revision: revision.get(), ..Default::default() };
+        let header = |revision: Revision| ResponseHeader {
+            revision: revision.get(),
+            ..Default::default()
+        };
         StreamOptions {
             header: Arc::new(header),
             fragment_bytes: 2 << 20,
@@ -150,7 +155,9 @@ pub enum StreamError {
     #[error("internal error of the watch stream, resume with a new one")]
     Internal,
     /// The stream's token has expired or is void, or authentication was enabled after it was opened.
-    #[error("the credentials of this watch stream are no longer valid: log in again, and resume with a new one")]
+    #[error(
+        "the credentials of this watch stream are no longer valid: log in again, and resume with a new one"
+    )]
     Credentials,
     /// The storage engine has failed in a way that may pass, or that another member doesn't share. The cause was logged.
     #[error("history can't be read at the moment, resume with a new stream")]
@@ -208,10 +215,19 @@ impl WatchStream {
         let shared = hub.open(|id, serial| {
             Arc::new_cyclic(|shared| {
                 let core = Mutex::new(Core::new(hub, options, tip, shared));
-                SharedStream { id, serial, inbox: Inbox::default(), core }
+                SharedStream {
+                    id,
+                    serial,
+                    inbox: Inbox::default(),
+                    core,
+                }
             })
         });
-        WatchStream { shared, hub: hub.clone(), awaits_permissions: false }
+        WatchStream {
+            shared,
+            hub: hub.clone(),
+            awaits_permissions: false,
+        }
     }
 
     /// Returns whether the stream takes further requests. It refuses while many responses are unsent (backpressure), so
@@ -370,7 +386,13 @@ impl WatchStream {
 
     /// Ready if there may be something to send. Otherwise the task is woken as soon as there is.
     pub fn poll_changed(&mut self, cx: &mut Context<'_>) -> Poll<()> {
-        self.shared.inbox.poll(cx, || if self.awaits_permissions { Revision::ZERO } else { self.hub.revision() })
+        self.shared.inbox.poll(cx, || {
+            if self.awaits_permissions {
+                Revision::ZERO
+            } else {
+                self.hub.revision()
+            }
+        })
     }
 
     /// Waits until there may be something to send. Returns at once if there already is.
@@ -442,20 +464,41 @@ mod tests {
         let hub = Hub::new(&store, Default::default());
         let watch = |start_revision| {
             let mut stream = WatchStream::open(&hub, StreamOptions::default());
-            stream.create(WatchCreateRequest { key: "k".into(), start_revision, ..Default::default() });
-            assert!(stream.next_response().is_some_and(|response| response.created));
+            stream.create(WatchCreateRequest {
+                key: "k".into(),
+                start_revision,
+                ..Default::default()
+            });
+            assert!(
+                stream
+                    .next_response()
+                    .is_some_and(|response| response.created)
+            );
             stream
         };
         let mut stream = watch(0);
         put_key(&store, "k", 0);
         // Looks up a watcher that must exist and doesn't. The report panics in debug builds.
-        let unknown = WatcherKey { slot: 7, generation: 0 };
+        let unknown = WatcherKey {
+            slot: 7,
+            generation: 0,
+        };
         let core = &stream.shared.core;
-        let _ = catch_unwind(AssertUnwindSafe(|| core.lock().watchers.existing_mut(unknown).is_ok()));
+        let _ = catch_unwind(AssertUnwindSafe(|| {
+            core.lock().watchers.existing_mut(unknown).is_ok()
+        }));
         assert_eq!(stream.error(), None);
         assert!(stream.next_response().is_none());
-        assert_eq!((stream.error(), stream.sent().events), (Some(StreamError::Internal), 0));
+        assert_eq!(
+            (stream.error(), stream.sent().events),
+            (Some(StreamError::Internal), 0)
+        );
         // The client resumes with a new stream.
-        assert_eq!(watch(2).next_response().map(|response| response.events.len()), Some(1));
+        assert_eq!(
+            watch(2)
+                .next_response()
+                .map(|response| response.events.len()),
+            Some(1)
+        );
     }
 }

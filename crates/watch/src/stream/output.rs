@@ -113,8 +113,14 @@ impl Output {
     }
 
     /// Sends the next piece of a large response. Returns false if there is none.
-    pub(super) fn continue_large(&mut self, chunks: &mut Chunks, out: &mut dyn Outbox) -> Result<bool, Stop> {
-        let Some(large) = &mut self.large else { return Ok(false) };
+    pub(super) fn continue_large(
+        &mut self,
+        chunks: &mut Chunks,
+        out: &mut dyn Outbox,
+    ) -> Result<bool, Stop> {
+        let Some(large) = &mut self.large else {
+            return Ok(false);
+        };
         let piece = large.next_piece(chunks, out)?;
         if large.is_over() {
             self.large = None;

@@ -72,7 +72,12 @@ impl Progress {
     }
 
     /// Schedules notifications that report at least `revision`.
-    pub(super) fn schedule(&mut self, notification: Notification, revision: Revision, watchers: &mut Watchers) {
+    pub(super) fn schedule(
+        &mut self,
+        notification: Notification,
+        revision: Revision,
+        watchers: &mut Watchers,
+    ) {
         self.due_at = self.due_at.max(revision);
         mark_due(&mut self.due, &self.subscribers, notification, watchers);
     }
@@ -92,12 +97,21 @@ impl Progress {
 
     /// Prevents notifications below `floor` for a watcher whose cursor is `from`. There are none below the matched revision
     /// anyway.
-    pub(super) fn set_floor(&mut self, key: WatcherKey, floor: Revision, from: Revision, matched: Revision) {
+    pub(super) fn set_floor(
+        &mut self,
+        key: WatcherKey,
+        floor: Revision,
+        from: Revision,
+        matched: Revision,
+    ) {
         if floor < from {
             self.seen = self.seen.max(floor);
         }
         if floor > matched {
-            self.floors.insert(key, self.floors.get(key).map_or(floor, |old| floor.max(old)));
+            self.floors.insert(
+                key,
+                self.floors.get(key).map_or(floor, |old| floor.max(old)),
+            );
         }
     }
 
@@ -128,7 +142,10 @@ impl Progress {
             && matched >= first
             && !has_unsynced
         {
-            let lowest = self.floors.highest().map(|floor| floor.previous().max(self.seen));
+            let lowest = self
+                .floors
+                .highest()
+                .map(|floor| floor.previous().max(self.seen));
             match lowest.filter(|lowest| *lowest > matched) {
                 Some(lowest) => wake_at(lowest),
                 None => {
@@ -141,13 +158,16 @@ impl Progress {
             return None;
         }
         while let Some(key) = self.due.pop_front() {
-            let Some(watcher) = watchers.get_mut(key) else { continue };
+            let Some(watcher) = watchers.get_mut(key) else {
+                continue;
+            };
             // A watcher that was added again may be queued twice.
             if watcher.notification == Notification::None {
                 continue;
             }
             let is_wanted = watcher.notification == Notification::Always || !watcher.active;
-            if is_wanted && (watcher.state == SyncState::Unsynced || self.floors.get(key).is_some()) {
+            if is_wanted && (watcher.state == SyncState::Unsynced || self.floors.get(key).is_some())
+            {
                 continue;
             }
             watcher.notification = Notification::None;
@@ -167,7 +187,9 @@ fn mark_due(
     watchers: &mut Watchers,
 ) {
     for key in keys {
-        let Ok(watcher) = watchers.existing_mut(*key) else { return };
+        let Ok(watcher) = watchers.existing_mut(*key) else {
+            return;
+        };
         let is_unsynced = watcher.state == SyncState::Unsynced;
         if notification == Notification::IfIdle && (is_unsynced || watcher.active) {
             continue;
@@ -194,7 +216,13 @@ mod tests {
         let mut core = stream.shared.core.lock();
         core.observe_tip(tip);
         core.advance_matched(&stream.shared, tip);
-        Some(core.next_notification(&stream.shared)?.encode(&core.options.header).header.unwrap().revision)
+        Some(
+            core.next_notification(&stream.shared)?
+                .encode(&core.options.header)
+                .header
+                .unwrap()
+                .revision,
+        )
     }
 
     /// Regression test for etcd issue 20262: an idle watcher lost its position to a compaction.
@@ -203,9 +231,17 @@ mod tests {
         let store = empty_store();
         let hub = Hub::new(&store, Default::default());
         let mut stream = WatchStream::open(&hub, StreamOptions::default());
-        let request = WatchCreateRequest { key: "quiet".into(), progress_notify: true, ..Default::default() };
+        let request = WatchCreateRequest {
+            key: "quiet".into(),
+            progress_notify: true,
+            ..Default::default()
+        };
         stream.create(request);
-        assert!(stream.next_response().is_some_and(|response| response.created));
+        assert!(
+            stream
+                .next_response()
+                .is_some_and(|response| response.created)
+        );
         let put = || put_key(&store, "other", 0);
         for _ in 0..2 {
             (0..3).for_each(|_| put());
@@ -214,7 +250,16 @@ mod tests {
             // The stream isn't notified of this write.
             put();
             // No notification below the compacted revision.
-            assert_eq!(note_at(&stream, StoreRevisions { revision: tip.revision.previous(), ..tip }), None);
+            assert_eq!(
+                note_at(
+                    &stream,
+                    StoreRevisions {
+                        revision: tip.revision.previous(),
+                        ..tip
+                    }
+                ),
+                None
+            );
             assert_eq!(note_at(&stream, tip), Some(tip.revision.get()));
             assert_eq!(note_at(&stream, hub.revisions()), None);
         }
@@ -226,11 +271,23 @@ mod tests {
         let hub = Hub::new(&store, Default::default());
         let mut stream = WatchStream::open(&hub, StreamOptions::default());
         for (key, progress_notify) in [("busy", true), ("other", false)] {
-            stream.create(WatchCreateRequest { key: key.into(), progress_notify, ..Default::default() });
-            assert!(stream.next_response().is_some_and(|response| response.created));
+            stream.create(WatchCreateRequest {
+                key: key.into(),
+                progress_notify,
+                ..Default::default()
+            });
+            assert!(
+                stream
+                    .next_response()
+                    .is_some_and(|response| response.created)
+            );
         }
         let put = |key: &str, bytes| {
-            let put = PutRequest { key: key.to_owned().into(), value: vec![b'v'; bytes].into(), ..Default::default() };
+            let put = PutRequest {
+                key: key.to_owned().into(),
+                value: vec![b'v'; bytes].into(),
+                ..Default::default()
+            };
             store.put(put).unwrap();
         };
         // Exceeds one response, while the client reads nothing.
@@ -239,7 +296,13 @@ mod tests {
         store.compact(hub.revision()).unwrap();
         let mut responses: Vec<_> = std::iter::from_fn(|| stream.next_response()).collect();
         let note = responses.pop().unwrap();
-        assert_eq!(responses.iter().map(|response| response.events.len()).sum::<usize>(), 8);
+        assert_eq!(
+            responses
+                .iter()
+                .map(|response| response.events.len())
+                .sum::<usize>(),
+            8
+        );
         assert!(responses.len() > 1 && responses.iter().all(|response| !response.canceled));
         assert_eq!((note.watch_id, note.events.len()), (0, 0));
         assert_eq!(note.header.unwrap().revision, hub.revision().get());

@@ -78,9 +78,20 @@ impl Wake for RemoteWaker {
 
 impl Remote {
     pub(super) fn new(source: Arc<dyn Source>, stream: Weak<SharedStream>) -> Remote {
-        let woken = Arc::new(Woken { ids: Mutex::default(), stream });
+        let woken = Arc::new(Woken {
+            ids: Mutex::default(),
+            stream,
+        });
         let permissions = source.permissions_version();
-        Remote { source, watchers: BTreeMap::new(), woken, last: 0, permissions, check: None, void_below: None }
+        Remote {
+            source,
+            watchers: BTreeMap::new(),
+            woken,
+            last: 0,
+            permissions,
+            check: None,
+            void_below: None,
+        }
     }
 
     pub(super) fn is_copied(&self, range: &KeyInterval) -> bool {
@@ -96,10 +107,22 @@ impl Remote {
         let id = watcher.id;
         let is_copied = self.is_copied(&watcher.span.range());
         let source_watch = self.source.watch(watcher.request());
-        let waker = Waker::from(Arc::new(RemoteWaker { id, woken: self.woken.clone() }));
+        let waker = Waker::from(Arc::new(RemoteWaker {
+            id,
+            woken: self.woken.clone(),
+        }));
         self.woken.ids.lock().insert(id);
-        self.watchers
-            .insert(id, RemoteWatcher { watcher, is_copied, floor, wants_progress: false, source_watch, waker });
+        self.watchers.insert(
+            id,
+            RemoteWatcher {
+                watcher,
+                is_copied,
+                floor,
+                wants_progress: false,
+                source_watch,
+                waker,
+            },
+        );
     }
 
     pub(super) fn remove(&mut self, id: i64) -> Option<Watcher> {
@@ -113,13 +136,21 @@ impl Remote {
         for _ in 0..woken {
             let id = {
                 let mut ids = self.woken.ids.lock();
-                let id = *ids.range((Bound::Excluded(self.last), Bound::Unbounded)).next().or(ids.first())?;
+                let id = *ids
+                    .range((Bound::Excluded(self.last), Bound::Unbounded))
+                    .next()
+                    .or(ids.first())?;
                 ids.take(&id)?
             };
             self.last = id;
             // The watcher may have been removed.
-            let Some(remote) = self.watchers.get_mut(&id) else { continue };
-            if let Poll::Ready(item) = remote.source_watch.poll_next(&mut Context::from_waker(&remote.waker)) {
+            let Some(remote) = self.watchers.get_mut(&id) else {
+                continue;
+            };
+            if let Poll::Ready(item) = remote
+                .source_watch
+                .poll_next(&mut Context::from_waker(&remote.waker))
+            {
                 self.woken.ids.lock().insert(id);
                 return Some((self.watchers.get_mut(&id)?, item));
             }
@@ -159,15 +190,27 @@ impl Remote {
 
     /// Checks the permissions of all watchers if they may have changed. Returns the ids of those that are refused, or
     /// `None` if the source can't tell.
-    pub(super) fn poll_permissions(&mut self, local: &Watchers) -> Poll<Option<Vec<(i64, EtcdError)>>> {
-        let all = || local.iter().map(|(_, watcher)| watcher).chain(self.watchers.values().map(|r| &r.watcher));
+    pub(super) fn poll_permissions(
+        &mut self,
+        local: &Watchers,
+    ) -> Poll<Option<Vec<(i64, EtcdError)>>> {
+        let all = || {
+            local
+                .iter()
+                .map(|(_, watcher)| watcher)
+                .chain(self.watchers.values().map(|r| &r.watcher))
+        };
         loop {
             if let Some(check) = &mut self.check {
                 let waker = Waker::from(self.woken.clone());
                 let checked = ready!(check.as_mut().poll(&mut Context::from_waker(&waker)));
                 self.check = None;
-                let Some(refused) = checked.map(HashMap::<_, _>::from_iter) else { return Poll::Ready(None) };
-                let ids: Vec<_> = all().filter_map(|w| Some((w.id, *refused.get(&w.span.range())?))).collect();
+                let Some(refused) = checked.map(HashMap::<_, _>::from_iter) else {
+                    return Poll::Ready(None);
+                };
+                let ids: Vec<_> = all()
+                    .filter_map(|w| Some((w.id, *refused.get(&w.span.range())?)))
+                    .collect();
                 if !ids.is_empty() {
                     return Poll::Ready(Some(ids));
                 }
@@ -176,7 +219,10 @@ impl Remote {
             if std::mem::replace(&mut self.permissions, version) == version {
                 return Poll::Ready(Some(Vec::new()));
             }
-            self.check = Some(self.source.check_permissions(all().map(|watcher| watcher.span.range()).collect()));
+            self.check = Some(
+                self.source
+                    .check_permissions(all().map(|watcher| watcher.span.range()).collect()),
+            );
         }
     }
 }
@@ -189,11 +235,19 @@ pub(super) fn is_in_copy(from: Revision, compacted: Option<Revision>) -> bool {
 
 /// Converts events to responses with whole revisions, and moves the cursor past them. A revision that is too large for a
 /// response is split into fragments if the watcher allows it.
-pub(super) fn responses(watcher: &mut Watcher, events: Vec<Event>, options: &StreamOptions) -> Vec<WatchResponse> {
+pub(super) fn responses(
+    watcher: &mut Watcher,
+    events: Vec<Event>,
+    options: &StreamOptions,
+) -> Vec<WatchResponse> {
     let mut responses: Vec<WatchResponse> = Vec::new();
     let mut bytes = 0;
     for event in events {
-        let revision = event.kv.as_ref().and_then(|pair| Revision::new(pair.mod_revision)).unwrap_or_default();
+        let revision = event
+            .kv
+            .as_ref()
+            .and_then(|pair| Revision::new(pair.mod_revision))
+            .unwrap_or_default();
         let length = event.encoded_len() + EVENT_OVERHEAD_BYTES;
         let is_inside = revision < watcher.from;
         let is_full = match is_inside {

@@ -56,9 +56,16 @@ pub(super) fn grpc_text(error: EtcdError) -> String {
 
 impl Reply {
     pub(super) fn encode(self, header: &HeaderFn) -> WatchResponse {
-        let at = |revision| WatchResponse { header: Some(header(revision)), ..Default::default() };
+        let at = |revision| WatchResponse {
+            header: Some(header(revision)),
+            ..Default::default()
+        };
         match self {
-            Reply::Created { id, revision } => WatchResponse { watch_id: id, created: true, ..at(revision) },
+            Reply::Created { id, revision } => WatchResponse {
+                watch_id: id,
+                created: true,
+                ..at(revision)
+            },
             Reply::Refused { revision, reason } => WatchResponse {
                 watch_id: NO_WATCHER,
                 created: true,
@@ -67,18 +74,42 @@ impl Reply {
                 ..at(revision)
             },
             Reply::Remote(response) => *response,
-            Reply::Progress { id, revision } => WatchResponse { watch_id: id, ..at(revision) },
-            Reply::Canceled { id, revision } => WatchResponse { watch_id: id, canceled: true, ..at(revision) },
+            Reply::Progress { id, revision } => WatchResponse {
+                watch_id: id,
+                ..at(revision)
+            },
+            Reply::Canceled { id, revision } => WatchResponse {
+                watch_id: id,
+                canceled: true,
+                ..at(revision)
+            },
             // Like etcd, leave the revision out: a client could mistake it for a position to resume from.
-            Reply::Compacted { id, compacted } => {
-                WatchResponse { watch_id: id, canceled: true, compact_revision: compacted.get(), ..at(Revision::ZERO) }
-            }
-            Reply::Revoked { id, revision, reason } => {
-                WatchResponse { watch_id: id, canceled: true, cancel_reason: grpc_text(reason), ..at(revision) }
-            }
-            Reply::Failed { id, revision, reason } => {
-                WatchResponse { watch_id: id, canceled: true, cancel_reason: reason, ..at(revision) }
-            }
+            Reply::Compacted { id, compacted } => WatchResponse {
+                watch_id: id,
+                canceled: true,
+                compact_revision: compacted.get(),
+                ..at(Revision::ZERO)
+            },
+            Reply::Revoked {
+                id,
+                revision,
+                reason,
+            } => WatchResponse {
+                watch_id: id,
+                canceled: true,
+                cancel_reason: grpc_text(reason),
+                ..at(revision)
+            },
+            Reply::Failed {
+                id,
+                revision,
+                reason,
+            } => WatchResponse {
+                watch_id: id,
+                canceled: true,
+                cancel_reason: reason,
+                ..at(revision)
+            },
         }
     }
 }

@@ -122,18 +122,29 @@ pub(super) struct Backlog {
 impl Backlog {
     /// Matches the next chunk of events, continuing from the previous report. Returns `None` if there are no unmatched
     /// events.
-    fn update(previous: Option<Backlog>, inbox: &Inbox, hub: &Hub, watchers: &mut Watchers) -> Option<Backlog> {
+    fn update(
+        previous: Option<Backlog>,
+        inbox: &Inbox,
+        hub: &Hub,
+        watchers: &mut Watchers,
+    ) -> Option<Backlog> {
         let tip = hub.revision();
         let (from, since_unix_ms) = inbox.first_since(tip)?;
-        let mut backlog = previous.filter(|previous| previous.from == from).unwrap_or_else(|| Backlog {
-            from,
-            since_unix_ms: Some(since_unix_ms).filter(|ms| *ms > 0),
-            next: from,
-            matching: Some(HashSet::new()),
-        });
-        let Some(matching) = &mut backlog.matching else { return Some(backlog) };
+        let mut backlog = previous
+            .filter(|previous| previous.from == from)
+            .unwrap_or_else(|| Backlog {
+                from,
+                since_unix_ms: Some(since_unix_ms).filter(|ms| *ms > 0),
+                next: from,
+                matching: Some(HashSet::new()),
+            });
+        let Some(matching) = &mut backlog.matching else {
+            return Some(backlog);
+        };
         let notified = inbox.peek(tip);
-        let Some(next) = notified.next(backlog.next).filter(|next| *next <= tip) else { return Some(backlog) };
+        let Some(next) = notified.next(backlog.next).filter(|next| *next <= tip) else {
+            return Some(backlog);
+        };
         // Bypass the cache, which serves deliveries.
         match hub.merge_commits(next) {
             Some(chunk) => {
@@ -148,7 +159,9 @@ impl Backlog {
     }
 
     fn concerns(&self, key: WatcherKey) -> bool {
-        self.matching.as_ref().is_none_or(|matching| matching.contains(&key))
+        self.matching
+            .as_ref()
+            .is_none_or(|matching| matching.contains(&key))
     }
 
     /// Removes a cancelled watcher.
@@ -162,27 +175,52 @@ impl Backlog {
 impl Core {
     /// Summarizes the stream. Called once per second for every stream, so it doesn't visit every watcher.
     fn report(&mut self, shared: &SharedStream) -> StreamReport {
-        self.backlog = Backlog::update(self.backlog.take(), &shared.inbox, &self.hub, &mut self.watchers);
+        self.backlog = Backlog::update(
+            self.backlog.take(),
+            &shared.inbox,
+            &self.hub,
+            &mut self.watchers,
+        );
         let backlog = self.backlog.as_ref();
         let unsynced = self.unsynced.len();
         let in_step = self.watchers.len() - unsynced;
         let victims = match backlog {
             None => self.synced.victims(),
             Some(Backlog { matching: None, .. }) => in_step,
-            Some(Backlog { matching: Some(matching), .. }) => self.synced.victims() + matching.len(),
+            Some(Backlog {
+                matching: Some(matching),
+                ..
+            }) => self.synced.victims() + matching.len(),
         };
-        let together =
-            if self.synced.victims() > 0 { self.synced.batch_from() } else { self.matched_if_run(backlog).next() };
-        let behind = self.unsynced.keys().filter_map(|key| self.watchers.get(key)).map(|watcher| watcher.from).min();
+        let together = if self.synced.victims() > 0 {
+            self.synced.batch_from()
+        } else {
+            self.matched_if_run(backlog).next()
+        };
+        let behind = self
+            .unsynced
+            .keys()
+            .filter_map(|key| self.watchers.get(key))
+            .map(|watcher| watcher.from)
+            .min();
         let behind_since = [
             self.synced.behind_since_unix_ms(),
             self.unsynced.oldest_since_unix_ms(),
-            backlog.filter(|_| victims > 0).and_then(|backlog| backlog.since_unix_ms),
+            backlog
+                .filter(|_| victims > 0)
+                .and_then(|backlog| backlog.since_unix_ms),
         ];
         let remote = self.remote_watchers().count();
-        let replaying = self.remote_watchers().filter(|remote| remote.is_copied).count();
-        let local_cursor = (!self.watchers.is_empty()).then(|| behind.map_or(together, |behind| behind.min(together)));
-        let cursors = self.remote_watchers().map(|remote| remote.watcher.from).chain(local_cursor);
+        let replaying = self
+            .remote_watchers()
+            .filter(|remote| remote.is_copied)
+            .count();
+        let local_cursor = (!self.watchers.is_empty())
+            .then(|| behind.map_or(together, |behind| behind.min(together)));
+        let cursors = self
+            .remote_watchers()
+            .map(|remote| remote.watcher.from)
+            .chain(local_cursor);
         StreamReport {
             id: shared.serial,
             label: self.options.label.clone(),
@@ -199,20 +237,34 @@ impl Core {
     }
 
     fn report_watchers(&mut self, shared: &SharedStream, visit: &mut dyn FnMut(WatcherReport)) {
-        self.backlog = Backlog::update(self.backlog.take(), &shared.inbox, &self.hub, &mut self.watchers);
+        self.backlog = Backlog::update(
+            self.backlog.take(),
+            &shared.inbox,
+            &self.hub,
+            &mut self.watchers,
+        );
         let matched = self.matched_if_run(self.backlog.as_ref());
         for (key, watcher) in self.watchers.iter() {
-            let backlog = self.backlog.as_ref().filter(|backlog| backlog.concerns(key));
+            let backlog = self
+                .backlog
+                .as_ref()
+                .filter(|backlog| backlog.concerns(key));
             let (state, cursor, behind_since_unix_ms) = match (watcher.state, backlog) {
-                (SyncState::Unsynced, _) => {
-                    (WatcherState::Unsynced, watcher.from, self.unsynced.behind_since_unix_ms(key))
-                }
-                (SyncState::Victim, _) => {
-                    (WatcherState::Victim, self.cursor(watcher), self.synced.behind_since_unix_ms())
-                }
-                (SyncState::Synced | SyncState::Future, Some(backlog)) => {
-                    (WatcherState::Victim, watcher.from.max(backlog.from), backlog.since_unix_ms)
-                }
+                (SyncState::Unsynced, _) => (
+                    WatcherState::Unsynced,
+                    watcher.from,
+                    self.unsynced.behind_since_unix_ms(key),
+                ),
+                (SyncState::Victim, _) => (
+                    WatcherState::Victim,
+                    self.cursor(watcher),
+                    self.synced.behind_since_unix_ms(),
+                ),
+                (SyncState::Synced | SyncState::Future, Some(backlog)) => (
+                    WatcherState::Victim,
+                    watcher.from.max(backlog.from),
+                    backlog.since_unix_ms,
+                ),
                 (SyncState::Synced | SyncState::Future, None) => {
                     (WatcherState::Synced, watcher.from.max(matched.next()), None)
                 }
@@ -220,7 +272,11 @@ impl Core {
             visit(report(watcher, state, cursor, behind_since_unix_ms));
         }
         for remote in self.remote_watchers() {
-            let state = if remote.is_copied { WatcherState::Unsynced } else { WatcherState::Synced };
+            let state = if remote.is_copied {
+                WatcherState::Unsynced
+            } else {
+                WatcherState::Synced
+            };
             visit(report(&remote.watcher, state, remote.watcher.from, None));
         }
     }
@@ -228,13 +284,24 @@ impl Core {
     pub(super) fn live_cursor(&self, shared: &SharedStream) -> Option<Revision> {
         let tip = self.hub.revision();
         // Victims take turns, so the next one has received the least.
-        let victim = self.synced.peek_victim().and_then(|key| self.watchers.get(key)).map(|next| self.cursor(next));
-        let unmatched = shared.inbox.first(tip).filter(|_| self.watchers.len() > self.unsynced.len());
+        let victim = self
+            .synced
+            .peek_victim()
+            .and_then(|key| self.watchers.get(key))
+            .map(|next| self.cursor(next));
+        let unmatched = shared
+            .inbox
+            .first(tip)
+            .filter(|_| self.watchers.len() > self.unsynced.len());
         let unsynced = self.unsynced.keys().filter_map(|key| {
             let from = self.watchers.get(key)?.from;
             Some((self.unsynced.phase(key, from) == Phase::Live).then_some(from))
         });
-        let synced = victim.into_iter().chain(unmatched).min().unwrap_or(tip.next());
+        let synced = victim
+            .into_iter()
+            .chain(unmatched)
+            .min()
+            .unwrap_or(tip.next());
         unsynced.fold(Some(synced), Option::min)
     }
 
@@ -291,13 +358,19 @@ mod tests {
             // Some watchers filter out puts, others start in the future.
             let filters = vec![1 - n % 2];
             let start_revision = if n % 10 == 0 { 3_000 } else { 0 };
-            let request = WatchCreateRequest { key: "k".into(), filters, start_revision, ..Default::default() };
+            let request = WatchCreateRequest {
+                key: "k".into(),
+                filters,
+                start_revision,
+                ..Default::default()
+            };
             stream.create(request);
         }
         for _ in 0..4_000 {
             put_key(&store, "k", 0);
         }
-        let visits = |stream: &WatchStream| std::mem::take(&mut stream.shared.core.lock().watchers.visits);
+        let visits =
+            |stream: &WatchStream| std::mem::take(&mut stream.shared.core.lock().watchers.visits);
         assert_eq!(hub.gauges().victims, 5_000);
         assert_eq!(visits(&stream), 5_000);
         // A second report doesn't visit them again.
@@ -305,7 +378,12 @@ mod tests {
         assert_eq!(visits(&stream), 0);
         // Delivery counts the same watchers.
         let confirmations_and_an_event = std::iter::from_fn(|| stream.next_response()).take(10_001);
-        assert_eq!(confirmations_and_an_event.filter(|response| response.created).count(), 10_000);
+        assert_eq!(
+            confirmations_and_an_event
+                .filter(|response| response.created)
+                .count(),
+            10_000
+        );
         assert_eq!(visits(&stream), 5_000);
     }
 
@@ -315,7 +393,10 @@ mod tests {
         let hub = Hub::new(&store, Default::default());
         let mut stream = WatchStream::open(&hub, StreamOptions::default());
         for _ in 0..2 {
-            stream.create(WatchCreateRequest { key: "k".into(), ..Default::default() });
+            stream.create(WatchCreateRequest {
+                key: "k".into(),
+                ..Default::default()
+            });
             assert!(stream.next_response().unwrap().created);
         }
         put_key(&store, "k", 0);
@@ -335,26 +416,52 @@ mod tests {
     /// Another member wrote the received store, so the commit times are unknown here.
     #[test]
     fn lag_is_unknown_after_the_store_was_replaced() {
-        let open = |disk: &Disk| Store::open(MemoryEngine::open(disk).unwrap(), Default::default()).unwrap();
+        let open = |disk: &Disk| {
+            Store::open(MemoryEngine::open(disk).unwrap(), Default::default()).unwrap()
+        };
         let store = Arc::new(open(&Disk::new()));
         let hub = Hub::new(&store, Default::default());
         let mut stream = WatchStream::open(&hub, StreamOptions::default());
-        stream.create(WatchCreateRequest { key: "k".into(), ..Default::default() });
+        stream.create(WatchCreateRequest {
+            key: "k".into(),
+            ..Default::default()
+        });
         let received = Disk::new();
-        drop(open(&received).put(PutRequest { key: "k".into(), ..Default::default() }).unwrap());
-        store.replace(Arc::new(MemoryEngine::open(&received).unwrap())).unwrap();
+        drop(
+            open(&received)
+                .put(PutRequest {
+                    key: "k".into(),
+                    ..Default::default()
+                })
+                .unwrap(),
+        );
+        store
+            .replace(Arc::new(MemoryEngine::open(&received).unwrap()))
+            .unwrap();
         let reports: Vec<_> = hub.streams().iter().map(|stream| stream.report()).collect();
-        assert_eq!((reports[0].victims, reports[0].behind_since_unix_ms), (1, None));
+        assert_eq!(
+            (reports[0].victims, reports[0].behind_since_unix_ms),
+            (1, None)
+        );
     }
 
     #[test]
     fn reporting_a_stalled_stream_costs_only_new_events() {
         let store = empty_store();
-        let hub = Hub::new(&store, HubOptions { recent_bytes: 100_000, ..HubOptions::default() });
+        let hub = Hub::new(
+            &store,
+            HubOptions {
+                recent_bytes: 100_000,
+                ..HubOptions::default()
+            },
+        );
         let mut stream = WatchStream::open(&hub, StreamOptions::default());
         for key in ["a", "b", "c"] {
             for _ in 0..100 {
-                stream.create(WatchCreateRequest { key: key.into(), ..Default::default() });
+                stream.create(WatchCreateRequest {
+                    key: key.into(),
+                    ..Default::default()
+                });
             }
         }
         assert_eq!(std::iter::from_fn(|| stream.next_response()).count(), 300);
@@ -364,8 +471,15 @@ mod tests {
         let look = |stream: &WatchStream| {
             let held = hub.held_bytes();
             let victims = hub.gauges().victims;
-            assert_eq!(hub.held_bytes(), held, "reading the gauges must not load events");
-            (victims, std::mem::take(&mut stream.shared.core.lock().watchers.visits))
+            assert_eq!(
+                hub.held_bytes(),
+                held,
+                "reading the gauges must not load events"
+            );
+            (
+                victims,
+                std::mem::take(&mut stream.shared.core.lock().watchers.visits),
+            )
         };
         put("a", 10);
         assert_eq!(look(&stream), (100, 100));

@@ -37,26 +37,38 @@ pub(super) struct Linked<'a> {
 
 impl Slots {
     fn slot(&self, slot: u32) -> Option<&Slot> {
-        self.blocks.get(slot as usize / BLOCK)?.get(slot as usize % BLOCK)
+        self.blocks
+            .get(slot as usize / BLOCK)?
+            .get(slot as usize % BLOCK)
     }
 
     /// Returns the watcher of a key, or `None` if it was removed.
     pub(super) fn get(&self, key: WatcherKey) -> Option<&Watcher> {
         let slot = self.slot(key.slot)?;
-        slot.watcher.as_ref().filter(|_| slot.generation == key.generation)
+        slot.watcher
+            .as_ref()
+            .filter(|_| slot.generation == key.generation)
     }
 
     /// Like [`Slots::get`], but returns a mutable reference.
     pub(super) fn get_mut(&mut self, key: WatcherKey) -> Option<&mut Watcher> {
         let slot = slot_mut(&mut self.blocks, key.slot)?;
-        slot.watcher.as_mut().filter(|_| slot.generation == key.generation)
+        slot.watcher
+            .as_mut()
+            .filter(|_| slot.generation == key.generation)
     }
 
     /// Returns a watcher that was not removed.
     pub(super) fn existing_mut(&mut self, key: WatcherKey) -> Result<&mut Watcher, InternalError> {
         match slot_mut(&mut self.blocks, key.slot) {
-            Some(Slot { watcher: Some(watcher), generation, .. }) if *generation == key.generation => Ok(watcher),
-            _ => Err(self.integrity.violated(format_args!("{key:?} is in use, but its watcher is gone"))),
+            Some(Slot {
+                watcher: Some(watcher),
+                generation,
+                ..
+            }) if *generation == key.generation => Ok(watcher),
+            _ => Err(self
+                .integrity
+                .violated(format_args!("{key:?} is in use, but its watcher is gone"))),
         }
     }
 
@@ -69,9 +81,18 @@ impl Slots {
     /// Like [`Slots::linked`], but returns a mutable reference.
     pub(super) fn linked_mut(&mut self, slot: u32) -> Result<Linked<'_>, InternalError> {
         match slot_mut(&mut self.blocks, slot) {
-            Some(Slot { watcher: Some(watcher), generation, previous }) => {
-                Ok(Linked { key: WatcherKey { slot, generation: *generation }, watcher, previous })
-            }
+            Some(Slot {
+                watcher: Some(watcher),
+                generation,
+                previous,
+            }) => Ok(Linked {
+                key: WatcherKey {
+                    slot,
+                    generation: *generation,
+                },
+                watcher,
+                previous,
+            }),
             _ => Err(dangling(&self.integrity, slot)),
         }
     }
@@ -79,14 +100,28 @@ impl Slots {
     /// Returns the key of a slot that an index refers to.
     pub(super) fn key(&self, slot: u32) -> Result<WatcherKey, InternalError> {
         let at = self.slot(slot).filter(|at| at.watcher.is_some());
-        at.map(|at| WatcherKey { slot, generation: at.generation }).ok_or_else(|| dangling(&self.integrity, slot))
+        at.map(|at| WatcherKey {
+            slot,
+            generation: at.generation,
+        })
+        .ok_or_else(|| dangling(&self.integrity, slot))
     }
 
     pub(super) fn iter(&self) -> impl Iterator<Item = (WatcherKey, &Watcher)> {
-        self.blocks.iter().flatten().enumerate().filter_map(|(slot, at)| {
-            let watcher = at.watcher.as_ref()?;
-            Some((WatcherKey { slot: slot as u32, generation: at.generation }, watcher))
-        })
+        self.blocks
+            .iter()
+            .flatten()
+            .enumerate()
+            .filter_map(|(slot, at)| {
+                let watcher = at.watcher.as_ref()?;
+                Some((
+                    WatcherKey {
+                        slot: slot as u32,
+                        generation: at.generation,
+                    },
+                    watcher,
+                ))
+            })
     }
 
     /// Adds a watcher, in a ring of its own.
@@ -97,26 +132,44 @@ impl Slots {
             watcher.next = slot;
             at.previous = slot;
             at.watcher = Some(watcher);
-            return WatcherKey { slot, generation: at.generation };
+            return WatcherKey {
+                slot,
+                generation: at.generation,
+            };
         }
-        let slot = self.blocks.last().map_or(0, |last| (self.blocks.len() - 1) * BLOCK + last.len()) as u32;
+        let slot =
+            self.blocks
+                .last()
+                .map_or(0, |last| (self.blocks.len() - 1) * BLOCK + last.len()) as u32;
         watcher.next = slot;
-        let new = Slot { watcher: Some(watcher), generation: 0, previous: slot };
+        let new = Slot {
+            watcher: Some(watcher),
+            generation: 0,
+            previous: slot,
+        };
         match self.blocks.last_mut().filter(|block| block.len() < BLOCK) {
             Some(block) => block.push(new),
             None => {
                 // Let the first block grow on demand, since most streams are small.
-                let mut block = if slot == 0 { Vec::new() } else { Vec::with_capacity(BLOCK) };
+                let mut block = if slot == 0 {
+                    Vec::new()
+                } else {
+                    Vec::with_capacity(BLOCK)
+                };
                 block.push(new);
                 self.blocks.push(block);
             }
         }
-        WatcherKey { slot, generation: 0 }
+        WatcherKey {
+            slot,
+            generation: 0,
+        }
     }
 
     /// Removes a watcher, which must be in a ring of its own.
     pub(super) fn remove(&mut self, key: WatcherKey) -> Option<Watcher> {
-        let slot = slot_mut(&mut self.blocks, key.slot).filter(|slot| slot.generation == key.generation)?;
+        let slot = slot_mut(&mut self.blocks, key.slot)
+            .filter(|slot| slot.generation == key.generation)?;
         let watcher = slot.watcher.take()?;
         slot.generation = slot.generation.wrapping_add(1);
         self.free.push(key.slot);
@@ -155,10 +208,14 @@ impl Spans for Slots {
 }
 
 fn slot_mut(blocks: &mut [Vec<Slot>], slot: u32) -> Option<&mut Slot> {
-    blocks.get_mut(slot as usize / BLOCK)?.get_mut(slot as usize % BLOCK)
+    blocks
+        .get_mut(slot as usize / BLOCK)?
+        .get_mut(slot as usize % BLOCK)
 }
 
 #[cold]
 fn dangling(integrity: &Integrity, slot: u32) -> InternalError {
-    integrity.violated(format_args!("an index of watchers refers to slot {slot}, which is empty"))
+    integrity.violated(format_args!(
+        "an index of watchers refers to slot {slot}, which is empty"
+    ))
 }

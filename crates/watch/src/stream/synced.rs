@@ -34,7 +34,10 @@ struct Batch {
 
 impl Synced {
     pub(super) fn at(matched: Revision) -> Synced {
-        Synced { matched, batch: None }
+        Synced {
+            matched,
+            batch: None,
+        }
     }
 
     pub(super) fn matched(&self) -> Revision {
@@ -54,7 +57,13 @@ impl Synced {
         victims: VecDeque<WatcherKey>,
         since_unix_ms: u64,
     ) {
-        self.batch = Some(Batch { from, to, since_unix_ms, count: victims.len(), victims });
+        self.batch = Some(Batch {
+            from,
+            to,
+            since_unix_ms,
+            count: victims.len(),
+            victims,
+        });
     }
 
     /// Returns whether every event up to the matched revision was delivered.
@@ -64,7 +73,9 @@ impl Synced {
 
     /// Returns the lowest revision that a victim still needs.
     pub(super) fn batch_from(&self) -> Revision {
-        self.batch.as_ref().map_or(self.matched.next(), |batch| batch.from)
+        self.batch
+            .as_ref()
+            .map_or(self.matched.next(), |batch| batch.from)
     }
 
     pub(super) fn victims(&self) -> usize {
@@ -73,7 +84,10 @@ impl Synced {
 
     /// Returns the commit time of the first undelivered change.
     pub(super) fn behind_since_unix_ms(&self) -> Option<u64> {
-        self.batch.as_ref().filter(|batch| batch.count > 0).map(|batch| batch.since_unix_ms)
+        self.batch
+            .as_ref()
+            .filter(|batch| batch.count > 0)
+            .map(|batch| batch.since_unix_ms)
     }
 
     pub(super) fn peek_victim(&self) -> Option<WatcherKey> {
@@ -84,13 +98,20 @@ impl Synced {
     ///
     /// # Errors
     /// Fails if a victim is missing, since its events would be lost.
-    pub(super) fn next_victim(&mut self) -> Result<Option<(WatcherKey, Revision, Revision)>, InternalError> {
-        let Some(batch) = &mut self.batch else { return Ok(None) };
+    pub(super) fn next_victim(
+        &mut self,
+    ) -> Result<Option<(WatcherKey, Revision, Revision)>, InternalError> {
+        let Some(batch) = &mut self.batch else {
+            return Ok(None);
+        };
         if let Some(key) = batch.victims.pop_front() {
             return Ok(Some((key, batch.from, batch.to)));
         }
         if batch.count > 0 {
-            return Err(InternalError::report(format_args!("{} victims were not served", batch.count)));
+            return Err(InternalError::report(format_args!(
+                "{} victims were not served",
+                batch.count
+            )));
         }
         self.batch = None;
         Ok(None)

@@ -48,9 +48,22 @@ pub(super) enum Turn {
 
 impl Unsynced {
     /// Adds a watcher. `since_unix_ms` is the commit time of the first change that it needs, if known.
-    pub(super) fn add(&mut self, key: WatcherKey, created_at: Revision, since_unix_ms: Option<u64>) {
+    pub(super) fn add(
+        &mut self,
+        key: WatcherKey,
+        created_at: Revision,
+        since_unix_ms: Option<u64>,
+    ) {
         self.queue.push_back(key);
-        self.lags.insert(key, Lag { created_at, since_unix_ms, debt: 0, way: Way::Undecided });
+        self.lags.insert(
+            key,
+            Lag {
+                created_at,
+                since_unix_ms,
+                debt: 0,
+                way: Way::Undecided,
+            },
+        );
     }
 
     /// Removes a cancelled watcher.
@@ -90,7 +103,15 @@ impl Unsynced {
 
     /// Returns the phase of a watcher whose cursor is `from`.
     pub(super) fn phase(&self, key: WatcherKey, from: Revision) -> Phase {
-        if self.lags.get(&key).is_some_and(|lag| from <= lag.created_at) { Phase::Replay } else { Phase::Live }
+        if self
+            .lags
+            .get(&key)
+            .is_some_and(|lag| from <= lag.created_at)
+        {
+            Phase::Replay
+        } else {
+            Phase::Live
+        }
     }
 
     fn lag(&mut self, key: WatcherKey) -> Result<&mut Lag, InternalError> {
@@ -108,7 +129,12 @@ impl Unsynced {
     }
 
     /// Takes the next watcher from the queue. A watcher may receive `share` bytes per turn.
-    pub(super) fn next_turn(&mut self, watchers: &Watchers, tip: Revision, share: u64) -> Result<Turn, InternalError> {
+    pub(super) fn next_turn(
+        &mut self,
+        watchers: &Watchers,
+        tip: Revision,
+        share: u64,
+    ) -> Result<Turn, InternalError> {
         // Number of watchers at the end of the queue that wait for a future revision, and the lowest such revision.
         let mut waiting = 0;
         let mut first = Revision::MAX;
@@ -116,7 +142,9 @@ impl Unsynced {
             && let Some(key) = self.queue.pop_front()
         {
             // The watcher may have been cancelled.
-            let Some(watcher) = watchers.get(key) else { continue };
+            let Some(watcher) = watchers.get(key) else {
+                continue;
+            };
             let lag = self.lag(key)?;
             if watcher.from > tip {
                 // Either it was created while the stream was being notified of a commit, which may have missed it, or
@@ -133,9 +161,15 @@ impl Unsynced {
         }
         if waiting < self.lags.len() {
             let lost = self.lags.len() - waiting;
-            return Err(InternalError::report(format_args!("{lost} unsynced watchers never get a turn")));
+            return Err(InternalError::report(format_args!(
+                "{lost} unsynced watchers never get a turn"
+            )));
         }
-        Ok(if waiting > 0 { Turn::WaitFor(first) } else { Turn::Nobody })
+        Ok(if waiting > 0 {
+            Turn::WaitFor(first)
+        } else {
+            Turn::Nobody
+        })
     }
 
     /// Returns a watcher to the front of the queue, because its events have to be read first.
@@ -144,7 +178,11 @@ impl Unsynced {
     }
 
     /// Records the commit time of the first change that a watcher has not received yet.
-    pub(super) fn set_behind_since(&mut self, key: WatcherKey, unix_ms: u64) -> Result<(), InternalError> {
+    pub(super) fn set_behind_since(
+        &mut self,
+        key: WatcherKey,
+        unix_ms: u64,
+    ) -> Result<(), InternalError> {
         self.lag(key)?.since_unix_ms = Some(unix_ms);
         Ok(())
     }
@@ -159,7 +197,9 @@ impl Unsynced {
         bytes: u64,
         share: u64,
     ) -> Result<bool, InternalError> {
-        let Entry::Occupied(mut lag) = self.lags.entry(key) else { return Err(not_unsynced(key)) };
+        let Entry::Occupied(mut lag) = self.lags.entry(key) else {
+            return Err(not_unsynced(key));
+        };
         // Synced watchers never return to the matched revision, and the inbox may lack changes up to `created_at`.
         // Joining before it is past both would lose events.
         if next > matched.max(lag.get().created_at) {
@@ -177,8 +217,13 @@ impl Unsynced {
 
     /// Moves the watchers that can continue from a complete chunk to the front, so that it is read once for all of them.
     pub(super) fn prioritize_readers_of(&mut self, chunk: &Chunk, watchers: &Watchers) {
-        let inside = |key: &WatcherKey| watchers.get(*key).is_some_and(|watcher| chunk.covers(watcher.from, None));
-        let (first, rest): (Vec<WatcherKey>, Vec<WatcherKey>) = self.queue.drain(..).partition(inside);
+        let inside = |key: &WatcherKey| {
+            watchers
+                .get(*key)
+                .is_some_and(|watcher| chunk.covers(watcher.from, None))
+        };
+        let (first, rest): (Vec<WatcherKey>, Vec<WatcherKey>) =
+            self.queue.drain(..).partition(inside);
         self.queue = first.into_iter().chain(rest).collect();
     }
 }

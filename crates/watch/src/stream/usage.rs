@@ -29,7 +29,9 @@ impl Usage {
             }
         }
         if self.sent.events != self.reported.events {
-            hub.totals.events.add(self.sent.events - self.reported.events);
+            hub.totals
+                .events
+                .add(self.sent.events - self.reported.events);
             hub.totals.bytes.add(self.sent.bytes - self.reported.bytes);
         }
         self.reported = self.sent;

@@ -91,11 +91,18 @@ impl Watchers {
 
     /// Returns the keys of the selected watchers.
     pub(super) fn select(&self, is_selected: impl Fn(&Watcher) -> bool) -> Vec<WatcherKey> {
-        self.iter().filter(|(_, watcher)| is_selected(watcher)).map(|(key, _)| key).collect()
+        self.iter()
+            .filter(|(_, watcher)| is_selected(watcher))
+            .map(|(key, _)| key)
+            .collect()
     }
 
     pub(super) fn by_id(&self, id: i64) -> Option<WatcherKey> {
-        let has_id = |slot: &u32| self.slots.linked(*slot).is_ok_and(|watcher| watcher.id == id);
+        let has_id = |slot: &u32| {
+            self.slots
+                .linked(*slot)
+                .is_ok_and(|watcher| watcher.id == id)
+        };
         let found = self.ids.find(self.keyed.hash_one(id), has_id)?;
         self.slots.key(*found).ok()
     }
@@ -107,7 +114,10 @@ impl Watchers {
         let key = self.slots.insert(watcher);
         let slots = &self.slots;
         let keyed = &self.keyed;
-        self.ids.insert_unique(keyed.hash_one(id), key.slot, |slot| hash_of_id(slots, keyed, *slot));
+        self.ids
+            .insert_unique(keyed.hash_one(id), key.slot, |slot| {
+                hash_of_id(slots, keyed, *slot)
+            });
         if receives_events {
             self.link(key.slot);
         }
@@ -117,12 +127,19 @@ impl Watchers {
     /// Removes a watcher, unless that was done before. Returns also whether it was the last one of its range that could
     /// receive events.
     pub(super) fn remove(&mut self, key: WatcherKey) -> Option<(Watcher, bool)> {
-        let (id, receives_events) = self.get(key).map(|watcher| (watcher.id, !watcher.options.exclude_everything()))?;
+        let (id, receives_events) = self
+            .get(key)
+            .map(|watcher| (watcher.id, !watcher.options.exclude_everything()))?;
         let slots = &self.slots;
-        match self.ids.find_entry(self.keyed.hash_one(id), |slot| *slot == key.slot) {
+        match self
+            .ids
+            .find_entry(self.keyed.hash_one(id), |slot| *slot == key.slot)
+        {
             Ok(entry) => drop(entry.remove()),
             Err(_) => {
-                slots.integrity().violated(format_args!("watch id {id} is missing from its index"));
+                slots
+                    .integrity()
+                    .violated(format_args!("watch id {id} is missing from its index"));
             }
         }
         let was_last = receives_events && !self.shares_range(key.slot);
@@ -135,9 +152,19 @@ impl Watchers {
 
     /// Marks a watcher as synced. It needs events from `from` on; `matched` is the matched revision.
     pub(super) fn join_synced(&mut self, key: WatcherKey, from: Revision, matched: Revision) {
-        let Ok(watcher) = self.existing_mut(key) else { return };
+        let Ok(watcher) = self.existing_mut(key) else {
+            return;
+        };
         let is_future = from > matched.next() && !watcher.options.exclude_everything();
-        self.change_state(key.slot, if is_future { SyncState::Future } else { SyncState::Synced }, from);
+        self.change_state(
+            key.slot,
+            if is_future {
+                SyncState::Future
+            } else {
+                SyncState::Synced
+            },
+            from,
+        );
     }
 
     /// Marks a watcher as unsynced. It reads history from `from` on.
@@ -149,7 +176,12 @@ impl Watchers {
 
     /// Activates watchers that start at `revision` or before.
     pub(super) fn start_up_to(&mut self, revision: Revision) {
-        while let Some((from, slot)) = self.future.first().copied().filter(|(from, _)| *from <= revision) {
+        while let Some((from, slot)) = self
+            .future
+            .first()
+            .copied()
+            .filter(|(from, _)| *from <= revision)
+        {
             self.change_state(slot, SyncState::Synced, from);
             if self.is_damaged() {
                 return;
@@ -158,7 +190,9 @@ impl Watchers {
     }
 
     fn change_state(&mut self, slot: u32, state: SyncState, from: Revision) {
-        let Ok(watcher) = self.slots.linked(slot) else { return };
+        let Ok(watcher) = self.slots.linked(slot) else {
+            return;
+        };
         let is_linked = !watcher.options.exclude_everything();
         // Unlink in the old state and link in the new one: the state selects the ring, and `from` is the key in
         // `future`.
@@ -176,26 +210,45 @@ impl Watchers {
 
     /// Calls `found` with the first slot of each ring that wants a put or delete of `key`.
     fn rings(&self, key: &[u8], kind: ChangeKind, mut found: impl FnMut(u32)) {
-        let interests = [Interest::Both, if kind == ChangeKind::Delete { Interest::Deletes } else { Interest::Puts }];
+        let interests = [
+            Interest::Both,
+            if kind == ChangeKind::Delete {
+                Interest::Deletes
+            } else {
+                Interest::Puts
+            },
+        ];
         self.look_up(SpanKind::Key, key, interests, &mut found);
         for &(len, _) in &self.lengths.0 {
             let Some(prefix) = key.get(..len) else { break };
             self.look_up(SpanKind::Prefix, prefix, interests, &mut found);
         }
         for interest in interests {
-            self.intervals[interest as usize].stab(key, &self.slots, &mut found).ok();
+            self.intervals[interest as usize]
+                .stab(key, &self.slots, &mut found)
+                .ok();
         }
     }
 
-    fn look_up(&self, kind: SpanKind, bytes: &[u8], interests: [Interest; 2], found: &mut impl FnMut(u32)) {
+    fn look_up(
+        &self,
+        kind: SpanKind,
+        bytes: &[u8],
+        interests: [Interest; 2],
+        found: &mut impl FnMut(u32),
+    ) {
         if self.exact.is_empty() {
             return;
         }
         let is_it = |watcher: &Watcher| {
-            interests.contains(&watcher.interest()) && watcher.span.kind() == kind && watcher.span.start() == bytes
+            interests.contains(&watcher.interest())
+                && watcher.span.kind() == kind
+                && watcher.span.start() == bytes
         };
         let rings = self.exact.iter_hash(self.keyed.hash_one((kind, bytes)));
-        rings.filter(|first| self.slots.linked(**first).is_ok_and(is_it)).for_each(|first| found(*first));
+        rings
+            .filter(|first| self.slots.linked(**first).is_ok_and(is_it))
+            .for_each(|first| found(*first));
     }
 
     /// Calls `found` once for each synced watcher that matches one of the records, in the order of their first match.
@@ -213,7 +266,10 @@ impl Watchers {
         let mut rings = Vec::new();
         // For each ring visited: the watchers that start at a later revision. All others were reported.
         let mut later: HashMap<u32, Vec<(Revision, u32)>> = HashMap::new();
-        for record in records.iter().filter(|record| notified.has(record.id.revision)) {
+        for record in records
+            .iter()
+            .filter(|record| notified.has(record.id.revision))
+        {
             let revision = record.id.revision;
             self.rings(record.key(), record.kind, |first| rings.push(first));
             for first in rings.drain(..) {
@@ -263,7 +319,9 @@ impl Watchers {
 
     /// Returns whether other watchers have the same range, whichever kinds of change they want.
     fn shares_range(&self, slot: u32) -> bool {
-        let Ok(watcher) = self.slots.linked(slot) else { return false };
+        let Ok(watcher) = self.slots.linked(slot) else {
+            return false;
+        };
         let span = &watcher.span;
         let is_other = |first: u32| first != slot && self.slots.span(first) == Ok(span);
         watcher.next != slot
@@ -273,7 +331,10 @@ impl Watchers {
                     self.exact.iter_hash(hash).any(|first| is_other(*first))
                 }
                 SpanKind::From | SpanKind::Interval => {
-                    let mut found = self.intervals.iter().filter_map(|tree| tree.find(span, &self.slots).ok()?);
+                    let mut found = self
+                        .intervals
+                        .iter()
+                        .filter_map(|tree| tree.find(span, &self.slots).ok()?);
                     found.any(is_other)
                 }
             }
@@ -281,8 +342,18 @@ impl Watchers {
 
     /// Appends a slot to the ring for its range, or starts a new ring.
     fn link(&mut self, slot: u32) {
-        let Watchers { slots, exact, lengths, intervals, future, keyed, .. } = self;
-        let Ok(watcher) = slots.linked(slot) else { return };
+        let Watchers {
+            slots,
+            exact,
+            lengths,
+            intervals,
+            future,
+            keyed,
+            ..
+        } = self;
+        let Ok(watcher) = slots.linked(slot) else {
+            return;
+        };
         let span = &watcher.span;
         let interest = watcher.interest();
         let first = match span.kind() {
@@ -292,7 +363,9 @@ impl Watchers {
                 let is_ring = |first: &u32| slots.linked(*first).is_ok_and(is_it);
                 match exact.entry(hash, is_ring, |slot| hash_of_span(slots, keyed, *slot)) {
                     Entry::Occupied(entry) => Some(*entry.get()),
-                    Entry::Vacant(_) if span.kind() == SpanKind::Prefix && !lengths.add(span.start().len()) => {
+                    Entry::Vacant(_)
+                        if span.kind() == SpanKind::Prefix && !lengths.add(span.start().len()) =>
+                    {
                         // There are too many prefix lengths: index this one as an interval.
                         let interval = span.clone().into_interval();
                         if let Ok(Linked { watcher, .. }) = slots.linked_mut(slot) {
@@ -309,7 +382,9 @@ impl Watchers {
             }
             SpanKind::From | SpanKind::Interval => {
                 let tree = &mut intervals[interest as usize];
-                let Ok(found) = tree.find(span, slots) else { return };
+                let Ok(found) = tree.find(span, slots) else {
+                    return;
+                };
                 if found.is_none() {
                     tree.insert(slot, keyed.hash_one(span) as u32, slots).ok();
                 }
@@ -326,8 +401,18 @@ impl Watchers {
 
     /// Reverts [`Watchers::link`].
     fn unlink(&mut self, slot: u32) {
-        let Watchers { slots, exact, lengths, intervals, future, keyed, .. } = self;
-        let Ok(watcher) = slots.linked(slot) else { return };
+        let Watchers {
+            slots,
+            exact,
+            lengths,
+            intervals,
+            future,
+            keyed,
+            ..
+        } = self;
+        let Ok(watcher) = slots.linked(slot) else {
+            return;
+        };
         let span = &watcher.span;
         let tree = &mut intervals[watcher.interest() as usize];
         let next = Some(watcher.next).filter(|next| *next != slot);
@@ -339,17 +424,26 @@ impl Watchers {
                     (Ok(only), None) => drop(only.remove()),
                     (Err(_), Some(_)) => {}
                     (Err(_), None) => {
-                        slots.integrity().violated(format_args!("a ring is missing from its index"));
+                        slots
+                            .integrity()
+                            .violated(format_args!("a ring is missing from its index"));
                     }
                 }
-                if next.is_none() && span.kind() == SpanKind::Prefix && !lengths.remove(span.start().len()) {
-                    slots.integrity().violated(format_args!("a prefix length is missing from its index"));
+                if next.is_none()
+                    && span.kind() == SpanKind::Prefix
+                    && !lengths.remove(span.start().len())
+                {
+                    slots
+                        .integrity()
+                        .violated(format_args!("a prefix length is missing from its index"));
                 }
             }
             SpanKind::From | SpanKind::Interval => {
                 let result = match next {
                     None => tree.remove(slot, slots),
-                    Some(next) if tree.find(span, slots) == Ok(Some(slot)) => tree.replace(slot, next, slots),
+                    Some(next) if tree.find(span, slots) == Ok(Some(slot)) => {
+                        tree.replace(slot, next, slots)
+                    }
                     Some(_) => Ok(()),
                 };
                 result.ok();
@@ -363,7 +457,13 @@ impl Watchers {
 
     /// Shrinks the tables after most watchers were removed.
     fn shrink(&mut self) {
-        let Watchers { slots, ids, exact, keyed, .. } = self;
+        let Watchers {
+            slots,
+            ids,
+            exact,
+            keyed,
+            ..
+        } = self;
         if ids.capacity() > 256 && ids.len() < ids.capacity() / 8 {
             ids.shrink_to(ids.len() * 2, |slot| hash_of_id(slots, keyed, *slot));
         }
@@ -375,12 +475,16 @@ impl Watchers {
 
 /// Returns the hash of the watcher's id, for tables that move their entries.
 fn hash_of_id(slots: &Slots, keyed: &RandomState, slot: u32) -> u64 {
-    slots.linked(slot).map_or(0, |watcher| keyed.hash_one(watcher.id))
+    slots
+        .linked(slot)
+        .map_or(0, |watcher| keyed.hash_one(watcher.id))
 }
 
 /// Returns the hash of the watcher's range, for tables that move their entries.
 fn hash_of_span(slots: &Slots, keyed: &RandomState, slot: u32) -> u64 {
-    slots.linked(slot).map_or(0, |watcher| keyed.hash_one((watcher.span.kind(), watcher.span.start())))
+    slots.linked(slot).map_or(0, |watcher| {
+        keyed.hash_one((watcher.span.kind(), watcher.span.start()))
+    })
 }
 
 #[cfg(test)]
@@ -400,7 +504,10 @@ mod tests {
     use crate::watcher::Options;
 
     fn options(filters: &[i32]) -> Options {
-        Options::of(&WatchCreateRequest { filters: filters.into(), ..Default::default() })
+        Options::of(&WatchCreateRequest {
+            filters: filters.into(),
+            ..Default::default()
+        })
     }
 
     fn watcher(id: i64, range: &KeyInterval) -> Watcher {
@@ -414,7 +521,11 @@ mod tests {
 
     fn matching(watchers: &mut Watchers, key: &[u8], is_delete: bool) -> Vec<i64> {
         let mut firsts = Vec::new();
-        let kind = if is_delete { ChangeKind::Delete } else { ChangeKind::Put };
+        let kind = if is_delete {
+            ChangeKind::Delete
+        } else {
+            ChangeKind::Put
+        };
         watchers.rings(key, kind, |first| firsts.push(first));
         let mut found = Vec::new();
         for first in firsts {
@@ -436,7 +547,9 @@ mod tests {
         let at = |revision| Revision::new(revision).unwrap();
         let random = &mut SmallRng::seed_from_u64(11);
         let text = |random: &mut SmallRng| -> Vec<u8> {
-            (0..random.random_range(1..4)).map(|_| random.random_range(b'a'..b'd')).collect()
+            (0..random.random_range(1..4))
+                .map(|_| random.random_range(b'a'..b'd'))
+                .collect()
         };
         let mut watchers = Watchers::new(RandomState::new());
         let mut all: BTreeMap<i64, Known> = BTreeMap::new();
@@ -462,7 +575,15 @@ mod tests {
                 assert_eq!(is_first, !same);
                 shared += usize::from(same);
                 ranges.push(range.clone());
-                all.insert(id, Known { key, range, filters, from: Some(0) });
+                all.insert(
+                    id,
+                    Known {
+                        key,
+                        range,
+                        filters,
+                        from: Some(0),
+                    },
+                );
             }
             while all.len() > 200 || (id > 2_700 && !all.is_empty() && random.random()) {
                 let id = *all.keys().nth(random.random_range(0..all.len())).unwrap();
@@ -477,7 +598,9 @@ mod tests {
             if !all.is_empty() {
                 let place = random.random_range(0..all.len());
                 let known = all.values_mut().nth(place).unwrap();
-                known.from = random.random_bool(0.7).then(|| id + random.random_range(-20..20).max(-id));
+                known.from = random
+                    .random_bool(0.7)
+                    .then(|| id + random.random_range(-20..20).max(-id));
                 match known.from {
                     Some(from) => watchers.join_synced(known.key, at(from), at(id - 1)),
                     None => watchers.leave_synced(known.key, at(1)),
@@ -490,17 +613,31 @@ mod tests {
                     && known.from.is_some_and(|from| from <= id)
                     && !known.filters.contains(&i32::from(is_delete))
             };
-            let expected: Vec<i64> = all.iter().filter(|(_, known)| interest(known)).map(|(id, _)| *id).collect();
+            let expected: Vec<i64> = all
+                .iter()
+                .filter(|(_, known)| interest(known))
+                .map(|(id, _)| *id)
+                .collect();
             found_any += expected.len();
-            assert_eq!(matching(&mut watchers, &key, is_delete), expected, "{:?}", key.escape_ascii());
+            assert_eq!(
+                matching(&mut watchers, &key, is_delete),
+                expected,
+                "{:?}",
+                key.escape_ascii()
+            );
             if let Some((id, known)) = all.first_key_value() {
                 assert_eq!(watchers.by_id(*id), Some(known.key));
             }
             assert_eq!(watchers.len(), all.len());
         }
         assert!(found_any > 10_000 && shared > 500, "{found_any} {shared}");
-        all.values().for_each(|known| drop(watchers.remove(known.key).unwrap()));
-        assert!(watchers.exact.is_empty() && watchers.lengths.0.is_empty() && watchers.future.is_empty());
+        all.values()
+            .for_each(|known| drop(watchers.remove(known.key).unwrap()));
+        assert!(
+            watchers.exact.is_empty()
+                && watchers.lengths.0.is_empty()
+                && watchers.future.is_empty()
+        );
     }
 
     #[test]
@@ -528,13 +665,22 @@ mod tests {
         }
         let mut events = |is_delete| {
             if is_delete {
-                store.delete_range(DeleteRangeRequest { key: "k".into(), ..Default::default() }).unwrap();
+                store
+                    .delete_range(DeleteRangeRequest {
+                        key: "k".into(),
+                        ..Default::default()
+                    })
+                    .unwrap();
             } else {
                 put_key(&store, "k", 0);
             }
-            let events: usize =
-                std::iter::from_fn(|| stream.next_response()).map(|response| response.events.len()).sum();
-            (events, std::mem::take(&mut stream.shared.core.lock().watchers.visits))
+            let events: usize = std::iter::from_fn(|| stream.next_response())
+                .map(|response| response.events.len())
+                .sum();
+            (
+                events,
+                std::mem::take(&mut stream.shared.core.lock().watchers.visits),
+            )
         };
         for _ in 0..3 {
             assert_eq!(events(false), (800, 800));
@@ -548,11 +694,16 @@ mod tests {
         let key = "k".repeat(200);
         let prefix = |len: i64| KeyInterval::prefix(key[..len as usize].to_owned());
         // Two watchers of each prefix.
-        let mut keys: Vec<WatcherKey> = (1..=200).map(|id| watchers.insert(watcher(id, &prefix(id))).0).collect();
+        let mut keys: Vec<WatcherKey> = (1..=200)
+            .map(|id| watchers.insert(watcher(id, &prefix(id))).0)
+            .collect();
         keys.extend((1..=200).map(|len| watchers.insert(watcher(1000 + len, &prefix(len))).0));
         assert_eq!(watchers.lengths.0.len(), 64);
         assert_eq!(matching(&mut watchers, key.as_bytes(), false).len(), 400);
-        assert_eq!(matching(&mut watchers, b"kkk", true), [1, 2, 3, 1001, 1002, 1003]);
+        assert_eq!(
+            matching(&mut watchers, b"kkk", true),
+            [1, 2, 3, 1001, 1002, 1003]
+        );
         for key in keys.into_iter().rev() {
             watchers.remove(key).unwrap();
         }
@@ -564,14 +715,23 @@ mod tests {
     fn watchers_that_filter_everything_are_in_no_ring() {
         let mut watchers = Watchers::new(RandomState::new());
         let nothing = options(&[0, 1]);
-        let mut add =
-            |id, options| watchers.insert(Watcher::new(id, Span::of(&KeyInterval::key("k")), Revision::FIRST, options));
+        let mut add = |id, options| {
+            watchers.insert(Watcher::new(
+                id,
+                Span::of(&KeyInterval::key("k")),
+                Revision::FIRST,
+                options,
+            ))
+        };
         let (first, is_first) = add(1, nothing);
         assert!(!is_first);
         assert!(add(2, Options::default()).1);
         assert!(!add(3, nothing).1);
         assert_eq!(matching(&mut watchers, b"k", false), [2]);
         assert!(!watchers.remove(first).unwrap().1);
-        assert_eq!((matching(&mut watchers, b"k", false), watchers.len()), (vec![2], 2));
+        assert_eq!(
+            (matching(&mut watchers, b"k", false), watchers.len()),
+            (vec![2], 2)
+        );
     }
 }

@@ -17,7 +17,12 @@ fn agent(n: u64) -> WatchCreateRequest {
 
 /// Returns 5,000 changes of keys that lie between the ranges of the agents.
 fn unrelated() -> Vec<Vec<Write>> {
-    vec![(0..100).map(|n| Write::Put(format!("task/{n}-other"), "v".into())).collect(); 50]
+    vec![
+        (0..100)
+            .map(|n| Write::Put(format!("task/{n}-other"), "v".into()))
+            .collect();
+        50
+    ]
 }
 
 fn write_unrelated(run: &mut Run) {
@@ -58,7 +63,13 @@ fn watchers_read_only_their_own_changes() {
     for n in 0..AGENTS {
         connect(&mut run, from(1, agent(n)));
     }
-    assert_eq!(changes_read(&mut run), ChangesRead { looked_up: 2 * AGENTS, scanned: 0 });
+    assert_eq!(
+        changes_read(&mut run),
+        ChangesRead {
+            looked_up: 2 * AGENTS,
+            scanned: 0
+        }
+    );
 }
 
 #[test]
@@ -71,12 +82,24 @@ fn watchers_read_only_their_own_changes_after_a_snapshot() {
     let mut writes = unrelated();
     writes[20].push(Write::Put("task/7/job".into(), "v".into()));
     run.replace(&writes, None);
-    assert_eq!(changes_read(&mut run), ChangesRead { looked_up: 1, scanned: 0 });
+    assert_eq!(
+        changes_read(&mut run),
+        ChangesRead {
+            looked_up: 1,
+            scanned: 0
+        }
+    );
 }
 
 #[test]
 fn streams_that_were_blocked_read_only_their_own_changes() {
-    let mut run = Run::new(HubOptions { recent_bytes: 200_000, ..HubOptions::default() }, StreamOptions::default());
+    let mut run = Run::new(
+        HubOptions {
+            recent_bytes: 200_000,
+            ..HubOptions::default()
+        },
+        StreamOptions::default(),
+    );
     let client = run.client();
     (0..AGENTS).for_each(|n| run.create(client, agent(n)));
     run.drain_all();
@@ -86,12 +109,19 @@ fn streams_that_were_blocked_read_only_their_own_changes() {
     (0..AGENTS).for_each(|n| run.put(&format!("task/{n}/job"), "w"));
     write_unrelated(&mut run);
     let read = changes_read(&mut run);
-    assert!(read.scanned == 0 && (AGENTS..2 * AGENTS).contains(&read.looked_up), "{read:?}");
+    assert!(
+        read.scanned == 0 && (AGENTS..2 * AGENTS).contains(&read.looked_up),
+        "{read:?}"
+    );
 }
 
 #[test]
 fn watchers_stop_scanning_after_a_burst() {
-    let options = HubOptions { recent_bytes: 0, chunk_bytes: 1_000, ..HubOptions::default() };
+    let options = HubOptions {
+        recent_bytes: 0,
+        chunk_bytes: 1_000,
+        ..HubOptions::default()
+    };
     let mut run = Run::new(options, StreamOptions::default());
     (0..100).for_each(|_| run.put("busy", "v"));
     (0..100).for_each(|_| run.put("other", "v"));
@@ -109,19 +139,40 @@ fn a_sparse_chunk_serves_no_other_range() {
     }
     write_unrelated(&mut run);
     run.reopen();
-    let without_puts = WatchCreateRequest { filters: vec![0], ..key("task/1/a") };
+    let without_puts = WatchCreateRequest {
+        filters: vec![0],
+        ..key("task/1/a")
+    };
     for request in [without_puts, key("task/1/a"), agent(1), agent(2)] {
         connect(&mut run, from(1, request));
     }
-    assert_eq!(changes_read(&mut run), ChangesRead { looked_up: 50 + 100 + 50, scanned: 0 });
+    assert_eq!(
+        changes_read(&mut run),
+        ChangesRead {
+            looked_up: 50 + 100 + 50,
+            scanned: 0
+        }
+    );
 }
 
 #[test]
 fn streams_that_ask_at_the_same_moment_share_one_read() {
     const STREAMS: usize = 8;
     for (request, expected) in [
-        (range("a", "z"), ChangesRead { looked_up: 0, scanned: 5_000 }),
-        (key("task/1-other"), ChangesRead { looked_up: 50, scanned: 0 }),
+        (
+            range("a", "z"),
+            ChangesRead {
+                looked_up: 0,
+                scanned: 5_000,
+            },
+        ),
+        (
+            key("task/1-other"),
+            ChangesRead {
+                looked_up: 50,
+                scanned: 0,
+            },
+        ),
     ] {
         let mut run = Run::plain();
         write_unrelated(&mut run);
@@ -133,7 +184,9 @@ fn streams_that_ask_at_the_same_moment_share_one_read() {
             let mut stream = WatchStream::open(&run.hub, StreamOptions::default());
             stream.create(from(1, request.clone()));
             start.wait();
-            let events: usize = std::iter::from_fn(|| stream.next_response()).map(|r| r.events.len()).sum();
+            let events: usize = std::iter::from_fn(|| stream.next_response())
+                .map(|r| r.events.len())
+                .sum();
             assert_eq!(events as u64, expected.looked_up + expected.scanned);
         };
         std::thread::scope(|scope| (0..STREAMS).for_each(|_| drop(scope.spawn(replay))));
@@ -143,16 +196,27 @@ fn streams_that_ask_at_the_same_moment_share_one_read() {
 
 #[test]
 fn long_lookups_continue_from_chunk_to_chunk() {
-    let mut run = Run::new(HubOptions { chunk_bytes: 10_000, ..HubOptions::default() }, StreamOptions::default());
+    let mut run = Run::new(
+        HubOptions {
+            chunk_bytes: 10_000,
+            ..HubOptions::default()
+        },
+        StreamOptions::default(),
+    );
     for _ in 0..200 {
-        run.write(&["task/1/a", "other", "task/1/b"].map(|key| Write::Put(key.into(), "v".repeat(700))));
+        run.write(
+            &["task/1/a", "other", "task/1/b"].map(|key| Write::Put(key.into(), "v".repeat(700))),
+        );
     }
     write_unrelated(&mut run);
     run.reopen();
     connect(&mut run, from(100, agent(1)));
     connect(&mut run, from(1, agent(1)));
     let read = changes_read(&mut run);
-    assert!(read.scanned == 0 && (400..500).contains(&read.looked_up), "{read:?}");
+    assert!(
+        read.scanned == 0 && (400..500).contains(&read.looked_up),
+        "{read:?}"
+    );
 }
 
 #[test]
@@ -162,7 +226,13 @@ fn large_previous_values_are_read_once() {
     run.delete("large");
     write_unrelated(&mut run);
     run.reopen();
-    let client = connect(&mut run, WatchCreateRequest { prev_kv: true, ..from(3, key("large")) });
+    let client = connect(
+        &mut run,
+        WatchCreateRequest {
+            prev_kv: true,
+            ..from(3, key("large"))
+        },
+    );
     run.clients[client].connection.room = 16_000;
     changes_read(&mut run);
     assert_eq!(run.reached.reads, 2);

@@ -17,7 +17,11 @@ fn compact_everything(run: &mut Run) {
 fn survivors(run: &mut Run, client: usize) -> Vec<i64> {
     run.drain(client);
     run.check(true).unwrap();
-    run.clients[client].ledger.live().map(|(id, _)| id).collect()
+    run.clients[client]
+        .ledger
+        .live()
+        .map(|(id, _)| id)
+        .collect()
 }
 
 #[test]
@@ -29,19 +33,38 @@ fn a_watcher_starts_below_the_compacted_revision_if_it_has_missed_nothing() {
     run.put("elsewhere", "");
     compact_everything(&mut run);
     let client = run.client();
-    for (start, name) in [(1, "quiet"), (2, "quiet"), (2, "put"), (3, "put"), (4, "deleted"), (5, "deleted")] {
+    for (start, name) in [
+        (1, "quiet"),
+        (2, "quiet"),
+        (2, "put"),
+        (3, "put"),
+        (4, "deleted"),
+        (5, "deleted"),
+    ] {
         run.create(client, from(start, key(name)));
     }
     assert_eq!(survivors(&mut run, client), [1, 3, 5]);
-    assert_eq!((run.hub.survived_compaction(), run.hub.canceled().by_compaction), (3, 3));
+    assert_eq!(
+        (
+            run.hub.survived_compaction(),
+            run.hub.canceled().by_compaction
+        ),
+        (3, 3)
+    );
     run.reopen();
     assert_eq!(survivors(&mut run, client).len(), 3);
-    assert_eq!((run.reached.reads, run.hub.changes_read()), (0, ChangesRead::default()));
+    assert_eq!(
+        (run.reached.reads, run.hub.changes_read()),
+        (0, ChangesRead::default())
+    );
 }
 
 #[test]
 fn an_option_cancels_every_start_below_the_compacted_revision() {
-    let options = HubOptions { compacted_start: CompactedStart::Cancel, ..HubOptions::default() };
+    let options = HubOptions {
+        compacted_start: CompactedStart::Cancel,
+        ..HubOptions::default()
+    };
     let mut run = Run::new(options, StreamOptions::default());
     run.put("busy", "");
     compact_everything(&mut run);
@@ -58,7 +81,9 @@ fn a_stalled_stream_loses_only_the_watchers_whose_events_are_gone() {
     for (mut run, expected) in [(Run::forgetful(), &[1][..]), (Run::plain(), &[0, 1, 2])] {
         let client = run.client();
         run.put("busy", "");
-        [key("busy"), key("idle"), from(2, key("busy"))].into_iter().for_each(|request| run.create(client, request));
+        [key("busy"), key("idle"), from(2, key("busy"))]
+            .into_iter()
+            .for_each(|request| run.create(client, request));
         (0..100).for_each(|_| run.put("busy", ""));
         compact_everything(&mut run);
         assert_eq!(survivors(&mut run, client), expected);
@@ -85,7 +110,12 @@ fn a_range_with_many_later_changes_is_checked_to_its_end() {
 #[test]
 fn a_compaction_during_any_read_spares_a_watcher_without_events() {
     for steps in 0..12 {
-        let options = HubOptions { recent_bytes: 0, cache_bytes: 0, chunk_bytes: 1, ..HubOptions::default() };
+        let options = HubOptions {
+            recent_bytes: 0,
+            cache_bytes: 0,
+            chunk_bytes: 1,
+            ..HubOptions::default()
+        };
         let mut run = Run::new(options, StreamOptions::default());
         run.write(&["a", "b", "y", "z"].map(|key| Write::Put(key.into(), String::new())));
         run.put("m", "");
@@ -114,5 +144,10 @@ fn no_watcher_continues_across_a_break_in_history() {
     bump.unwrap();
     run.create(client, from(99, key("quiet")));
     let responses = std::iter::from_fn(|| run.response(client));
-    assert_eq!(responses.filter(|response| response.compact_revision == 100).count(), 3);
+    assert_eq!(
+        responses
+            .filter(|response| response.compact_revision == 100)
+            .count(),
+        3
+    );
 }

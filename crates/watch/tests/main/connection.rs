@@ -16,12 +16,19 @@ pub(crate) struct Connection {
 
 impl Connection {
     pub(crate) fn of_room(room: usize) -> Connection {
-        Connection { room, ..Connection::default() }
+        Connection {
+            room,
+            ..Connection::default()
+        }
     }
 
     /// Makes room for the next bytes.
     pub(crate) fn open(&mut self) -> &mut Connection {
-        self.left = if self.room == 0 { usize::MAX } else { self.room };
+        self.left = if self.room == 0 {
+            usize::MAX
+        } else {
+            self.room
+        };
         self.moved = false;
         self
     }
@@ -31,7 +38,11 @@ impl Connection {
         let len = self.len.filter(|len| self.bytes.len() == *len)?;
         self.len = None;
         let response = WatchResponse::decode(&self.bytes[..]).unwrap();
-        assert_eq!(response.encoded_len(), len, "prost encodes it differently: {response:?}");
+        assert_eq!(
+            response.encoded_len(),
+            len,
+            "prost encodes it differently: {response:?}"
+        );
         self.bytes.clear();
         Some(response)
     }
@@ -43,17 +54,24 @@ impl Connection {
 
 impl Outbox for Connection {
     fn room(&self) -> usize {
-        self.len.map_or(self.left, |len| (len - self.bytes.len()).min(self.left))
+        self.len
+            .map_or(self.left, |len| (len - self.bytes.len()).min(self.left))
     }
 
     fn begin(&mut self, len: usize) {
-        assert!(self.len.is_none() && self.left > 0, "a response begins within another one, or without room");
+        assert!(
+            self.len.is_none() && self.left > 0,
+            "a response begins within another one, or without room"
+        );
         self.len = Some(len);
     }
 
     fn put(&mut self, bytes: &[u8]) {
         let missing = self.len.expect("bytes outside of a response") - self.bytes.len();
-        assert!(bytes.len() <= missing.min(self.left), "the outbox has no room for them");
+        assert!(
+            bytes.len() <= missing.min(self.left),
+            "the outbox has no room for them"
+        );
         self.bytes.extend_from_slice(bytes);
         self.left -= bytes.len();
         self.moved |= !bytes.is_empty();

@@ -22,7 +22,13 @@ fn run() -> Run {
 }
 
 fn run_with(authority: Arc<Permissions>) -> Run {
-    begin(Run::new(HubOptions::default(), StreamOptions { authority, ..StreamOptions::default() }))
+    begin(Run::new(
+        HubOptions::default(),
+        StreamOptions {
+            authority,
+            ..StreamOptions::default()
+        },
+    ))
 }
 
 fn begin(mut run: Run) -> Run {
@@ -69,7 +75,10 @@ fn an_empty_key_means_the_lowest_key() {
     // Without a range end, an empty key means the key of a single zero byte.
     assert_created(&ask(&mut run, key("")), 1, 4);
     run.put("\0", "zero");
-    let got: Vec<_> = [run.response(0).unwrap(), run.response(0).unwrap()].iter().map(|r| r.watch_id).collect();
+    let got: Vec<_> = [run.response(0).unwrap(), run.response(0).unwrap()]
+        .iter()
+        .map(|r| r.watch_id)
+        .collect();
     assert_eq!(got.len(), 2);
     assert!(got.contains(&0) && got.contains(&1));
 }
@@ -100,13 +109,20 @@ fn empty_ranges_are_refused() {
 
 #[test]
 fn long_ranges_have_a_limit_together() {
-    let long = |n: u8| WatchCreateRequest { key: vec![n; 16 << 20].into(), ..WatchCreateRequest::default() };
+    let long = |n: u8| WatchCreateRequest {
+        key: vec![n; 16 << 20].into(),
+        ..WatchCreateRequest::default()
+    };
     let mut run = run();
     for n in 0..4 {
         assert_created(&ask(&mut run, long(n)), n.into(), 4);
     }
     let response = ask(&mut run, long(4));
-    assert_refused(&mut run, &response, EtcdError::RequestTooManyRequests.text());
+    assert_refused(
+        &mut run,
+        &response,
+        EtcdError::RequestTooManyRequests.text(),
+    );
     // A watcher that goes makes room for another, and so does a stream.
     run.clients[0].stream.cancel(2);
     assert!(run.response(0).unwrap().canceled);
@@ -151,7 +167,10 @@ fn past_start_revisions_replay_history() {
         let replay = run.response(0).unwrap();
         // The watcher has caught up, so the header has the store's revision.
         assert_eq!(header_of(&replay), 4);
-        assert_eq!(replay.events.iter().map(revision_of).collect::<Vec<_>>(), expected);
+        assert_eq!(
+            replay.events.iter().map(revision_of).collect::<Vec<_>>(),
+            expected
+        );
         run.put("a", "3");
         let live = run.response(0).unwrap();
         assert_eq!((header_of(&live), revision_of(&live.events[0])), (5, 5));
@@ -175,14 +194,26 @@ fn start_below_the_compacted_revision_creates_and_cancels() {
     assert_created(&ask(&mut run, from(2, key("a"))), 0, 4);
     let canceled = run.response(0).unwrap();
     assert!(canceled.canceled && !canceled.created);
-    assert_eq!((canceled.watch_id, canceled.compact_revision, canceled.cancel_reason.as_str()), (0, 3, ""));
+    assert_eq!(
+        (
+            canceled.watch_id,
+            canceled.compact_revision,
+            canceled.cancel_reason.as_str()
+        ),
+        (0, 3, "")
+    );
     assert_eq!(header_of(&canceled), 0);
     // The first request to cancel it is confirmed, as in etcd. The id is not reused.
     run.clients[0].stream.cancel(0);
     run.clients[0].stream.cancel(0);
     let confirmation = run.response(0).unwrap();
     assert_eq!(
-        (confirmation.watch_id, confirmation.canceled, confirmation.compact_revision, header_of(&confirmation)),
+        (
+            confirmation.watch_id,
+            confirmation.canceled,
+            confirmation.compact_revision,
+            header_of(&confirmation)
+        ),
         (0, true, 0, 4)
     );
     assert_created(&ask(&mut run, key("a")), 1, 4);
@@ -198,18 +229,30 @@ fn start_at_the_compacted_revision_gets_every_event() {
     run.put("b", "1");
     run.compact(3);
     run.store.finish_compactions().unwrap();
-    let request = WatchCreateRequest { prev_kv: true, ..from(3, range("a", "c")) };
+    let request = WatchCreateRequest {
+        prev_kv: true,
+        ..from(3, range("a", "c"))
+    };
     assert_created(&ask(&mut run, request), 0, 4);
     let replay = run.response(0).unwrap();
-    assert_eq!(replay.events.iter().map(revision_of).collect::<Vec<_>>(), [3, 4]);
+    assert_eq!(
+        replay.events.iter().map(revision_of).collect::<Vec<_>>(),
+        [3, 4]
+    );
     assert_eq!(replay.events[0].r#type, 1);
-    assert_eq!(replay.events[0].prev_kv.as_ref().map(|kv| kv.value.clone()), Some("1".into()));
+    assert_eq!(
+        replay.events[0].prev_kv.as_ref().map(|kv| kv.value.clone()),
+        Some("1".into())
+    );
 }
 
 #[test]
 fn watch_ids_ascend_and_skip_used_ones() {
     let mut run = run();
-    let with_id = |watch_id| WatchCreateRequest { watch_id, ..key("a") };
+    let with_id = |watch_id| WatchCreateRequest {
+        watch_id,
+        ..key("a")
+    };
     assert_created(&ask(&mut run, with_id(1)), 1, 4);
     assert_created(&ask(&mut run, with_id(0)), 0, 4);
     assert_created(&ask(&mut run, with_id(0)), 2, 4);
@@ -225,7 +268,11 @@ fn watch_ids_ascend_and_skip_used_ones() {
     assert!(run.response(0).unwrap().canceled);
     assert_created(&ask(&mut run, with_id(0)), 5, 4);
     let response = ask(&mut run, with_id(-7));
-    assert_refused(&mut run, &response, "mvcc: duplicate watch ID provided on the WatchStream");
+    assert_refused(
+        &mut run,
+        &response,
+        "mvcc: duplicate watch ID provided on the WatchStream",
+    );
 }
 
 #[test]
@@ -237,7 +284,8 @@ fn permission_is_checked_before_the_range() {
 }
 
 /// The text that etcd sends.
-const PERMISSION_DENIED: &str = "rpc error: code = PermissionDenied desc = etcdserver: permission denied";
+const PERMISSION_DENIED: &str =
+    "rpc error: code = PermissionDenied desc = etcdserver: permission denied";
 
 /// Single keys that a client may watch.
 #[derive(Default)]
@@ -265,8 +313,18 @@ impl Authority for Permissions {
     }
 
     fn check(&self, range: &KeyInterval) -> Result<(), EtcdError> {
-        let is_permitted = |key: &Bytes| self.keys.lock().unwrap().iter().any(|permitted| key == permitted);
-        if range.single().is_some_and(is_permitted) { Ok(()) } else { Err(EtcdError::PermissionDenied) }
+        let is_permitted = |key: &Bytes| {
+            self.keys
+                .lock()
+                .unwrap()
+                .iter()
+                .any(|permitted| key == permitted)
+        };
+        if range.single().is_some_and(is_permitted) {
+            Ok(())
+        } else {
+            Err(EtcdError::PermissionDenied)
+        }
     }
 }
 
@@ -284,9 +342,20 @@ fn a_watcher_ends_when_its_permission_is_revoked() {
     run.put("b", "after");
     let responses: Vec<_> = std::iter::from_fn(|| run.response(0)).collect();
     let revoked = responses.iter().filter(|response| response.canceled);
-    assert!(revoked.clone().map(|response| response.watch_id).eq([0, 2]), "{responses:?}");
-    assert!(revoked.clone().all(|response| response.cancel_reason == PERMISSION_DENIED));
-    let events: Vec<_> = responses.iter().flat_map(|response| &response.events).map(revision_of).collect();
+    assert!(
+        revoked.clone().map(|response| response.watch_id).eq([0, 2]),
+        "{responses:?}"
+    );
+    assert!(
+        revoked
+            .clone()
+            .all(|response| response.cancel_reason == PERMISSION_DENIED)
+    );
+    let events: Vec<_> = responses
+        .iter()
+        .flat_map(|response| &response.events)
+        .map(revision_of)
+        .collect();
     assert_eq!(events, [7], "{responses:?}");
 }
 
@@ -298,14 +367,22 @@ fn idle_watchers_learn_that_their_permission_was_revoked() {
     assert!(run.response(0).is_none());
     permissions.set([]);
     run.hub.permissions_changed();
-    assert!(run.clients[0].stream.poll_changed(&mut Context::from_waker(Waker::noop())).is_ready());
+    assert!(
+        run.clients[0]
+            .stream
+            .poll_changed(&mut Context::from_waker(Waker::noop()))
+            .is_ready()
+    );
     assert!(run.response(0).is_some_and(|response| response.canceled));
 }
 
 #[test]
 fn ranges_are_checked_before_watch_ids() {
     let mut run = run();
-    let with_id = |request: WatchCreateRequest| WatchCreateRequest { watch_id: 5, ..request };
+    let with_id = |request: WatchCreateRequest| WatchCreateRequest {
+        watch_id: 5,
+        ..request
+    };
     assert_created(&ask(&mut run, with_id(key("a"))), 5, 4);
     let response = ask(&mut run, with_id(range("b", "a")));
     assert_refused(&mut run, &response, "mvcc: watcher range is empty");
@@ -325,13 +402,23 @@ fn filters_remove_only_their_kind_of_event() {
         run.put("a", "1");
         run.delete("a");
         run.put("a", "2");
-        let request = WatchCreateRequest { filters, ..from(1, key("a")) };
+        let request = WatchCreateRequest {
+            filters,
+            ..from(1, key("a"))
+        };
         assert_created(&ask(&mut run, request), 0, 4);
         assert_eq!(revisions(&mut run), expected);
         // Filtered events count as delivered, so progress is reported.
         run.clients[0].stream.request_progress();
         let progress = run.response(0).unwrap();
-        assert_eq!((progress.watch_id, header_of(&progress), progress.events.len()), (-1, 4, 0));
+        assert_eq!(
+            (
+                progress.watch_id,
+                header_of(&progress),
+                progress.events.len()
+            ),
+            (-1, 4, 0)
+        );
     }
 }
 
@@ -349,11 +436,22 @@ fn start_zero_misses_no_concurrent_commit() {
     let store: &Store = &run.store.clone();
     for round in 0..50 {
         run.clients[0].stream.create(key("busy"));
-        let put = stentor_proto::etcdserverpb::PutRequest { key: "busy".into(), ..Default::default() };
+        let put = stentor_proto::etcdserverpb::PutRequest {
+            key: "busy".into(),
+            ..Default::default()
+        };
         store.put(put).unwrap();
-        let created = std::iter::from_fn(|| run.response(0)).find(|r| r.created).unwrap();
-        let events = std::iter::from_fn(|| run.response(0)).find(|r| r.watch_id == created.watch_id).unwrap();
-        assert_eq!(revision_of(&events.events[0]), header_of(&created) + 1, "round {round}");
+        let created = std::iter::from_fn(|| run.response(0))
+            .find(|r| r.created)
+            .unwrap();
+        let events = std::iter::from_fn(|| run.response(0))
+            .find(|r| r.watch_id == created.watch_id)
+            .unwrap();
+        assert_eq!(
+            revision_of(&events.events[0]),
+            header_of(&created) + 1,
+            "round {round}"
+        );
         run.drain(0);
     }
 }
@@ -376,9 +474,15 @@ fn a_stream_ends_without_a_cancellation_if_its_client_must_log_in_again() {
     // A token that expires changes no version, so only the next watcher shows it.
     for version in [0, 1] {
         let login = Arc::new(Login(Mutex::new((0, Err(EtcdError::InvalidAuthToken)))));
-        let options = StreamOptions { authority: login.clone(), ..StreamOptions::default() };
+        let options = StreamOptions {
+            authority: login.clone(),
+            ..StreamOptions::default()
+        };
         let mut run = begin(Run::new(HubOptions::default(), options));
-        assert!(ask(&mut run, key("a")).canceled, "a token that never worked is refused");
+        assert!(
+            ask(&mut run, key("a")).canceled,
+            "a token that never worked is refused"
+        );
         *login.0.lock().unwrap() = (0, Ok(()));
         assert_created(&ask(&mut run, key("a")), 0, 4);
 
@@ -390,7 +494,10 @@ fn a_stream_ends_without_a_cancellation_if_its_client_must_log_in_again() {
             stream.create(from(-1, key("b")));
         }
         let mut connection = Connection::default();
-        assert!(matches!(stream.fill(connection.open()), FillOutcome::Broken(StreamError::Credentials)));
+        assert!(matches!(
+            stream.fill(connection.open()),
+            FillOutcome::Broken(StreamError::Credentials)
+        ));
         assert_eq!(connection.take(), None);
     }
 }

@@ -65,16 +65,29 @@ fn watchers_of_the_same_key_get_previous_values_only_if_they_asked() {
     run.put("a", "old");
     let asked = [false, true, false];
     for prev_kv in asked {
-        run.create(client, WatchCreateRequest { prev_kv, ..key("a") });
+        run.create(
+            client,
+            WatchCreateRequest {
+                prev_kv,
+                ..key("a")
+            },
+        );
     }
     run.drain_all();
     run.put("a", "new");
     let mut out = Unlimited::default();
     let next = run.clients[client].stream.fill(&mut out);
     assert!(matches!(next, FillOutcome::Idle));
-    let mut responses: Vec<_> = out.0.iter().map(|bytes| WatchResponse::decode(&bytes[..]).unwrap()).collect();
+    let mut responses: Vec<_> = out
+        .0
+        .iter()
+        .map(|bytes| WatchResponse::decode(&bytes[..]).unwrap())
+        .collect();
     responses.sort_by_key(|r| r.watch_id);
-    let received: Vec<bool> = responses.iter().map(|r| r.events[0].prev_kv.is_some()).collect();
+    let received: Vec<bool> = responses
+        .iter()
+        .map(|r| r.events[0].prev_kv.is_some())
+        .collect();
     assert_eq!(received, asked);
 }
 
@@ -86,21 +99,44 @@ fn previous_values_count_towards_response_size() {
     for _ in 0..6 {
         run.put("a", &value);
     }
-    run.create(client, WatchCreateRequest { prev_kv: true, ..from(1, key("a")) });
-    let counts: Vec<usize> = all(&mut run, client).iter().map(|r| r.events.len()).collect();
+    run.create(
+        client,
+        WatchCreateRequest {
+            prev_kv: true,
+            ..from(1, key("a"))
+        },
+    );
+    let counts: Vec<usize> = all(&mut run, client)
+        .iter()
+        .map(|r| r.events.len())
+        .collect();
     assert_eq!(counts, [0, 2, 1, 1, 1, 1]);
 }
 
 /// A delete takes a few bytes, but the pairs it removed may take a gigabyte.
 #[test]
 fn large_previous_values_are_delivered_complete() {
-    for (fragment, mut run) in [(false, Run::forgetful()), (true, Run::forgetful()), (false, Run::plain())] {
+    for (fragment, mut run) in [
+        (false, Run::forgetful()),
+        (true, Run::forgetful()),
+        (false, Run::plain()),
+    ] {
         let clients = [run.client(), run.client()];
         for n in 0..60 {
             run.put(&format!("a{n:02}"), &"v".repeat(30_000));
-            run.put(&format!("b{n:02}"), &"w".repeat(if n < 30 { 100 } else { 90_000 }));
+            run.put(
+                &format!("b{n:02}"),
+                &"w".repeat(if n < 30 { 100 } else { 90_000 }),
+            );
         }
-        run.create(clients[0], WatchCreateRequest { prev_kv: true, fragment, ..range("a", "c") });
+        run.create(
+            clients[0],
+            WatchCreateRequest {
+                prev_kv: true,
+                fragment,
+                ..range("a", "c")
+            },
+        );
         run.drain_all();
         for n in 0..60 {
             run.delete(&format!("a{n:02}"));
@@ -110,7 +146,14 @@ fn large_previous_values_are_delivered_complete() {
         run.put("b00", "again");
         // Deleted one by one. The watchers match one of the deletes, or all of them.
         for request in [range("b50", "b55"), key("b59"), range("a", "c")] {
-            run.create(clients[1], WatchCreateRequest { prev_kv: true, fragment, ..from(121, request) });
+            run.create(
+                clients[1],
+                WatchCreateRequest {
+                    prev_kv: true,
+                    fragment,
+                    ..from(121, request)
+                },
+            );
         }
         run.drain_all();
         run.check(true).unwrap();
@@ -121,12 +164,26 @@ fn large_previous_values_are_delivered_complete() {
 
 #[test]
 fn large_revisions_are_sent_whole_or_in_fragments() {
-    let big: Vec<Write> = (0..30).map(|n| Write::Put(format!("k{n:02}"), "v".repeat(100_000))).collect();
+    let big: Vec<Write> = (0..30)
+        .map(|n| Write::Put(format!("k{n:02}"), "v".repeat(100_000)))
+        .collect();
     for fragment in [false, true] {
         let mut run = Run::plain();
         let client = run.client();
-        run.create(client, WatchCreateRequest { fragment, ..range("k", "l") });
-        run.create(client, WatchCreateRequest { fragment, ..key("k29") });
+        run.create(
+            client,
+            WatchCreateRequest {
+                fragment,
+                ..range("k", "l")
+            },
+        );
+        run.create(
+            client,
+            WatchCreateRequest {
+                fragment,
+                ..key("k29")
+            },
+        );
         run.drain(client);
         run.write(&big);
         // Responses to requests wait until a started response is complete.
@@ -136,10 +193,17 @@ fn large_revisions_are_sent_whole_or_in_fragments() {
         let rest = all(&mut run, client);
         assert_eq!(first.fragment, fragment);
         let parts = usize::from(fragment);
-        assert!(rest[..parts].iter().all(|r| r.watch_id == first.watch_id && !r.fragment));
+        assert!(
+            rest[..parts]
+                .iter()
+                .all(|r| r.watch_id == first.watch_id && !r.fragment)
+        );
         let events: usize = rest[..parts].iter().map(|r| r.events.len()).sum();
         assert_eq!(first.events.len() + events, 30);
-        assert_eq!(rest[..parts].first().map_or(30, |_| first.events.len()), if fragment { 20 } else { 30 });
+        assert_eq!(
+            rest[..parts].first().map_or(30, |_| first.events.len()),
+            if fragment { 20 } else { 30 }
+        );
         let headers: Vec<i64> = rest[..parts].iter().map(header_of).collect();
         assert!(headers.iter().all(|h| *h == header_of(&first)));
         assert!(rest[parts].created && rest[parts + 1].canceled);
@@ -158,7 +222,11 @@ fn unsynced_watchers_take_turns() {
     for _ in 0..3 {
         run.create(client, from(1, key("a")));
     }
-    let turns: Vec<i64> = all(&mut run, client).iter().filter(|r| !r.events.is_empty()).map(|r| r.watch_id).collect();
+    let turns: Vec<i64> = all(&mut run, client)
+        .iter()
+        .filter(|r| !r.events.is_empty())
+        .map(|r| r.watch_id)
+        .collect();
     assert_eq!(turns.len(), 18);
     assert!(turns.chunks(3).all(|turn| turn == [0, 1, 2]), "{turns:?}");
 }
@@ -176,13 +244,20 @@ fn unsynced_watchers_get_equal_shares_of_bytes() {
     let mut bytes = [0, 0];
     let mut other_at_end = None;
     while let Some(response) = run.response(client) {
-        let values = response.events.iter().filter_map(|event| event.kv.as_ref()).map(|kv| kv.value.len());
+        let values = response
+            .events
+            .iter()
+            .filter_map(|event| event.kv.as_ref())
+            .map(|kv| kv.value.len());
         bytes[response.watch_id as usize] += values.sum::<usize>();
         if bytes.contains(&6_000_000) {
             other_at_end.get_or_insert(bytes[0].min(bytes[1]));
         }
     }
-    assert!(other_at_end.is_some_and(|bytes| bytes > 3_000_000), "{other_at_end:?} of 6,000,000 bytes");
+    assert!(
+        other_at_end.is_some_and(|bytes| bytes > 3_000_000),
+        "{other_at_end:?} of 6,000,000 bytes"
+    );
     // A watcher that has received everything doesn't slow down the others.
     assert_eq!(bytes, [6_000_000; 2]);
 }
@@ -199,7 +274,10 @@ fn live_events_do_not_wait_for_a_long_replay() {
     run.create(client, from(1, key("a")));
     (0..3).for_each(|_| drop(run.response(client)));
     run.put("live", "now");
-    let soon: Vec<i64> = (0..2).filter_map(|_| run.response(client)).map(|r| r.watch_id).collect();
+    let soon: Vec<i64> = (0..2)
+        .filter_map(|_| run.response(client))
+        .map(|r| r.watch_id)
+        .collect();
     assert!(soon.contains(&0), "{soon:?}");
 }
 
@@ -215,12 +293,18 @@ fn live_events_do_not_wait_for_the_backlog_of_a_busy_watcher() {
     let mut events = run.response(client).unwrap().events.len();
     run.put("live", "now");
     let mut bytes = 0;
-    while let Some(response) = run.response(client).filter(|response| response.watch_id == 0) {
+    while let Some(response) = run
+        .response(client)
+        .filter(|response| response.watch_id == 0)
+    {
         bytes += prost::Message::encoded_len(&response);
         events += response.events.len();
     }
     assert!(bytes <= 160 << 10, "{bytes} bytes of 3,000,000 came first");
-    events += all(&mut run, client).iter().map(|response| response.events.len()).sum::<usize>();
+    events += all(&mut run, client)
+        .iter()
+        .map(|response| response.events.len())
+        .sum::<usize>();
     assert_eq!(events, 3_000);
     // The watcher is synced again.
     assert_eq!(run.hub.gauges().synced, 2);
@@ -239,8 +323,15 @@ fn a_replay_does_not_wait_for_a_long_backlog() {
     let value = "v".repeat(1_000);
     (0..200).for_each(|_| run.put("live", &value));
     run.create(client, from(1, key("a")));
-    let soon: Vec<i64> = (0..6).filter_map(|_| run.response(client)).map(|r| r.watch_id).collect();
-    assert_eq!(soon.iter().filter(|id| **id == 100).count(), 2, "created, and its event: {soon:?}");
+    let soon: Vec<i64> = (0..6)
+        .filter_map(|_| run.response(client))
+        .map(|r| r.watch_id)
+        .collect();
+    assert_eq!(
+        soon.iter().filter(|id| **id == 100).count(),
+        2,
+        "created, and its event: {soon:?}"
+    );
 }
 
 #[test]
@@ -256,7 +347,10 @@ fn progress_requests_are_served_once_all_watchers_are_synced() {
     // Several requests while a watcher catches up get a single notification, after it has caught up.
     (0..3).for_each(|_| run.clients[client].stream.request_progress());
     let responses = all(&mut run, client);
-    assert_eq!(responses.iter().map(|r| r.watch_id).collect::<Vec<_>>(), [0, -1]);
+    assert_eq!(
+        responses.iter().map(|r| r.watch_id).collect::<Vec<_>>(),
+        [0, -1]
+    );
     assert_eq!(header_of(&responses[1]), 2);
 }
 
@@ -284,7 +378,10 @@ fn progress_requests_are_served_during_writes() {
     run.put("a", "1");
     run.clients[client].stream.request_progress();
     let mut responses = Vec::new();
-    while responses.last().is_none_or(|r: &WatchResponse| r.watch_id != -1) {
+    while responses
+        .last()
+        .is_none_or(|r: &WatchResponse| r.watch_id != -1)
+    {
         assert!(responses.len() < 10, "no progress notification");
         responses.extend(run.response(client));
         run.put("a", "more");
@@ -296,8 +393,16 @@ fn progress_requests_are_served_during_writes() {
 fn ticks_notify_idle_watchers() {
     let mut run = Run::plain();
     let client = run.client();
-    let notified = |request| WatchCreateRequest { progress_notify: true, ..request };
-    for request in [notified(key("busy")), notified(key("idle")), key("mute"), notified(from(9, key("future")))] {
+    let notified = |request| WatchCreateRequest {
+        progress_notify: true,
+        ..request
+    };
+    for request in [
+        notified(key("busy")),
+        notified(key("idle")),
+        key("mute"),
+        notified(from(9, key("future"))),
+    ] {
         run.create(client, request);
     }
     run.drain(client);
@@ -305,10 +410,22 @@ fn ticks_notify_idle_watchers() {
     run.drain(client);
     run.clients[client].stream.tick();
     let progress = all(&mut run, client);
-    assert_eq!(progress.iter().map(|r| (r.watch_id, header_of(r))).collect::<Vec<_>>(), [(1, 2)]);
+    assert_eq!(
+        progress
+            .iter()
+            .map(|r| (r.watch_id, header_of(r)))
+            .collect::<Vec<_>>(),
+        [(1, 2)]
+    );
     run.clients[client].stream.tick();
     let progress = all(&mut run, client);
-    assert_eq!(progress.iter().map(|r| (r.watch_id, header_of(r))).collect::<Vec<_>>(), [(0, 2), (1, 2)]);
+    assert_eq!(
+        progress
+            .iter()
+            .map(|r| (r.watch_id, header_of(r)))
+            .collect::<Vec<_>>(),
+        [(0, 2), (1, 2)]
+    );
     // Several ticks while the client reads nothing cause a single notification.
     (0..5).for_each(|_| run.clients[client].stream.tick());
     assert_eq!(all(&mut run, client).len(), 2);
@@ -318,7 +435,13 @@ fn ticks_notify_idle_watchers() {
 fn compaction_and_shutdown_notify_idle_watchers() {
     let mut run = Run::plain();
     let client = run.client();
-    run.create(client, WatchCreateRequest { progress_notify: true, ..key("idle") });
+    run.create(
+        client,
+        WatchCreateRequest {
+            progress_notify: true,
+            ..key("idle")
+        },
+    );
     run.drain(client);
     for _ in 0..5 {
         run.put("other", "x");
@@ -346,9 +469,16 @@ fn cancelled_watchers_get_nothing_more() {
     run.clients[client].stream.cancel(1);
     run.clients[client].stream.cancel(1);
     let responses = all(&mut run, client);
-    let seen: Vec<(i64, bool, i64)> = responses.iter().map(|r| (r.watch_id, r.canceled, header_of(r))).collect();
+    let seen: Vec<(i64, bool, i64)> = responses
+        .iter()
+        .map(|r| (r.watch_id, r.canceled, header_of(r)))
+        .collect();
     assert_eq!(seen, [(2, false, 3), (0, true, 3), (1, true, 3)]);
-    assert!(responses.iter().all(|r| r.events.is_empty() && r.cancel_reason.is_empty()));
+    assert!(
+        responses
+            .iter()
+            .all(|r| r.events.is_empty() && r.cancel_reason.is_empty())
+    );
     assert!(run.clients[client].stream.len() == 1);
 }
 
@@ -371,7 +501,13 @@ fn watchers_that_filter_everything_are_not_woken() {
     let mut run = Run::forgetful();
     let client = run.client();
     run.put("a", "1");
-    run.create(client, WatchCreateRequest { filters: vec![0, 1], ..from(1, key("a")) });
+    run.create(
+        client,
+        WatchCreateRequest {
+            filters: vec![0, 1],
+            ..from(1, key("a"))
+        },
+    );
     let cx = &mut Context::from_waker(Waker::noop());
     while run.clients[client].stream.poll_changed(cx).is_ready() {
         run.drain(client);
@@ -399,17 +535,30 @@ fn installing_a_snapshot_leaves_no_gap() {
     let other = Disk::new();
     let ahead = open(&other);
     for value in ["1", "2", "3", "4"] {
-        let put =
-            stentor_proto::etcdserverpb::PutRequest { key: "a".into(), value: value.into(), ..Default::default() };
+        let put = stentor_proto::etcdserverpb::PutRequest {
+            key: "a".into(),
+            value: value.into(),
+            ..Default::default()
+        };
         ahead.put(put).unwrap();
     }
     ahead.flush().unwrap();
     drop(ahead);
-    run.store.replace(Arc::new(stentor_mvcc::engine::memory::MemoryEngine::open(&other).unwrap())).unwrap();
+    run.store
+        .replace(Arc::new(
+            stentor_mvcc::engine::memory::MemoryEngine::open(&other).unwrap(),
+        ))
+        .unwrap();
     let responses = all(&mut run, client);
-    let revisions: Vec<i64> = responses.iter().flat_map(|r| r.events.iter().map(revision_of)).collect();
+    let revisions: Vec<i64> = responses
+        .iter()
+        .flat_map(|r| r.events.iter().map(revision_of))
+        .collect();
     assert_eq!(revisions, [3, 4, 5]);
-    assert!(responses.iter().all(|r| r.watch_id == 0), "the watcher of a future revision gets nothing");
+    assert!(
+        responses.iter().all(|r| r.watch_id == 0),
+        "the watcher of a future revision gets nothing"
+    );
 }
 
 /// A history that fails to read.
@@ -428,7 +577,12 @@ impl HistoryView for Unreadable {
     fn compacted(&self) -> Option<Revision> {
         None
     }
-    fn changes(&self, _: ChangeId, _: Revision, _: &mut dyn FnMut(Record) -> ControlFlow<()>) -> Result<(), Error> {
+    fn changes(
+        &self,
+        _: ChangeId,
+        _: Revision,
+        _: &mut dyn FnMut(Record) -> ControlFlow<()>,
+    ) -> Result<(), Error> {
         Err(stentor_proto::EtcdError::Corrupt.into())
     }
     fn pair_before(&self, _: &Record) -> Result<Option<KeyValue>, Error> {
@@ -438,21 +592,36 @@ impl HistoryView for Unreadable {
 
 #[test]
 fn unreadable_history_cancels_with_the_reason() {
-    let tip = StoreRevisions { revision: Revision::new(9).unwrap(), compacted: None };
+    let tip = StoreRevisions {
+        revision: Revision::new(9).unwrap(),
+        compacted: None,
+    };
     let hub = Hub::with_history(Arc::new(Unreadable), tip, Default::default());
     let mut stream = WatchStream::open(&hub, StreamOptions::default());
     stream.create(from(3, key("a")));
     stream.create(key("a"));
     let responses: Vec<WatchResponse> = std::iter::from_fn(|| stream.next_response()).collect();
     assert_eq!(responses.len(), 3);
-    assert!(responses[2].canceled && responses[2].watch_id == 0 && responses[2].compact_revision == 0);
-    assert_eq!(responses[2].cancel_reason, stentor_proto::EtcdError::Corrupt.text());
-    assert_eq!(stream.len(), 1, "the other watcher does not need the history");
+    assert!(
+        responses[2].canceled && responses[2].watch_id == 0 && responses[2].compact_revision == 0
+    );
+    assert_eq!(
+        responses[2].cancel_reason,
+        stentor_proto::EtcdError::Corrupt.text()
+    );
+    assert_eq!(
+        stream.len(),
+        1,
+        "the other watcher does not need the history"
+    );
 }
 
 #[test]
 fn unreadable_history_cancels_only_the_watchers_that_need_it() {
-    let tip = |revision| StoreRevisions { revision: Revision::new(revision).unwrap(), compacted: None };
+    let tip = |revision| StoreRevisions {
+        revision: Revision::new(revision).unwrap(),
+        compacted: None,
+    };
     let hub = Hub::with_history(Arc::new(Unreadable), tip(9), Default::default());
     let mut stream = WatchStream::open(&hub, StreamOptions::default());
     stream.create(key("a"));
@@ -469,8 +638,9 @@ fn unreadable_history_cancels_only_the_watchers_that_need_it() {
         is_replacement: true,
         large_deletes: Vec::new(),
     });
-    let canceled: Vec<(i64, String)> =
-        std::iter::from_fn(|| stream.next_response()).map(|r| (r.watch_id, r.cancel_reason)).collect();
+    let canceled: Vec<(i64, String)> = std::iter::from_fn(|| stream.next_response())
+        .map(|r| (r.watch_id, r.cancel_reason))
+        .collect();
     let reason = stentor_proto::EtcdError::Corrupt.text().to_owned();
     assert_eq!(canceled, [(0, reason.clone()), (1, reason)]);
     assert_eq!(stream.len(), 1);
@@ -478,7 +648,10 @@ fn unreadable_history_cancels_only_the_watchers_that_need_it() {
 
 #[test]
 fn unreadable_history_is_not_read_again_without_need() {
-    let tip = |revision| StoreRevisions { revision: Revision::new(revision).unwrap(), compacted: None };
+    let tip = |revision| StoreRevisions {
+        revision: Revision::new(revision).unwrap(),
+        compacted: None,
+    };
     let hub = Hub::with_history(Arc::new(Unreadable), tip(9), Default::default());
     let mut stream = WatchStream::open(&hub, StreamOptions::default());
     stream.create(key("a"));
@@ -503,5 +676,11 @@ fn created_responses_carry_the_revision_of_creation() {
     run.create(client, from(2, key("a")));
     run.put("a", "2");
     run.drain(client);
-    assert_eq!((run.seen(client, 0).created_at, run.seen(client, 0).events.len()), (2, 2));
+    assert_eq!(
+        (
+            run.seen(client, 0).created_at,
+            run.seen(client, 0).events.len()
+        ),
+        (2, 2)
+    );
 }

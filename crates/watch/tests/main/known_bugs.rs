@@ -12,7 +12,14 @@ fn etcd_14296_refusals_carry_no_watch_id() {
     let client = run.client();
     run.create(client, key("a"));
     run.drain(client);
-    for request in [range("b", "a"), from(-1, key("a")), WatchCreateRequest { watch_id: 3, ..key("x") }] {
+    for request in [
+        range("b", "a"),
+        from(-1, key("a")),
+        WatchCreateRequest {
+            watch_id: 3,
+            ..key("x")
+        },
+    ] {
         run.clients[client].stream.create(request.clone());
         let first = run.response(client).unwrap();
         let refused = if first.canceled {
@@ -50,11 +57,23 @@ fn etcd_15220_progress_does_not_overtake_events() {
 
 #[test]
 fn etcd_17529_hundreds_of_prev_kv_watchers_miss_nothing() {
-    let mut run =
-        Run::new(HubOptions { recent_bytes: 10_000, cache_bytes: 10_000, ..Default::default() }, Default::default());
+    let mut run = Run::new(
+        HubOptions {
+            recent_bytes: 10_000,
+            cache_bytes: 10_000,
+            ..Default::default()
+        },
+        Default::default(),
+    );
     let client = run.client();
     for n in 0..500 {
-        run.create(client, WatchCreateRequest { prev_kv: true, ..key(&format!("k{}", n % 25)) });
+        run.create(
+            client,
+            WatchCreateRequest {
+                prev_kv: true,
+                ..key(&format!("k{}", n % 25))
+            },
+        );
     }
     run.drain(client);
     for n in 0..200 {
@@ -71,10 +90,23 @@ fn etcd_17529_hundreds_of_prev_kv_watchers_miss_nothing() {
 #[test]
 fn etcd_17555_compaction_past_a_stalled_reader_is_reported() {
     for recent_bytes in [0, 1 << 20] {
-        let mut run = Run::new(HubOptions { recent_bytes, cache_bytes: 0, ..Default::default() }, Default::default());
+        let mut run = Run::new(
+            HubOptions {
+                recent_bytes,
+                cache_bytes: 0,
+                ..Default::default()
+            },
+            Default::default(),
+        );
         let client = run.client();
         for n in 0..2000 {
-            run.create(client, WatchCreateRequest { prev_kv: n % 2 == 0, ..key("a") });
+            run.create(
+                client,
+                WatchCreateRequest {
+                    prev_kv: n % 2 == 0,
+                    ..key("a")
+                },
+            );
         }
         run.drain(client);
         for n in 0..50 {
@@ -88,7 +120,11 @@ fn etcd_17555_compaction_past_a_stalled_reader_is_reported() {
         if recent_bytes == 0 {
             assert_eq!(run.reached.compacted, 2000);
         } else {
-            assert_eq!(run.reached.events, 2000 * 50, "all of it is in memory, previous values too");
+            assert_eq!(
+                run.reached.events,
+                2000 * 50,
+                "all of it is in memory, previous values too"
+            );
         }
     }
 }
@@ -129,7 +165,13 @@ fn etcd_19179_watching_from_the_compacted_revision_misses_no_delete() {
     run.delete("b");
     run.compact(5);
     run.store.finish_compactions().unwrap();
-    run.create(client, WatchCreateRequest { prev_kv: true, ..from(5, range("a", "d")) });
+    run.create(
+        client,
+        WatchCreateRequest {
+            prev_kv: true,
+            ..from(5, range("a", "d"))
+        },
+    );
     run.drain(client);
     assert_eq!((run.reached.events, run.reached.previous), (2, 2));
     run.check(true).unwrap();
@@ -139,7 +181,13 @@ fn etcd_19179_watching_from_the_compacted_revision_misses_no_delete() {
 fn etcd_20221_future_starts_get_nothing_earlier() {
     let mut run = Run::plain();
     let client = run.client();
-    run.create(client, WatchCreateRequest { progress_notify: true, ..from(8, range("a", "z")) });
+    run.create(
+        client,
+        WatchCreateRequest {
+            progress_notify: true,
+            ..from(8, range("a", "z"))
+        },
+    );
     run.drain(client);
     for _ in 0..5 {
         run.put("a", "early");
@@ -147,7 +195,10 @@ fn etcd_20221_future_starts_get_nothing_earlier() {
         run.clients[client].stream.request_progress();
         run.drain(client);
     }
-    assert_eq!((run.seen(client, 0).events.len(), run.seen(client, 0).noted), (0, 0));
+    assert_eq!(
+        (run.seen(client, 0).events.len(), run.seen(client, 0).noted),
+        (0, 0)
+    );
     (0..3).for_each(|_| run.put("a", "late"));
     run.drain(client);
     assert_eq!(run.seen(client, 0).revisions(), [8, 9]);
@@ -158,7 +209,13 @@ fn etcd_20221_future_starts_get_nothing_earlier() {
 fn etcd_20262_idle_watchers_can_resume_after_compaction() {
     let mut run = Run::plain();
     let client = run.client();
-    run.create(client, WatchCreateRequest { progress_notify: true, ..key("quiet") });
+    run.create(
+        client,
+        WatchCreateRequest {
+            progress_notify: true,
+            ..key("quiet")
+        },
+    );
     run.drain(client);
     (0..20).for_each(|_| run.put("other", "x"));
     run.compact(20);
@@ -198,7 +255,10 @@ fn etcd_21174_each_overtaken_watcher_is_cancelled_once() {
     assert_eq!(run.reached.compacted, 2000);
     assert!(run.clients[client].stream.is_empty());
     for seen in run.clients[client].ledger.all() {
-        assert_eq!(seen.cancel.as_ref().map(|cancel| cancel.compact_revision), Some(15));
+        assert_eq!(
+            seen.cancel.as_ref().map(|cancel| cancel.compact_revision),
+            Some(15)
+        );
     }
 }
 

@@ -14,13 +14,18 @@ const KEYS: usize = 5_000;
 const MEMORY_BYTES: usize = 50_000;
 
 fn little_memory() -> Options {
-    Options { tombstone_bytes: MEMORY_BYTES, ..Options::default() }
+    Options {
+        tombstone_bytes: MEMORY_BYTES,
+        ..Options::default()
+    }
 }
 
 /// Returns a store with all keys, put in one revision.
 fn filled_store(options: Options) -> Arc<Store> {
     let store = Store::open(MemoryEngine::default(), options).unwrap();
-    let puts: Vec<_> = (0..KEYS).map(|n| Write::Put(format!("k{n:04}"), n.to_string())).collect();
+    let puts: Vec<_> = (0..KEYS)
+        .map(|n| Write::Put(format!("k{n:04}"), n.to_string()))
+        .collect();
     store.write(|group| group.txn(&txn_of(&puts))).unwrap();
     Arc::new(store)
 }
@@ -32,8 +37,14 @@ fn responses(options: Options, hub_options: HubOptions) -> (Vec<WatchResponse>, 
     let mut stream = WatchStream::open(&hub, StreamOptions::default());
     let watches = [
         range("k", "l"),
-        WatchCreateRequest { prev_kv: true, ..range("k0990", "k3010") },
-        WatchCreateRequest { filters: vec![1], ..range("a", "z") },
+        WatchCreateRequest {
+            prev_kv: true,
+            ..range("k0990", "k3010")
+        },
+        WatchCreateRequest {
+            filters: vec![1],
+            ..range("a", "z")
+        },
         key("k0000"),
         key("k2345"),
         key("k4999"),
@@ -41,12 +52,21 @@ fn responses(options: Options, hub_options: HubOptions) -> (Vec<WatchResponse>, 
         range("a", "k"),
         range("l", "\0"),
     ];
-    watches.iter().for_each(|watch| stream.create(watch.clone()));
+    watches
+        .iter()
+        .for_each(|watch| stream.create(watch.clone()));
     let mut responses: Vec<_> = std::iter::from_fn(|| stream.next_response()).collect();
     let delete = |from: &str, to: &str| Write::Delete(from.into(), to.into());
-    let writes = [delete("k3", "l"), Write::Put("m".into(), "v".into()), delete("k1", "k3"), delete("k", "k1")];
+    let writes = [
+        delete("k3", "l"),
+        Write::Put("m".into(), "v".into()),
+        delete("k1", "k3"),
+        delete("k", "k1"),
+    ];
     let revision = store.txn(txn_of(&writes)).unwrap().header.unwrap().revision;
-    watches.into_iter().for_each(|watch| stream.create(from(revision, watch)));
+    watches
+        .into_iter()
+        .for_each(|watch| stream.create(from(revision, watch)));
     responses.extend(std::iter::from_fn(|| stream.next_response()));
     responses.retain(|response| !response.created);
     responses.sort_by_key(|response| response.watch_id);
@@ -56,9 +76,16 @@ fn responses(options: Options, hub_options: HubOptions) -> (Vec<WatchResponse>, 
 #[test]
 fn watchers_get_the_same_events_from_little_memory() {
     let (expected, _) = responses(Options::default(), HubOptions::default());
-    let counts: Vec<_> = expected.iter().map(|response| response.events.len()).collect();
+    let counts: Vec<_> = expected
+        .iter()
+        .map(|response| response.events.len())
+        .collect();
     assert_eq!(counts, [KEYS, 2_020, 1, 1, 1, 1, 1].repeat(2));
-    let hub_options = HubOptions { cache_bytes: MEMORY_BYTES, chunk_bytes: 10_000, ..HubOptions::default() };
+    let hub_options = HubOptions {
+        cache_bytes: MEMORY_BYTES,
+        chunk_bytes: 10_000,
+        ..HubOptions::default()
+    };
     let (found, held_bytes) = responses(little_memory(), hub_options);
     assert!(found == expected);
     assert!(held_bytes < MEMORY_BYTES as u64, "{held_bytes} bytes");
@@ -74,12 +101,19 @@ fn compacting_a_large_delete_cancels_only_the_watchers_that_missed_it() {
         assert!(stream.next_response().unwrap().created);
         stream
     });
-    store.txn(txn_of(&[Write::Delete("k".into(), "l".into())])).unwrap();
-    store.txn(txn_of(&[Write::Put("other".into(), "v".into())])).unwrap();
+    store
+        .txn(txn_of(&[Write::Delete("k".into(), "l".into())]))
+        .unwrap();
+    store
+        .txn(txn_of(&[Write::Put("other".into(), "v".into())]))
+        .unwrap();
     store.compact(store.view().revision()).unwrap();
     let response = other.next_response().unwrap();
     assert_eq!((response.canceled, response.events.len()), (false, 1));
-    assert_eq!(concerned.next_response().unwrap().compact_revision, store.view().revision().get());
+    assert_eq!(
+        concerned.next_response().unwrap().compact_revision,
+        store.view().revision().get()
+    );
 }
 
 #[test]
@@ -91,11 +125,17 @@ fn a_compaction_during_the_delivery_of_a_large_delete_cancels_nobody() {
         stream.create(key(watched));
         assert!(stream.next_response().unwrap().created);
     }
-    store.txn(txn_of(&[Write::Delete("k".into(), "l".into())])).unwrap();
+    store
+        .txn(txn_of(&[Write::Delete("k".into(), "l".into())]))
+        .unwrap();
     assert_eq!(stream.next_response().unwrap().events.len(), 1);
     assert_eq!(hub.gauges().unsynced, 2);
-    store.txn(txn_of(&[Write::Put("other".into(), "v".into())])).unwrap();
+    store
+        .txn(txn_of(&[Write::Put("other".into(), "v".into())]))
+        .unwrap();
     store.compact(store.view().revision()).unwrap();
-    let events: Vec<_> = std::iter::from_fn(|| stream.next_response()).map(|r| r.events.len()).collect();
+    let events: Vec<_> = std::iter::from_fn(|| stream.next_response())
+        .map(|r| r.events.len())
+        .collect();
     assert_eq!((events, stream.len()), (vec![1, 1], 4));
 }

@@ -21,15 +21,31 @@ pub(crate) fn apply(log: &mut Log, writes: &[Write]) {
     for write in writes {
         match write {
             Write::Put(key, value) => {
-                let (created, version) = pairs.get(key).map_or((revision, 1), |old| (old.created, old.version + 1));
-                let pair = Pair { value: value.clone().into(), created, modified: revision, version, lease: 0 };
+                let (created, version) = pairs
+                    .get(key)
+                    .map_or((revision, 1), |old| (old.created, old.version + 1));
+                let pair = Pair {
+                    value: value.clone().into(),
+                    created,
+                    modified: revision,
+                    version,
+                    lease: 0,
+                };
                 pairs.insert(key.clone(), pair.clone());
-                changes.push(Published { revision, key: key.clone(), after: Some(pair) });
+                changes.push(Published {
+                    revision,
+                    key: key.clone(),
+                    after: Some(pair),
+                });
             }
             Write::Delete(key, end) => {
                 let range = KeyInterval::from_wire(key.clone().into(), end.clone().into());
                 let gone = pairs.keys().filter(|key| range.contains(key.as_bytes()));
-                changes.extend(gone.map(|key| Published { revision, key: key.clone(), after: None }));
+                changes.extend(gone.map(|key| Published {
+                    revision,
+                    key: key.clone(),
+                    after: None,
+                }));
                 pairs.retain(|key, _| !range.contains(key.as_bytes()));
             }
         }
@@ -54,7 +70,12 @@ pub(crate) fn txn_of(writes: &[Write]) -> TxnRequest {
                 ..DeleteRangeRequest::default()
             }),
         };
-        RequestOp { request: Some(request) }
+        RequestOp {
+            request: Some(request),
+        }
     });
-    TxnRequest { success: success.collect(), ..TxnRequest::default() }
+    TxnRequest {
+        success: success.collect(),
+        ..TxnRequest::default()
+    }
 }

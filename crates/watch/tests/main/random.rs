@@ -61,7 +61,11 @@ fn one(seed: u64) -> Run {
         response_bytes: pick(random, &[1, 200, 1 << 20]),
         ..StreamOptions::default()
     };
-    let mut run = Run::with_summary([0, 40, usize::MAX][seed as usize % 3], options, stream_options);
+    let mut run = Run::with_summary(
+        [0, 40, usize::MAX][seed as usize % 3],
+        options,
+        stream_options,
+    );
     let clients = random.random_range(1..=3);
     for _ in 0..clients {
         let client = run.client();
@@ -89,7 +93,9 @@ fn act(run: &mut Run, random: &mut SmallRng, wild: bool) {
         // Exceeds the revisions that an inbox records individually.
         25 if random.random_bool(0.3) => (0..80).for_each(|_| run.write(&writes(random))),
         25..35 => {
-            let group: Vec<Vec<Write>> = (0..random.random_range(1..6)).map(|_| writes(random)).collect();
+            let group: Vec<Vec<Write>> = (0..random.random_range(1..6))
+                .map(|_| writes(random))
+                .collect();
             run.write_group(&group);
         }
         35..50 => {
@@ -114,14 +120,22 @@ fn act(run: &mut Run, random: &mut SmallRng, wild: bool) {
             let back = random.random_range(0..=newest.min(if wild { 3 } else { 30 }));
             // Compact the rest of a partially sent response.
             let is_between = |run: &Run| run.clients[client].stream.is_between_responses();
-            (0..30).take_while(|_| is_between(run) && run.step(client)).count();
-            run.compact(if is_between(run) { newest - back } else { newest });
+            (0..30)
+                .take_while(|_| is_between(run) && run.step(client))
+                .count();
+            run.compact(if is_between(run) {
+                newest - back
+            } else {
+                newest
+            });
         }
         94..96 => drop(run.store.compact_step(random.random_range(1..20)).unwrap()),
         96..98 => run.break_stream(client),
         98 if random.random() => run.reopen(),
         98 => {
-            let writes: Vec<Vec<Write>> = (0..random.random_range(0..20)).map(|_| writes(random)).collect();
+            let writes: Vec<Vec<Write>> = (0..random.random_range(0..20))
+                .map(|_| writes(random))
+                .collect();
             let compacted_back = random.random_bool(0.3).then(|| random.random_range(0..30));
             run.replace(&writes, compacted_back);
         }
@@ -132,22 +146,40 @@ fn act(run: &mut Run, random: &mut SmallRng, wild: bool) {
 fn writes(random: &mut SmallRng) -> Vec<Write> {
     let key = |random: &mut SmallRng| KEYS[random.random_range(0..KEYS.len())].to_owned();
     // A few values are large enough for a sparse chunk to be cached.
-    let value =
-        |random: &mut SmallRng| "v".repeat(if random.random_bool(0.005) { 4_000 } else { random.random_range(0..60) });
+    let value = |random: &mut SmallRng| {
+        "v".repeat(if random.random_bool(0.005) {
+            4_000
+        } else {
+            random.random_range(0..60)
+        })
+    };
     match random.random_range(0..10) {
         0..5 => vec![Write::Put(key(random), value(random))],
         5..7 => vec![Write::Delete(key(random), String::new())],
-        7 => vec![Write::Delete("a".into(), "c".into()), Write::Put("z".into(), value(random))],
+        7 => vec![
+            Write::Delete("a".into(), "c".into()),
+            Write::Put("z".into(), value(random)),
+        ],
         // Two changes of a key in one revision.
-        8 if random.random() => vec![Write::Delete("b".into(), "\0".into()), Write::Put("b".into(), value(random))],
-        8 => vec![Write::Put("d".into(), value(random)), Write::Delete("b".into(), "\0".into())],
-        _ => KEYS.iter().map(|key| Write::Put((*key).into(), value(random))).collect(),
+        8 if random.random() => vec![
+            Write::Delete("b".into(), "\0".into()),
+            Write::Put("b".into(), value(random)),
+        ],
+        8 => vec![
+            Write::Put("d".into(), value(random)),
+            Write::Delete("b".into(), "\0".into()),
+        ],
+        _ => KEYS
+            .iter()
+            .map(|key| Write::Put((*key).into(), value(random)))
+            .collect(),
     }
 }
 
 fn create(run: &Run, random: &mut SmallRng) -> WatchCreateRequest {
     let newest = run.log.revision;
-    let filters: &[i32] = [&[][..], &[], &[], &[], &[0], &[1], &[0, 1], &[9]][random.random_range(0..8)];
+    let filters: &[i32] =
+        [&[][..], &[], &[], &[], &[0], &[1], &[0, 1], &[9]][random.random_range(0..8)];
     WatchCreateRequest {
         key: KEYS[random.random_range(0..KEYS.len())].into(),
         range_end: ENDS[random.random_range(0..ENDS.len())].into(),
@@ -163,7 +195,11 @@ fn create(run: &Run, random: &mut SmallRng) -> WatchCreateRequest {
         filters: filters.into(),
         prev_kv: random.random_bool(0.4),
         // Any id but -1, which marks responses for the whole stream.
-        watch_id: if random.random_bool(0.1) { [-3, -2, 1, 2, 3, 5, 8][random.random_range(0..7)] } else { 0 },
+        watch_id: if random.random_bool(0.1) {
+            [-3, -2, 1, 2, 3, 5, 8][random.random_range(0..7)]
+        } else {
+            0
+        },
         fragment: random.random_bool(0.4),
     }
 }
@@ -199,10 +235,19 @@ impl Reached {
             ("previous values", self.previous),
             ("fragments", self.fragments),
             ("progress notifications", self.progress),
-            ("progress notifications for a whole stream", self.stream_progress),
+            (
+                "progress notifications for a whole stream",
+                self.stream_progress,
+            ),
             ("compaction cancels", self.compacted),
-            ("compaction cancels of watchers under way", self.compacted_while_live),
-            ("compaction cancels because deletes were merged", self.compacted_needlessly),
+            (
+                "compaction cancels of watchers under way",
+                self.compacted_while_live,
+            ),
+            (
+                "compaction cancels because deletes were merged",
+                self.compacted_needlessly,
+            ),
             ("watchers that survived a compaction", self.survived),
             ("refusals", self.refused),
             ("cancels", self.cancelled),
@@ -215,7 +260,10 @@ impl Reached {
             ("victims", self.victims),
             ("pieces of responses", self.pieces),
             ("streams that end within a response", self.broken),
-            ("watched stores that were replaced by newer ones", self.replaced),
+            (
+                "watched stores that were replaced by newer ones",
+                self.replaced,
+            ),
         ];
         for (what, count) in all {
             assert!(count >= 10, "only {count} {what}");

@@ -12,7 +12,8 @@ use stentor_proto::Revision;
 use stentor_proto::etcdserverpb::{DeleteRangeRequest, PutRequest, WatchCreateRequest};
 use stentor_proto::mvccpb::KeyValue;
 use stentor_watch::engine::{
-    FanOut, FillOutcome, History, HistoryView, Hub, HubOptions, StoreRevisions, StreamError, StreamOptions, WatchStream,
+    FanOut, FillOutcome, History, HistoryView, Hub, HubOptions, StoreRevisions, StreamError,
+    StreamOptions, WatchStream,
 };
 
 use crate::connection::Connection;
@@ -30,7 +31,11 @@ struct Counted {
 
 impl Counted {
     fn new(store: Arc<Store>, changes: &Arc<AtomicUsize>) -> Counted {
-        Counted { store, changes: changes.clone(), pairs: Arc::default() }
+        Counted {
+            store,
+            changes: changes.clone(),
+            pairs: Arc::default(),
+        }
     }
 }
 
@@ -42,7 +47,11 @@ struct CountedView {
 
 impl History for Counted {
     fn view(&self) -> Box<dyn HistoryView> {
-        Box::new(CountedView { view: self.store.view(), changes: self.changes.clone(), pairs: self.pairs.clone() })
+        Box::new(CountedView {
+            view: self.store.view(),
+            changes: self.changes.clone(),
+            pairs: self.pairs.clone(),
+        })
     }
 }
 
@@ -69,12 +78,20 @@ impl HistoryView for CountedView {
 
     fn pair_before(&self, change: &Record) -> Result<Option<KeyValue>, Error> {
         self.pairs.lock().unwrap().push(1);
-        self.view.pair_at(change.key(), change.id.revision.previous())
+        self.view
+            .pair_at(change.key(), change.id.revision.previous())
     }
 
-    fn pairs_before(&self, changes: &[&Record], max_bytes: usize) -> Result<Vec<Option<Bytes>>, Error> {
+    fn pairs_before(
+        &self,
+        changes: &[&Record],
+        max_bytes: usize,
+    ) -> Result<Vec<Option<Bytes>>, Error> {
         let pairs = self.view.pairs_before(changes, max_bytes)?;
-        self.pairs.lock().unwrap().push(pairs.iter().flatten().count());
+        self.pairs
+            .lock()
+            .unwrap()
+            .push(pairs.iter().flatten().count());
         Ok(pairs)
     }
 }
@@ -85,7 +102,9 @@ fn take_all(stream: &mut WatchStream, room: usize) -> usize {
     let mut events = 0;
     loop {
         let next = stream.fill(connection.open());
-        events += connection.take().map_or(0, |response| response.events.len());
+        events += connection
+            .take()
+            .map_or(0, |response| response.events.len());
         match next {
             FillOutcome::Full | FillOutcome::More => {}
             FillOutcome::Read(read) => stream.read_done(read.run()),
@@ -103,12 +122,23 @@ fn changes_read(revisions: usize) -> usize {
     const WATCHERS: usize = 10;
     let store = open(&Disk::new());
     for n in 0..revisions {
-        store.put(PutRequest { key: format!("k{}", n % WATCHERS).into(), ..PutRequest::default() }).unwrap();
+        store
+            .put(PutRequest {
+                key: format!("k{}", n % WATCHERS).into(),
+                ..PutRequest::default()
+            })
+            .unwrap();
     }
-    let tip = StoreRevisions { revision: store.view().revision(), compacted: None };
+    let tip = StoreRevisions {
+        revision: store.view().revision(),
+        compacted: None,
+    };
     let changes = Arc::new(AtomicUsize::new(0));
     // Small chunks, so that many reads are needed.
-    let options = HubOptions { chunk_bytes: 10_000, ..HubOptions::default() };
+    let options = HubOptions {
+        chunk_bytes: 10_000,
+        ..HubOptions::default()
+    };
     let hub = Hub::with_history(Arc::new(Counted::new(store, &changes)), tip, options);
     let mut stream = WatchStream::open(&hub, StreamOptions::default());
     (0..WATCHERS).for_each(|n| stream.create(from(1, key(&format!("k{n}")))));
@@ -123,7 +153,10 @@ fn catching_up_reads_each_revision_once() {
     for revisions in [1_000, 10_000] {
         let read = changes_read(revisions);
         // The record at which a read ends is read again by the next one.
-        assert!((revisions..revisions + revisions / 20).contains(&read), "{read} changes for {revisions} revisions");
+        assert!(
+            (revisions..revisions + revisions / 20).contains(&read),
+            "{read} changes for {revisions} revisions"
+        );
     }
 }
 
@@ -132,46 +165,94 @@ fn catching_up_reads_each_revision_once() {
 fn revisions_larger_than_memory_are_read_a_few_times() {
     const KEYS: usize = 20_000;
     let store = open(&Disk::new());
-    let keys = (0..KEYS).map(|n| PutRequest { key: format!("k{n:05}").into(), ..PutRequest::default() });
+    let keys = (0..KEYS).map(|n| PutRequest {
+        key: format!("k{n:05}").into(),
+        ..PutRequest::default()
+    });
     keys.for_each(|put| drop(store.put(put).unwrap()));
-    let all = DeleteRangeRequest { key: "k".into(), range_end: "l".into(), ..DeleteRangeRequest::default() };
+    let all = DeleteRangeRequest {
+        key: "k".into(),
+        range_end: "l".into(),
+        ..DeleteRangeRequest::default()
+    };
     store.delete_range(all).unwrap();
     let deletion = store.view().revision();
     // The next change evicts it from memory.
-    store.put(PutRequest { key: "k".into(), ..PutRequest::default() }).unwrap();
+    store
+        .put(PutRequest {
+            key: "k".into(),
+            ..PutRequest::default()
+        })
+        .unwrap();
     for (cache_bytes, fragment, most) in [(1 << 20, false, 3), (0, false, 5), (0, true, 8)] {
         let changes = Arc::new(AtomicUsize::new(0));
         let history = Counted::new(store.clone(), &changes);
-        let options = HubOptions { recent_bytes: 0, cache_bytes, ..HubOptions::default() };
+        let options = HubOptions {
+            recent_bytes: 0,
+            cache_bytes,
+            ..HubOptions::default()
+        };
         let hub = Hub::with_history(
             Arc::new(history),
-            StoreRevisions { revision: deletion.next(), compacted: None },
+            StoreRevisions {
+                revision: deletion.next(),
+                compacted: None,
+            },
             options,
         );
         let mut streams: Vec<_> = (0..3)
             .map(|_| {
-                let options = StreamOptions { fragment_bytes: 100_000, ..StreamOptions::default() };
+                let options = StreamOptions {
+                    fragment_bytes: 100_000,
+                    ..StreamOptions::default()
+                };
                 let mut stream = WatchStream::open(&hub, options);
                 let create = from(deletion.get(), range("k", "l"));
                 stream.create(WatchCreateRequest { fragment, ..create });
                 stream
             })
             .collect();
-        streams.iter_mut().for_each(|stream| assert_eq!(take_all(stream, 40_000), KEYS + 1));
+        streams
+            .iter_mut()
+            .for_each(|stream| assert_eq!(take_all(stream, 40_000), KEYS + 1));
         let read = changes.load(Ordering::Relaxed);
-        assert!(read <= most * streams.len() * KEYS, "{read} changes with {cache_bytes} bytes, fragments: {fragment}");
+        assert!(
+            read <= most * streams.len() * KEYS,
+            "{read} changes with {cache_bytes} bytes, fragments: {fragment}"
+        );
     }
 }
 
 /// Returns a hub without memory for the deletion of `keys` keys, and the revision of that.
-fn after_deletion(keys: usize, history: impl FnOnce(Arc<Store>) -> Arc<dyn History>) -> (Arc<Hub>, i64) {
+fn after_deletion(
+    keys: usize,
+    history: impl FnOnce(Arc<Store>) -> Arc<dyn History>,
+) -> (Arc<Hub>, i64) {
     let store = open(&Disk::new());
-    let puts: Vec<_> = (0..keys).map(|n| Write::Put(format!("k{n:05}"), String::new())).collect();
+    let puts: Vec<_> = (0..keys)
+        .map(|n| Write::Put(format!("k{n:05}"), String::new()))
+        .collect();
     store.write(|group| group.txn(&txn_of(&puts))).unwrap();
-    store.txn(txn_of(&[Write::Delete("k".into(), "l".into())])).unwrap();
+    store
+        .txn(txn_of(&[Write::Delete("k".into(), "l".into())]))
+        .unwrap();
     let revision = store.view().revision();
-    let options = HubOptions { cache_bytes: 100_000, chunk_bytes: 100_000, ..HubOptions::default() };
-    (Hub::with_history(history(store), StoreRevisions { revision, compacted: None }, options), revision.get())
+    let options = HubOptions {
+        cache_bytes: 100_000,
+        chunk_bytes: 100_000,
+        ..HubOptions::default()
+    };
+    (
+        Hub::with_history(
+            history(store),
+            StoreRevisions {
+                revision,
+                compacted: None,
+            },
+            options,
+        ),
+        revision.get(),
+    )
 }
 
 #[test]
@@ -193,19 +274,39 @@ const REPLACED: usize = 4_000;
 fn pair_reads(watchers: usize, replace: fn(String) -> Write) -> Vec<usize> {
     let store = open(&Disk::new());
     let name = |n: usize| format!("{}/{n:04}", n % watchers);
-    (0..REPLACED).for_each(|n| drop(store.txn(txn_of(&[Write::Put(name(n), format!("{:1000}", name(n)))])).unwrap()));
+    (0..REPLACED).for_each(|n| {
+        drop(
+            store
+                .txn(txn_of(&[Write::Put(name(n), format!("{:1000}", name(n)))]))
+                .unwrap(),
+        )
+    });
     let first = store.view().revision().next().get();
-    (0..REPLACED).rev().for_each(|n| drop(store.txn(txn_of(&[replace(name(n))])).unwrap()));
-    let tip = StoreRevisions { revision: store.view().revision(), compacted: None };
+    (0..REPLACED)
+        .rev()
+        .for_each(|n| drop(store.txn(txn_of(&[replace(name(n))])).unwrap()));
+    let tip = StoreRevisions {
+        revision: store.view().revision(),
+        compacted: None,
+    };
     let history = Arc::new(Counted::new(store, &Arc::default()));
     let hub = Hub::with_history(history.clone(), tip, HubOptions::default());
     let mut stream = WatchStream::open(&hub, StreamOptions::default());
     for n in 0..watchers {
-        stream.create(WatchCreateRequest { prev_kv: true, ..from(first, range(&format!("{n}/"), &format!("{n}0"))) });
+        stream.create(WatchCreateRequest {
+            prev_kv: true,
+            ..from(first, range(&format!("{n}/"), &format!("{n}0")))
+        });
     }
     let events = std::iter::from_fn(|| stream.next_response()).flat_map(|response| response.events);
-    let right =
-        events.filter(|event| event.prev_kv.as_ref().unwrap().value.starts_with(&event.kv.as_ref().unwrap().key));
+    let right = events.filter(|event| {
+        event
+            .prev_kv
+            .as_ref()
+            .unwrap()
+            .value
+            .starts_with(&event.kv.as_ref().unwrap().key)
+    });
     assert_eq!(right.count(), REPLACED);
     history.pairs.lock().unwrap().clone()
 }
@@ -218,7 +319,9 @@ fn previous_pairs_are_read_many_at_a_time() {
 
 #[test]
 fn watchers_stop_reading_ahead_when_they_displace_each_other() {
-    let pairs: usize = pair_reads(8, |key| Write::Delete(key, String::new())).iter().sum();
+    let pairs: usize = pair_reads(8, |key| Write::Delete(key, String::new()))
+        .iter()
+        .sum();
     assert!(pairs < REPLACED * 2, "{pairs} pairs were read");
 }
 
@@ -251,31 +354,55 @@ impl HistoryView for FakePrevious {
     }
 
     fn pair_before(&self, _: &Record) -> Result<Option<KeyValue>, Error> {
-        Ok(Some(KeyValue { value: self.1.clone()?, ..KeyValue::default() }))
+        Ok(Some(KeyValue {
+            value: self.1.clone()?,
+            ..KeyValue::default()
+        }))
     }
 }
 
 /// Clients resume after the end of a stream, but not after a cancellation.
 #[test]
 fn a_read_error_that_may_pass_cancels_no_watcher() {
-    let (hub, deletion) =
-        after_deletion(1, |store| Arc::new(FakePrevious(store.view(), Err(EngineError::TooManyFiles(String::new())))));
+    let (hub, deletion) = after_deletion(1, |store| {
+        Arc::new(FakePrevious(
+            store.view(),
+            Err(EngineError::TooManyFiles(String::new())),
+        ))
+    });
     let mut stream = WatchStream::open(&hub, StreamOptions::default());
-    stream.create(WatchCreateRequest { prev_kv: true, ..from(deletion, range("k", "l")) });
+    stream.create(WatchCreateRequest {
+        prev_kv: true,
+        ..from(deletion, range("k", "l"))
+    });
     assert!(std::iter::from_fn(|| stream.next_response()).all(|response| !response.canceled));
-    assert!(matches!(stream.fill(Connection::default().open()), FillOutcome::Broken(StreamError::Storage)));
+    assert!(matches!(
+        stream.fill(Connection::default().open()),
+        FillOutcome::Broken(StreamError::Storage)
+    ));
 }
 
 #[test]
 fn watchers_are_cancelled_if_a_revision_exceeds_the_largest_message() {
-    let (hub, deletion) =
-        after_deletion(1_100, |store| Arc::new(FakePrevious(store.view(), Ok(vec![0; 4 << 20].into()))));
+    let (hub, deletion) = after_deletion(1_100, |store| {
+        Arc::new(FakePrevious(store.view(), Ok(vec![0; 4 << 20].into())))
+    });
     let mut stream = WatchStream::open(&hub, StreamOptions::default());
-    stream.create(WatchCreateRequest { prev_kv: true, ..from(deletion, range("k", "l")) });
+    stream.create(WatchCreateRequest {
+        prev_kv: true,
+        ..from(deletion, range("k", "l"))
+    });
     stream.create(from(deletion, range("k", "l")));
-    let responses: Vec<_> = std::iter::from_fn(|| stream.next_response()).filter(|r| !r.created).collect();
-    let [canceled, other] = &responses[..] else { panic!("{} responses", responses.len()) };
-    assert!(canceled.canceled && canceled.cancel_reason.contains("fragment"), "{canceled:?}");
+    let responses: Vec<_> = std::iter::from_fn(|| stream.next_response())
+        .filter(|r| !r.created)
+        .collect();
+    let [canceled, other] = &responses[..] else {
+        panic!("{} responses", responses.len())
+    };
+    assert!(
+        canceled.canceled && canceled.cancel_reason.contains("fragment"),
+        "{canceled:?}"
+    );
     assert_eq!(other.events.len(), 1_100);
 }
 
@@ -284,16 +411,28 @@ fn late_streams_share_their_previous_pairs() {
     const KEYS: usize = 100;
     let store = open(&Disk::new());
     for n in 0..2 * KEYS {
-        store.put(PutRequest { key: format!("k{}", n % KEYS).into(), ..PutRequest::default() }).unwrap();
+        store
+            .put(PutRequest {
+                key: format!("k{}", n % KEYS).into(),
+                ..PutRequest::default()
+            })
+            .unwrap();
     }
-    let tip = StoreRevisions { revision: store.view().revision(), compacted: None };
+    let tip = StoreRevisions {
+        revision: store.view().revision(),
+        compacted: None,
+    };
     let history = Arc::new(Counted::new(store, &Arc::default()));
     let hub = Hub::with_history(history.clone(), tip, HubOptions::default());
     // Each stream starts before the previous one, so that it needs a chunk of its own.
     for missed in [KEYS - 2, KEYS - 1, KEYS] {
         let mut stream = WatchStream::open(&hub, StreamOptions::default());
         let start_revision = tip.revision.next().get() - missed as i64;
-        stream.create(WatchCreateRequest { prev_kv: true, start_revision, ..range("k", "l") });
+        stream.create(WatchCreateRequest {
+            prev_kv: true,
+            start_revision,
+            ..range("k", "l")
+        });
         assert_eq!(stream.live_cursor(), None, "a replay is no backlog");
         assert_eq!(take_all(&mut stream, 1 << 20), missed);
     }
@@ -304,12 +443,29 @@ fn late_streams_share_their_previous_pairs() {
 fn the_live_cursor_follows_a_watcher_that_has_fallen_behind() {
     for recent_bytes in [0, 1 << 20] {
         let store = open(&Disk::new());
-        let hub = Hub::new(&store, HubOptions { recent_bytes, ..HubOptions::default() });
-        let mut stream = WatchStream::open(&hub, StreamOptions { response_bytes: 1, ..StreamOptions::default() });
+        let hub = Hub::new(
+            &store,
+            HubOptions {
+                recent_bytes,
+                ..HubOptions::default()
+            },
+        );
+        let mut stream = WatchStream::open(
+            &hub,
+            StreamOptions {
+                response_bytes: 1,
+                ..StreamOptions::default()
+            },
+        );
         stream.create(key("k"));
         assert!(stream.next_response().unwrap().created);
         for _ in 0..5 {
-            store.put(PutRequest { key: "k".into(), ..PutRequest::default() }).unwrap();
+            store
+                .put(PutRequest {
+                    key: "k".into(),
+                    ..PutRequest::default()
+                })
+                .unwrap();
         }
         for next in 2..=7 {
             assert_eq!(stream.live_cursor().unwrap().get(), next);
@@ -324,24 +480,58 @@ fn the_fan_out_of_a_key_is_the_number_of_its_events() {
     let store = open(&Disk::new());
     let hub = Hub::new(&store, HubOptions::default());
     let mut stream = WatchStream::open(&hub, StreamOptions::default());
-    for watch in [key("b"), range("b", "c"), range("ba", "e"), range("y", "\0")] {
+    for watch in [
+        key("b"),
+        range("b", "c"),
+        range("ba", "e"),
+        range("y", "\0"),
+    ] {
         for filters in [vec![], vec![0], vec![1], vec![1], vec![0, 1]] {
-            stream.create(WatchCreateRequest { filters, ..watch.clone() });
+            stream.create(WatchCreateRequest {
+                filters,
+                ..watch.clone()
+            });
         }
     }
-    assert_eq!(stream.fan_out(usize::MAX), [], "no watcher has had an event");
+    assert_eq!(
+        stream.fan_out(usize::MAX),
+        [],
+        "no watcher has had an event"
+    );
     let events = KEYS.map(|key| {
-        store.put(PutRequest { key: key.into(), ..Default::default() }).unwrap();
+        store
+            .put(PutRequest {
+                key: key.into(),
+                ..Default::default()
+            })
+            .unwrap();
         let puts = take_all(&mut stream, 1 << 20) as u64;
-        store.delete_range(DeleteRangeRequest { key: key.into(), ..Default::default() }).unwrap();
-        FanOut { puts, deletes: take_all(&mut stream, 1 << 20) as u64 }
+        store
+            .delete_range(DeleteRangeRequest {
+                key: key.into(),
+                ..Default::default()
+            })
+            .unwrap();
+        FanOut {
+            puts,
+            deletes: take_all(&mut stream, 1 << 20) as u64,
+        }
     });
     let counted = |max_bytes| {
         let parts = stream.fan_out(max_bytes);
-        KEYS.map(|key| parts.iter().rfind(|(from, _)| *from <= key).map_or(FanOut::default(), |(_, of)| *of))
+        KEYS.map(|key| {
+            parts
+                .iter()
+                .rfind(|(from, _)| *from <= key)
+                .map_or(FanOut::default(), |(_, of)| *of)
+        })
     };
     assert_eq!(counted(usize::MAX), events);
-    assert_eq!(counted(20).map(|of| of.puts), [0, 3, 0, 0, 0, 0, 0, 0, 0], "only the first range fits");
+    assert_eq!(
+        counted(20).map(|of| of.puts),
+        [0, 3, 0, 0, 0, 0, 0, 0, 0],
+        "only the first range fits"
+    );
 }
 
 #[test]
@@ -350,17 +540,41 @@ fn only_the_first_stream_reads_the_pairs_of_a_large_delete_twice() {
     let store = open(&Disk::new());
     for n in 0..KEYS {
         store
-            .put(PutRequest { key: format!("k{n}").into(), value: vec![0; 1_000].into(), ..Default::default() })
+            .put(PutRequest {
+                key: format!("k{n}").into(),
+                value: vec![0; 1_000].into(),
+                ..Default::default()
+            })
             .unwrap();
     }
-    store.delete_range(DeleteRangeRequest { key: "k".into(), range_end: "l".into(), prev_kv: false }).unwrap();
-    let tip = StoreRevisions { revision: store.view().revision(), compacted: None };
+    store
+        .delete_range(DeleteRangeRequest {
+            key: "k".into(),
+            range_end: "l".into(),
+            prev_kv: false,
+        })
+        .unwrap();
+    let tip = StoreRevisions {
+        revision: store.view().revision(),
+        compacted: None,
+    };
     let history = Arc::new(Counted::new(store, &Arc::default()));
     // The cache holds the deletes, but only a small part of their pairs.
-    let hub = Hub::with_history(history.clone(), tip, HubOptions { cache_bytes: 1 << 20, ..HubOptions::default() });
+    let hub = Hub::with_history(
+        history.clone(),
+        tip,
+        HubOptions {
+            cache_bytes: 1 << 20,
+            ..HubOptions::default()
+        },
+    );
     for passes in [2, 1, 1] {
         let mut stream = WatchStream::open(&hub, StreamOptions::default());
-        stream.create(WatchCreateRequest { prev_kv: true, start_revision: tip.revision.get(), ..range("k", "l") });
+        stream.create(WatchCreateRequest {
+            prev_kv: true,
+            start_revision: tip.revision.get(),
+            ..range("k", "l")
+        });
         assert_eq!(take_all(&mut stream, 16 << 10), KEYS);
         let read: usize = history.pairs.lock().unwrap().drain(..).sum();
         assert!(read.abs_diff(passes * KEYS) < KEYS / 3, "{read}");

@@ -67,7 +67,11 @@ impl Run {
         Run::with_summary(usize::MAX, options, stream_options)
     }
 
-    pub(crate) fn with_summary(delete_summary_bytes: usize, options: HubOptions, stream_options: StreamOptions) -> Run {
+    pub(crate) fn with_summary(
+        delete_summary_bytes: usize,
+        options: HubOptions,
+        stream_options: StreamOptions,
+    ) -> Run {
         let disk = Disk::new();
         let store = open_with_summary(&disk, delete_summary_bytes);
         let hub = Hub::new(&store, options.clone());
@@ -91,7 +95,14 @@ impl Run {
 
     /// Creates a run that keeps no recent commits in memory, so that unsynced watchers read history.
     pub(crate) fn forgetful() -> Run {
-        Run::new(HubOptions { recent_bytes: 0, cache_bytes: 0, ..HubOptions::default() }, StreamOptions::default())
+        Run::new(
+            HubOptions {
+                recent_bytes: 0,
+                cache_bytes: 0,
+                ..HubOptions::default()
+            },
+            StreamOptions::default(),
+        )
     }
 
     pub(crate) fn client(&mut self) -> usize {
@@ -111,17 +122,31 @@ impl Run {
     pub(crate) fn write(&mut self, writes: &[Write]) {
         let response = self.store.txn(txn_of(writes)).unwrap();
         model::apply(&mut self.log, writes);
-        assert_eq!(response.header.unwrap().revision, self.log.revision, "the model is wrong: {writes:?}");
+        assert_eq!(
+            response.header.unwrap().revision,
+            self.log.revision,
+            "the model is wrong: {writes:?}"
+        );
     }
 
     /// Applies several transactions as a single commit, as happens under load.
     pub(crate) fn write_group(&mut self, group: &[Vec<Write>]) {
-        let commit = |commit: &mut Group<'_>| group.iter().try_for_each(|writes| commit.txn(&txn_of(writes)).map(drop));
+        let commit = |commit: &mut Group<'_>| {
+            group
+                .iter()
+                .try_for_each(|writes| commit.txn(&txn_of(writes)).map(drop))
+        };
         let responding = ResponseGuard::new(&self.store);
         self.store.write(commit).unwrap();
         drop(responding);
-        group.iter().for_each(|writes| model::apply(&mut self.log, writes));
-        assert_eq!(self.store.view().revision().get(), self.log.revision, "the model is wrong: {group:?}");
+        group
+            .iter()
+            .for_each(|writes| model::apply(&mut self.log, writes));
+        assert_eq!(
+            self.store.view().revision().get(),
+            self.log.revision,
+            "the model is wrong: {group:?}"
+        );
     }
 
     pub(crate) fn put(&mut self, key: &str, value: &str) {
@@ -134,7 +159,9 @@ impl Run {
 
     pub(crate) fn compact(&mut self, revision: i64) {
         if revision > self.log.compacted() && revision <= self.log.revision {
-            self.store.compact(Revision::new(revision).unwrap()).unwrap();
+            self.store
+                .compact(Revision::new(revision).unwrap())
+                .unwrap();
             self.log.compactions.insert(revision);
         }
     }
@@ -156,8 +183,10 @@ impl Run {
             let before = self.hub.changes_read();
             this.stream.read_done(read.run());
             if self.log.compacted() > 0 {
-                self.reached.looked_up += usize::from(self.hub.changes_read().looked_up > before.looked_up);
-                self.reached.scanned += usize::from(self.hub.changes_read().scanned > before.scanned);
+                self.reached.looked_up +=
+                    usize::from(self.hub.changes_read().looked_up > before.looked_up);
+                self.reached.scanned +=
+                    usize::from(self.hub.changes_read().scanned > before.scanned);
             }
             return true;
         }
@@ -214,27 +243,56 @@ impl Run {
         let ledger = &mut self.clients[client].ledger;
         let reached = &mut self.reached;
         ledger.took(response).unwrap();
-        assert!(header_of(response) <= self.log.revision, "{response:?} is ahead of the store");
+        assert!(
+            header_of(response) <= self.log.revision,
+            "{response:?} is ahead of the store"
+        );
         match response {
-            WatchResponse { created: true, canceled, .. } => reached.refused += usize::from(*canceled),
-            WatchResponse { watch_id: NOBODY, .. } => {
-                assert!(ledger.live().next().is_some(), "a progress notification for a stream without watchers");
+            WatchResponse {
+                created: true,
+                canceled,
+                ..
+            } => reached.refused += usize::from(*canceled),
+            WatchResponse {
+                watch_id: NOBODY, ..
+            } => {
+                assert!(
+                    ledger.live().next().is_some(),
+                    "a progress notification for a stream without watchers"
+                );
                 reached.stream_progress += 1;
             }
-            WatchResponse { canceled: true, compact_revision: 0, .. } => reached.cancelled += 1,
-            WatchResponse { canceled: true, watch_id, .. } => {
+            WatchResponse {
+                canceled: true,
+                compact_revision: 0,
+                ..
+            } => reached.cancelled += 1,
+            WatchResponse {
+                canceled: true,
+                watch_id,
+                ..
+            } => {
                 let seen = &ledger.watchers[watch_id];
                 if seen.is_canceled_needlessly(&self.log) {
-                    assert!(self.delete_summary_bytes < usize::MAX, "{seen:?} has missed nothing");
+                    assert!(
+                        self.delete_summary_bytes < usize::MAX,
+                        "{seen:?} has missed nothing"
+                    );
                     reached.compacted_needlessly += 1;
                 }
                 reached.compacted += 1;
-                reached.compacted_while_live += usize::from(!seen.events.is_empty() || seen.noted > 0);
+                reached.compacted_while_live +=
+                    usize::from(!seen.events.is_empty() || seen.noted > 0);
             }
-            WatchResponse { events, fragment, .. } => {
+            WatchResponse {
+                events, fragment, ..
+            } => {
                 reached.progress += usize::from(events.is_empty());
                 reached.events += events.len();
-                reached.previous += events.iter().filter(|event| event.prev_kv.is_some()).count();
+                reached.previous += events
+                    .iter()
+                    .filter(|event| event.prev_kv.is_some())
+                    .count();
                 reached.fragments += usize::from(*fragment);
             }
         }
@@ -263,7 +321,8 @@ impl Run {
             let stream = self.new_stream();
             self.clients[client].stream = stream;
             self.clients[client].read = None;
-            self.clients[client].connection = Connection::of_room(self.clients[client].connection.room);
+            self.clients[client].connection =
+                Connection::of_room(self.clients[client].connection.room);
         }
         self.store = open_with_summary(&self.disk, self.delete_summary_bytes);
         self.hub = Hub::new(&self.store, self.options.clone());
@@ -277,15 +336,23 @@ impl Run {
         self.disk.write_back();
         self.disk.crash();
         let before = self.log.revision;
-        let old = std::mem::replace(&mut self.store, open_with_summary(&self.disk, self.delete_summary_bytes));
+        let old = std::mem::replace(
+            &mut self.store,
+            open_with_summary(&self.disk, self.delete_summary_bytes),
+        );
         writes.iter().for_each(|writes| self.write(writes));
         if let Some(back) = compacted_back {
             self.compact(self.log.revision - back);
         }
         self.store.flush().unwrap();
         self.store = old;
-        self.store.replace(Arc::new(MemoryEngine::open(&self.disk).unwrap())).unwrap();
-        let is_watched = self.clients.iter().any(|client| client.ledger.live().next().is_some());
+        self.store
+            .replace(Arc::new(MemoryEngine::open(&self.disk).unwrap()))
+            .unwrap();
+        let is_watched = self
+            .clients
+            .iter()
+            .any(|client| client.ledger.live().next().is_some());
         self.reached.replaced += usize::from(is_watched && self.log.revision > before);
     }
 
@@ -300,7 +367,9 @@ impl Run {
 
     /// Checks every guarantee for every watcher. `settled`: every stream was read to its end.
     pub(crate) fn check(&self, settled: bool) -> Result<(), String> {
-        self.clients.iter().try_for_each(|client| client.ledger.check(&self.log, settled))
+        self.clients
+            .iter()
+            .try_for_each(|client| client.ledger.check(&self.log, settled))
     }
 }
 
@@ -313,6 +382,9 @@ pub(crate) fn open(disk: &Disk) -> Arc<Store> {
 }
 
 fn open_with_summary(disk: &Disk, delete_summary_bytes: usize) -> Arc<Store> {
-    let options = Options { delete_summary_bytes, ..Options::default() };
+    let options = Options {
+        delete_summary_bytes,
+        ..Options::default()
+    };
     Arc::new(Store::open(MemoryEngine::open(disk).unwrap(), options).unwrap())
 }

@@ -7,7 +7,9 @@ use prost::Message;
 use stentor_proto::etcdserverpb::WatchCreateRequest;
 use stentor_proto::mvccpb::{Event, KeyValue};
 use stentor_proto::{KeyInterval, Revision};
-use stentor_watch::engine::{HubOptions, PermissionCheck, Source, SourceItem, SourceWatch, StreamOptions};
+use stentor_watch::engine::{
+    HubOptions, PermissionCheck, Source, SourceItem, SourceWatch, StreamOptions,
+};
 
 use crate::requests::{from, key};
 use crate::run::Run;
@@ -40,7 +42,9 @@ impl Source for OneEvent {
 
 impl SourceWatch for OneEvent {
     fn poll_next(&mut self, _: &mut Context<'_>) -> Poll<SourceItem> {
-        self.0.take().map_or(Poll::Pending, |event| Poll::Ready(SourceItem::Events(vec![event])))
+        self.0.take().map_or(Poll::Pending, |event| {
+            Poll::Ready(SourceItem::Events(vec![event]))
+        })
     }
 
     fn request_progress(&mut self) {}
@@ -48,10 +52,20 @@ impl SourceWatch for OneEvent {
 
 #[test]
 fn events_from_the_source_count_as_sent() {
-    let pair = KeyValue { key: "k".into(), mod_revision: 2, ..KeyValue::default() };
-    let event = Event { kv: Some(pair), ..Event::default() };
+    let pair = KeyValue {
+        key: "k".into(),
+        mod_revision: 2,
+        ..KeyValue::default()
+    };
+    let event = Event {
+        kv: Some(pair),
+        ..Event::default()
+    };
     let bytes = event.encoded_len() as u64;
-    let options = StreamOptions { source: Some(Arc::new(OneEvent(Some(event)))), ..StreamOptions::default() };
+    let options = StreamOptions {
+        source: Some(Arc::new(OneEvent(Some(event)))),
+        ..StreamOptions::default()
+    };
     let mut run = Run::new(HubOptions::default(), options);
     let client = run.client();
     run.create(client, key("k"));
@@ -64,8 +78,17 @@ fn events_from_the_source_count_as_sent() {
 
 #[test]
 fn the_source_serves_only_what_the_copy_may_lack() {
-    let event = Event { kv: Some(KeyValue { mod_revision: 9, ..KeyValue::default() }), ..Event::default() };
-    let options = StreamOptions { source: Some(Arc::new(OneEvent(Some(event)))), ..StreamOptions::default() };
+    let event = Event {
+        kv: Some(KeyValue {
+            mod_revision: 9,
+            ..KeyValue::default()
+        }),
+        ..Event::default()
+    };
+    let options = StreamOptions {
+        source: Some(Arc::new(OneEvent(Some(event)))),
+        ..StreamOptions::default()
+    };
     let mut run = Run::new(HubOptions::default(), options);
     let is_remote = |run: &mut Run, name| {
         let client = run.client();
@@ -73,7 +96,13 @@ fn the_source_serves_only_what_the_copy_may_lack() {
         std::iter::from_fn(|| run.response(client)).any(|response| !response.events.is_empty())
     };
     (0..3).for_each(|_| run.put("copied/busy", ""));
-    assert!(is_remote(&mut run, "copied/quiet"), "a copy is incomplete until its first compaction");
+    assert!(
+        is_remote(&mut run, "copied/quiet"),
+        "a copy is incomplete until its first compaction"
+    );
     run.compact(4);
-    assert_eq!(["copied/quiet", "copied/busy", "other"].map(|name| is_remote(&mut run, name)), [false, true, true]);
+    assert_eq!(
+        ["copied/quiet", "copied/busy", "other"].map(|name| is_remote(&mut run, name)),
+        [false, true, true]
+    );
 }

@@ -32,7 +32,10 @@ fn main() -> Result<()> {
     }
     let out = out.context("no output file: pass -o FILE")?;
     let mut compiler = protox::Compiler::new(&includes)?;
-    compiler.include_imports(true).include_source_info(true).open_files(&files)?;
+    compiler
+        .include_imports(true)
+        .include_source_info(true)
+        .open_files(&files)?;
     // Includes custom options, for which the typed set has no fields.
     let set = compiler.encode_file_descriptor_set();
     std::fs::write(&out, set).with_context(|| format!("cannot write {}", out.display()))

@@ -4,13 +4,16 @@ use std::fmt;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use rcgen::{
-    BasicConstraints, CertificateParams, CertificateRevocationListParams, DistinguishedName, DnType, DnValue, IsCa,
-    Issuer, KeyIdMethod, KeyPair, KeyUsagePurpose, RevokedCertParams, SerialNumber, date_time_ymd,
+    BasicConstraints, CertificateParams, CertificateRevocationListParams, DistinguishedName,
+    DnType, DnValue, IsCa, Issuer, KeyIdMethod, KeyPair, KeyUsagePurpose, RevokedCertParams,
+    SerialNumber, date_time_ymd,
 };
 use sha2::{Digest as _, Sha256};
 use x509_parser::der_parser::asn1_rs::Tag;
 use x509_parser::pem::{Pem, parse_x509_pem};
-use x509_parser::prelude::{CertificateRevocationList, FromDer as _, ParsedExtension, X509Certificate};
+use x509_parser::prelude::{
+    CertificateRevocationList, FromDer as _, ParsedExtension, X509Certificate,
+};
 
 use super::subject::Subject;
 use crate::failure::Failure;
@@ -82,7 +85,12 @@ impl Serial {
     /// Derives the number from a new key, which makes it unique.
     fn of(key: &KeyPair) -> Serial {
         let digest = Sha256::digest(key.public_key_raw());
-        Serial(digest.iter().take(size_of::<u128>()).fold(0, |number, byte| (number << 8) | u128::from(*byte)))
+        Serial(
+            digest
+                .iter()
+                .take(size_of::<u128>())
+                .fold(0, |number, byte| (number << 8) | u128::from(*byte)),
+        )
     }
 
     pub(super) fn parse(text: &str) -> Option<Serial> {
@@ -102,19 +110,35 @@ impl fmt::Display for Serial {
 
 /// Returns a serial number without leading zeros, so that equal numbers compare as equal.
 fn serial_number(bytes: &[u8]) -> SerialNumber {
-    bytes.iter().copied().skip_while(|byte| *byte == 0).collect::<Vec<_>>().into()
+    bytes
+        .iter()
+        .copied()
+        .skip_while(|byte| *byte == 0)
+        .collect::<Vec<_>>()
+        .into()
 }
 
 impl Authority {
     /// Creates a CA. Also returns its key in PEM format.
-    pub(super) fn create(now: SystemTime, validity: Duration) -> Result<(Authority, String), Error> {
+    pub(super) fn create(
+        now: SystemTime,
+        validity: Duration,
+    ) -> Result<(Authority, String), Error> {
         let key = KeyPair::generate()?;
         let mut params = CertificateParams::default();
         // Verifiers look for a CA by its name, so each needs its own.
-        let id: String =
-            Sha256::digest(key.public_key_raw()).iter().take(4).map(|byte| format!("{byte:02x}")).collect();
-        params.distinguished_name.push(DnType::CommonName, format!("{NAME}{id}"));
-        Ok((Authority::self_signed(params, &key, now, validity)?, key.serialize_pem()))
+        let id: String = Sha256::digest(key.public_key_raw())
+            .iter()
+            .take(4)
+            .map(|byte| format!("{byte:02x}"))
+            .collect();
+        params
+            .distinguished_name
+            .push(DnType::CommonName, format!("{NAME}{id}"));
+        Ok((
+            Authority::self_signed(params, &key, now, validity)?,
+            key.serialize_pem(),
+        ))
     }
 
     /// Returns this CA with a new lifetime. Its name and key stay, so old and new certificates accept each other.
@@ -146,7 +170,9 @@ impl Authority {
         let key = KeyPair::from_pem(key).map_err(Error::Key)?;
         let blocks: Vec<Pem> = blocks(pem).collect();
         let own = (blocks.iter().filter_map(|block| block.parse_x509().ok()))
-            .filter(|found| found.public_key().subject_public_key.data.as_ref() == key.public_key_raw())
+            .filter(|found| {
+                found.public_key().subject_public_key.data.as_ref() == key.public_key_raw()
+            })
             .max_by_key(|found| found.validity().not_after.timestamp())
             .ok_or(Error::Mismatch)?;
         if !own.is_ca() {
@@ -162,12 +188,28 @@ impl Authority {
         let expires = end_of(&own);
         // The text is copied for every client, so anything else in the file, such as a key, must stay behind.
         let pem = pem.split_inclusive("-----END CERTIFICATE-----");
-        let pem = pem.filter_map(|part| Some(format!("{}\n", &part[part.rfind("-----BEGIN CERTIFICATE-----")?..])));
-        Ok(Authority { pem: pem.collect(), raw_name: own.subject().as_raw().to_vec(), params, key, expires })
+        let pem = pem.filter_map(|part| {
+            Some(format!(
+                "{}\n",
+                &part[part.rfind("-----BEGIN CERTIFICATE-----")?..]
+            ))
+        });
+        Ok(Authority {
+            pem: pem.collect(),
+            raw_name: own.subject().as_raw().to_vec(),
+            params,
+            key,
+            expires,
+        })
     }
 
     /// Creates a key and its certificate, which doesn't outlive the CA.
-    pub(super) fn issue(&self, subject: &Subject, now: SystemTime, validity: Duration) -> Result<Issued, Error> {
+    pub(super) fn issue(
+        &self,
+        subject: &Subject,
+        now: SystemTime,
+        validity: Duration,
+    ) -> Result<Issued, Error> {
         if self.expires <= now {
             return Err(Error::Expired);
         }
@@ -177,14 +219,27 @@ impl Authority {
         let key = KeyPair::generate()?;
         let serial = Serial::of(&key);
         params.serial_number = Some(serial.number());
-        let certificate = params.signed_by(&key, &Issuer::from_params(&self.params, &self.key))?.pem();
+        let certificate = params
+            .signed_by(&key, &Issuer::from_params(&self.params, &self.key))?
+            .pem();
         // Verifiers compare the bytes of names, and not every name can be encoded again in the same way.
-        self.subject_of(&certificate).map_err(|_| Error::UnsupportedName)?;
-        Ok(Issued { certificate, key: key.serialize_pem(), serial, expires })
+        self.subject_of(&certificate)
+            .map_err(|_| Error::UnsupportedName)?;
+        Ok(Issued {
+            certificate,
+            key: key.serialize_pem(),
+            serial,
+            expires,
+        })
     }
 
     /// Returns a signed revocation list that adds `serials` to the entries of `earlier`.
-    pub(super) fn revoke(&self, earlier: Option<&str>, serials: &[Serial], now: SystemTime) -> Result<String, Error> {
+    pub(super) fn revoke(
+        &self,
+        earlier: Option<&str>,
+        serials: &[Serial],
+        now: SystemTime,
+    ) -> Result<String, Error> {
         if self.expires <= now {
             return Err(Error::Expired);
         }
@@ -197,11 +252,15 @@ impl Authority {
         };
         let mut revoked_certs = Vec::new();
         if let Some(earlier) = earlier {
-            let (_, block) = parse_x509_pem(earlier.as_bytes()).map_err(|_| Error::NotRevocationList)?;
-            let (_, list) =
-                CertificateRevocationList::from_der(&block.contents).map_err(|_| Error::NotRevocationList)?;
+            let (_, block) =
+                parse_x509_pem(earlier.as_bytes()).map_err(|_| Error::NotRevocationList)?;
+            let (_, list) = CertificateRevocationList::from_der(&block.contents)
+                .map_err(|_| Error::NotRevocationList)?;
             for old in list.iter_revoked_certificates() {
-                revoked_certs.push(entry(serial_number(old.raw_serial()), old.revocation_date.to_datetime()));
+                revoked_certs.push(entry(
+                    serial_number(old.raw_serial()),
+                    old.revocation_date.to_datetime(),
+                ));
             }
         }
         for number in serials.iter().map(|serial| serial.number()) {
@@ -217,7 +276,9 @@ impl Authority {
             revoked_certs,
             key_identifier_method: self.params.key_identifier_method.clone(),
         };
-        Ok(list.signed_by(&Issuer::from_params(&self.params, &self.key))?.pem()?)
+        Ok(list
+            .signed_by(&Issuer::from_params(&self.params, &self.key))?
+            .pem()?)
     }
 
     /// Returns the subject of a certificate that names this CA as its issuer.
@@ -232,11 +293,21 @@ impl Authority {
 }
 
 pub(super) fn end_of(certificate: &X509Certificate<'_>) -> SystemTime {
-    UNIX_EPOCH + Duration::from_secs(certificate.validity().not_after.timestamp().try_into().unwrap_or(0))
+    UNIX_EPOCH
+        + Duration::from_secs(
+            certificate
+                .validity()
+                .not_after
+                .timestamp()
+                .try_into()
+                .unwrap_or(0),
+        )
 }
 
 pub(super) fn blocks(pem: &str) -> impl Iterator<Item = Pem> {
-    Pem::iter_from_buffer(pem.as_bytes()).map_while(Result::ok).filter(|block| block.label == "CERTIFICATE")
+    Pem::iter_from_buffer(pem.as_bytes())
+        .map_while(Result::ok)
+        .filter(|block| block.label == "CERTIFICATE")
 }
 
 fn name_of(certificate: &X509Certificate<'_>) -> Option<DistinguishedName> {
@@ -248,7 +319,10 @@ fn name_of(certificate: &X509Certificate<'_>) -> Option<DistinguishedName> {
             Tag::Ia5String => DnValue::Ia5String(text.try_into().ok()?),
             _ => DnValue::Utf8String(text.to_owned()),
         };
-        name.push(DnType::from_oid(&attribute.attr_type().iter()?.collect::<Vec<_>>()), value);
+        name.push(
+            DnType::from_oid(&attribute.attr_type().iter()?.collect::<Vec<_>>()),
+            value,
+        );
     }
     Some(name)
 }
@@ -260,7 +334,9 @@ fn set_lifetime(params: &mut CertificateParams, now: SystemTime, expires: System
 
 /// Returns a number that grows with the time.
 fn number_at(now: SystemTime) -> SerialNumber {
-    u64::try_from(since_epoch(now).as_micros()).unwrap_or(u64::MAX).into()
+    u64::try_from(since_epoch(now).as_micros())
+        .unwrap_or(u64::MAX)
+        .into()
 }
 
 fn since_epoch(time: SystemTime) -> Duration {

@@ -116,7 +116,12 @@ fn lifetime(text: &str) -> Result<Duration, String> {
 
 impl Args {
     pub(crate) fn run(self) -> Result<()> {
-        Directory { path: self.dir, now: SystemTime::now(), valid_for: self.valid_for }.run(self.command)
+        Directory {
+            path: self.dir,
+            now: SystemTime::now(),
+            valid_for: self.valid_for,
+        }
+        .run(self.command)
     }
 }
 
@@ -133,8 +138,14 @@ struct Directory {
 impl Directory {
     fn run(&self, command: Command) -> Result<()> {
         match command {
-            Command::Ca { members, clients, force } => self.create_ca(&first_subjects(&members, &clients)?, force),
-            Command::Member { name, hosts, force } => self.create(Subject::member(&name, &hosts)?, name, force),
+            Command::Ca {
+                members,
+                clients,
+                force,
+            } => self.create_ca(&first_subjects(&members, &clients)?, force),
+            Command::Member { name, hosts, force } => {
+                self.create(Subject::member(&name, &hosts)?, name, force)
+            }
             Command::Client { name, force } => self.create(Subject::client(&name)?, name, force),
             Command::Renew { names, ca } => self.renew(names, ca),
             Command::Revoke { names } => self.revoke(&names),
@@ -147,7 +158,9 @@ impl Directory {
                           --force replaces it by one that accepts none of its certificates";
             refuse_existing(&self.path, [CA_KEY, CA_CERTIFICATE], advice)?;
         }
-        subjects.keys().try_for_each(|name| self.check_new(name, force))?;
+        subjects
+            .keys()
+            .try_for_each(|name| self.check_new(name, force))?;
         let (authority, key) = Authority::create(self.now, self.valid_for.unwrap_or(CA_VALIDITY))?;
         write(&self.path, CA_KEY, &key, PRIVATE)?;
         write(&self.path, CA_CERTIFICATE, &authority.pem, PUBLIC)?;
@@ -169,7 +182,11 @@ impl Directory {
     fn renew(&self, names: Vec<String>, renews_ca: bool) -> Result<()> {
         let mut authority = self.authority()?;
         let mut subjects = Subjects::new();
-        for name in if names.is_empty() { self.names()? } else { names } {
+        for name in if names.is_empty() {
+            self.names()?
+        } else {
+            names
+        } {
             let path = self.directory_of(&name)?.join(CERTIFICATE);
             let subject = authority.subject_of(&read(&path)?).map_err(|why| {
                 let advice = "Name the certificates to renew, or replace this one with --force";
@@ -180,9 +197,16 @@ impl Directory {
         if renews_ca {
             authority = authority.renew(self.now, self.valid_for.unwrap_or(CA_VALIDITY))?;
             write(&self.path, CA_CERTIFICATE, &authority.pem, PUBLIC)?;
-            show(format!("{}: CA, valid until {}\n", self.path.display(), date(authority.expires)))?;
+            show(format!(
+                "{}: CA, valid until {}\n",
+                self.path.display(),
+                date(authority.expires)
+            ))?;
         } else if subjects.is_empty() {
-            return Err(Failure::error(format!("{} has no certificates to renew", self.path.display())));
+            return Err(Failure::error(format!(
+                "{} has no certificates to renew",
+                self.path.display()
+            )));
         }
         self.issue(&authority, &subjects)?;
         show("Copy the new files over the old ones. Members use them without a restart\n")
@@ -193,18 +217,33 @@ impl Directory {
         let issued = self.read_optional(CA_ISSUED)?.unwrap_or_default();
         let mut serials = Vec::new();
         for name in names {
-            let own = issued.lines().filter_map(|line| line.split_once(' ')).filter(|(_, owner)| owner == name);
+            let own = issued
+                .lines()
+                .filter_map(|line| line.split_once(' '))
+                .filter(|(_, owner)| owner == name);
             let own: Option<Vec<_>> = own.map(|(serial, _)| Serial::parse(serial)).collect();
             let file = self.path.join(CA_ISSUED);
             match own {
-                None => return Err(Failure::error(format!("{} has an invalid line for {name:?}", file.display()))),
+                None => {
+                    return Err(Failure::error(format!(
+                        "{} has an invalid line for {name:?}",
+                        file.display()
+                    )));
+                }
                 Some(own) if own.is_empty() => {
-                    return Err(Failure::error(format!("{} has no certificate for {name:?}", file.display())));
+                    return Err(Failure::error(format!(
+                        "{} has no certificate for {name:?}",
+                        file.display()
+                    )));
                 }
                 Some(own) => serials.extend(own),
             }
         }
-        let list = authority.revoke(self.read_optional(CA_REVOKED)?.as_deref(), &serials, self.now)?;
+        let list = authority.revoke(
+            self.read_optional(CA_REVOKED)?.as_deref(),
+            &serials,
+            self.now,
+        )?;
         write(&self.path, CA_REVOKED, &list, PUBLIC)?;
         for name in self.names()? {
             write(&self.path.join(name), CA_REVOKED, &list, PUBLIC)?;
@@ -222,7 +261,12 @@ impl Directory {
         let mut issued = self.read_optional(CA_ISSUED)?.unwrap_or_default();
         let revoked = self.read_optional(CA_REVOKED)?;
         for (name, subject) in subjects {
-            let Issued { certificate, key, serial, expires } = authority.issue(subject, self.now, validity)?;
+            let Issued {
+                certificate,
+                key,
+                serial,
+                expires,
+            } = authority.issue(subject, self.now, validity)?;
             let dir = self.directory_of(name)?;
             // The record comes first, so that no certificate exists without one.
             issued += &format!("{serial} {name}\n");
@@ -234,8 +278,16 @@ impl Directory {
             write(&dir, KEY, &key, PRIVATE)?;
             write(&dir, CERTIFICATE, &certificate, PUBLIC)?;
             let is_cut = self.now + validity > authority.expires + Duration::from_secs(1);
-            let note = if is_cut { ", when the CA expires: extend that with `cert renew --ca`" } else { "" };
-            show(format!("{}: {subject}, valid until {}{note}\n", dir.display(), date(expires)))?;
+            let note = if is_cut {
+                ", when the CA expires: extend that with `cert renew --ca`"
+            } else {
+                ""
+            };
+            show(format!(
+                "{}: {subject}, valid until {}{note}\n",
+                dir.display(),
+                date(expires)
+            ))?;
         }
         Ok(())
     }
@@ -245,10 +297,17 @@ impl Directory {
         let key = self.path.join(CA_KEY);
         if key.try_exists().is_ok_and(|exists| !exists) {
             let advice = "Name the directory of your CA with --dir. For a new cluster, create one with `cert ca`";
-            return Err(Failure::error(format!("{} doesn't exist. {advice}", key.display())));
+            return Err(Failure::error(format!(
+                "{} doesn't exist. {advice}",
+                key.display()
+            )));
         }
-        Authority::load(&read(&certificate)?, &read(&key)?)
-            .map_err(|why| Failure::error(format!("can't use the CA in {}: {why}", self.path.display())))
+        Authority::load(&read(&certificate)?, &read(&key)?).map_err(|why| {
+            Failure::error(format!(
+                "can't use the CA in {}: {why}",
+                self.path.display()
+            ))
+        })
     }
 
     /// Reads a file of the CA that may not exist yet.
@@ -264,7 +323,8 @@ impl Directory {
         for entry in fs::read_dir(&self.path).map_err(failed("read", &self.path))? {
             let entry = entry.map_err(failed("read", &self.path))?;
             // A certificate that can't be read must cause an error, instead of expiring unnoticed.
-            if entry.path().is_dir() && entry.path().join(CERTIFICATE).try_exists().unwrap_or(true) {
+            if entry.path().is_dir() && entry.path().join(CERTIFICATE).try_exists().unwrap_or(true)
+            {
                 names.push(entry.file_name().to_string_lossy().into_owned());
             }
         }
@@ -275,7 +335,10 @@ impl Directory {
         if ["", ".", "..", CA_KEY, CA_CERTIFICATE, CA_REVOKED, CA_ISSUED].contains(&name)
             || name.contains(|c: char| c == '/' || c.is_control())
         {
-            return Err(Failure::args(format!("{name:?} can't be the name of a directory in {}", self.path.display())));
+            return Err(Failure::args(format!(
+                "{name:?} can't be the name of a directory in {}",
+                self.path.display()
+            )));
         }
         Ok(self.path.join(name))
     }
@@ -283,7 +346,11 @@ impl Directory {
     fn check_new(&self, name: &str, force: bool) -> Result<()> {
         let dir = self.directory_of(name)?;
         let advice = "Extend it with `cert renew`, or replace it with --force";
-        if force { Ok(()) } else { refuse_existing(&dir, [CERTIFICATE, KEY], advice) }
+        if force {
+            Ok(())
+        } else {
+            refuse_existing(&dir, [CERTIFICATE, KEY], advice)
+        }
     }
 }
 
@@ -300,7 +367,9 @@ fn first_subjects(members: &[String], clients: &[String]) -> Result<Subjects> {
     }
     for name in clients {
         if hosts.contains_key(name.as_str()) {
-            return Err(Failure::args(format!("{name:?} can't be both a member and a client")));
+            return Err(Failure::args(format!(
+                "{name:?} can't be both a member and a client"
+            )));
         }
         subjects.insert(name.clone(), Subject::client(name)?);
     }
@@ -309,12 +378,21 @@ fn first_subjects(members: &[String], clients: &[String]) -> Result<Subjects> {
 
 /// Returns when the first certificate in a file expires, or `None` if it can't be read.
 pub(crate) fn expiry(path: &Path) -> Option<SystemTime> {
-    authority::blocks(&read(path).ok()?).filter_map(|block| Some(authority::end_of(&block.parse_x509().ok()?))).min()
+    authority::blocks(&read(path).ok()?)
+        .filter_map(|block| Some(authority::end_of(&block.parse_x509().ok()?)))
+        .min()
 }
 
 fn refuse_existing(dir: &Path, files: [&str; 2], advice: &str) -> Result<()> {
-    match files.iter().map(|file| dir.join(file)).find(|path| path.symlink_metadata().is_ok()) {
-        Some(path) => Err(Failure::error(format!("{} exists already. {advice}", path.display()))),
+    match files
+        .iter()
+        .map(|file| dir.join(file))
+        .find(|path| path.symlink_metadata().is_ok())
+    {
+        Some(path) => Err(Failure::error(format!(
+            "{} exists already. {advice}",
+            path.display()
+        ))),
         None => Ok(()),
     }
 }
@@ -338,5 +416,10 @@ fn write(dir: &Path, name: &str, text: &str, mode: u32) -> Result<()> {
 }
 
 fn failed(what: &str, path: &Path) -> impl Fn(io::Error) -> Failure {
-    move |error| Failure::new(Exit::Io, format!("can't {what} {}: {}", path.display(), io_text(&error)))
+    move |error| {
+        Failure::new(
+            Exit::Io,
+            format!("can't {what} {}: {}", path.display(), io_text(&error)),
+        )
+    }
 }

@@ -16,34 +16,73 @@ fn run(dir: &Path, day: i64, line: &str) -> Result<(), String> {
     let definition = Command::augment_subcommands(clap::Command::new("cert").no_binary_name(true));
     let command = Command::from_arg_matches(&definition.get_matches_from(line.split(' '))).unwrap();
     let now = UNIX_EPOCH + Duration::from_secs((START + day * DAY) as u64);
-    Directory { path: dir.to_owned(), now, valid_for: None }.run(command).map_err(|failure| failure.message.unwrap())
+    Directory {
+        path: dir.to_owned(),
+        now,
+        valid_for: None,
+    }
+    .run(command)
+    .map_err(|failure| failure.message.unwrap())
 }
 
 fn inspect<T>(path: PathBuf, look: impl FnOnce(&X509Certificate<'_>) -> T) -> T {
-    look(&parse_x509_pem(&fs::read(path).unwrap()).unwrap().1.parse_x509().unwrap())
+    look(
+        &parse_x509_pem(&fs::read(path).unwrap())
+            .unwrap()
+            .1
+            .parse_x509()
+            .unwrap(),
+    )
 }
 
 fn last_day(path: PathBuf) -> i64 {
-    inspect(path, |certificate| (certificate.validity().not_after.timestamp() - START) / DAY)
+    inspect(path, |certificate| {
+        (certificate.validity().not_after.timestamp() - START) / DAY
+    })
 }
 
 #[test]
 fn only_members_can_be_servers_and_keys_are_private() {
     let temp = tempfile::tempdir().unwrap();
     let dir = temp.path();
-    run(dir, 0, "ca --members m1=10.0.0.1,m1=DB.example.,m2 --clients root").unwrap();
+    run(
+        dir,
+        0,
+        "ca --members m1=10.0.0.1,m1=DB.example.,m2 --clients root",
+    )
+    .unwrap();
     let described = |name: &str| {
         inspect(dir.join(name).join(CERTIFICATE), |certificate| {
             let purposes = certificate.extended_key_usage().unwrap().unwrap().value;
             assert!(purposes.client_auth && !certificate.is_ca());
-            (Subject::of(certificate).unwrap().to_string(), purposes.server_auth)
+            (
+                Subject::of(certificate).unwrap().to_string(),
+                purposes.server_auth,
+            )
         })
     };
-    assert_eq!(described("m1"), ("member at 10.0.0.1 db.example localhost 127.0.0.1 ::1".to_owned(), true));
-    assert_eq!(described("m2"), ("member at m2 localhost 127.0.0.1 ::1".to_owned(), true));
+    assert_eq!(
+        described("m1"),
+        (
+            "member at 10.0.0.1 db.example localhost 127.0.0.1 ::1".to_owned(),
+            true
+        )
+    );
+    assert_eq!(
+        described("m2"),
+        ("member at m2 localhost 127.0.0.1 ::1".to_owned(), true)
+    );
     assert_eq!(described("root"), ("user root".to_owned(), false));
-    for (file, mode) in [("ca.key", PRIVATE), ("m1/tls.key", PRIVATE), ("m1/ca.crt", PUBLIC)] {
-        assert_eq!(fs::metadata(dir.join(file)).unwrap().permissions().mode() & 0o777, mode, "{file}");
+    for (file, mode) in [
+        ("ca.key", PRIVATE),
+        ("m1/tls.key", PRIVATE),
+        ("m1/ca.crt", PUBLIC),
+    ] {
+        assert_eq!(
+            fs::metadata(dir.join(file)).unwrap().permissions().mode() & 0o777,
+            mode,
+            "{file}"
+        );
     }
 }
 
@@ -52,10 +91,19 @@ fn mistakes_are_explained_and_change_nothing() {
     let temp = tempfile::tempdir().unwrap();
     let dir = temp.path();
     assert!(run(dir, 0, "client a").unwrap_err().contains("--dir"));
-    assert!(run(dir, 0, "ca --members m1,m2=10.0.0.256").unwrap_err().contains("neither an IP address"));
+    assert!(
+        run(dir, 0, "ca --members m1,m2=10.0.0.256")
+            .unwrap_err()
+            .contains("neither an IP address")
+    );
     assert_eq!(fs::read_dir(dir).unwrap().count(), 0);
     run(dir, 0, "ca --clients a").unwrap();
-    let keys = || [read(&dir.join("ca.key")).unwrap(), read(&dir.join("a/tls.key")).unwrap()];
+    let keys = || {
+        [
+            read(&dir.join("ca.key")).unwrap(),
+            read(&dir.join("a/tls.key")).unwrap(),
+        ]
+    };
     let before = keys();
     for (line, expected) in [
         ("ca", "ca.key exists already"),
@@ -78,7 +126,11 @@ fn mistakes_are_explained_and_change_nothing() {
     run(dir, 0, "ca --force").unwrap();
     assert!(run(dir, 0, "renew").unwrap_err().contains("another CA"));
     fs::copy(dir.join("a/tls.key"), dir.join("ca.key")).unwrap();
-    assert!(run(dir, 0, "client b").unwrap_err().contains("no certificate for the key"));
+    assert!(
+        run(dir, 0, "client b")
+            .unwrap_err()
+            .contains("no certificate for the key")
+    );
 }
 
 #[test]
@@ -88,7 +140,13 @@ fn renewed_certificates_keep_their_names_and_never_outlive_the_ca() {
     run(dir, 0, "ca --members m=[fd00::1] --clients a").unwrap();
     let identity = || {
         let key = inspect(dir.join("m/ca.crt"), |ca| ca.public_key().raw.to_vec());
-        inspect(dir.join("m/tls.crt"), |member| (Subject::of(member).unwrap(), member.issuer().to_string(), key))
+        inspect(dir.join("m/tls.crt"), |member| {
+            (
+                Subject::of(member).unwrap(),
+                member.issuer().to_string(),
+                key,
+            )
+        })
     };
     let days = || ["m/tls.crt", "a/tls.crt", "a/ca.crt"].map(|file| last_day(dir.join(file)));
     let before = identity();
@@ -96,7 +154,11 @@ fn renewed_certificates_keep_their_names_and_never_outlive_the_ca() {
     assert_eq!(days(), [1_430, 730, 3_650]);
     run(dir, 3_600, "renew").unwrap();
     assert_eq!(days(), [3_650; 3]);
-    assert!(run(dir, 4_000, "renew").unwrap_err().contains("the CA has expired"));
+    assert!(
+        run(dir, 4_000, "renew")
+            .unwrap_err()
+            .contains("the CA has expired")
+    );
     run(dir, 4_000, "renew --ca").unwrap();
     assert_eq!((days(), identity()), ([4_730, 4_730, 7_650], before));
 }
@@ -105,12 +167,20 @@ fn renewed_certificates_keep_their_names_and_never_outlive_the_ca() {
 fn revoking_covers_renewed_certificates_and_keeps_earlier_entries() {
     let temp = tempfile::tempdir().unwrap();
     let dir = temp.path();
-    let serial = |name: &str| inspect(dir.join(name).join(CERTIFICATE), |certificate| certificate.serial.clone());
+    let serial = |name: &str| {
+        inspect(dir.join(name).join(CERTIFICATE), |certificate| {
+            certificate.serial.clone()
+        })
+    };
     let revoked = |name: &str| {
-        let (_, block) = parse_x509_pem(&fs::read(dir.join(name).join(CA_REVOKED)).unwrap()).unwrap();
+        let (_, block) =
+            parse_x509_pem(&fs::read(dir.join(name).join(CA_REVOKED)).unwrap()).unwrap();
         let (_, list) = x509_parser::parse_x509_crl(&block.contents).unwrap();
         let day = |time: ASN1Time| (time.timestamp() - START) / DAY;
-        Vec::from_iter(list.iter_revoked_certificates().map(|it| (it.serial().clone(), day(it.revocation_date))))
+        Vec::from_iter(
+            list.iter_revoked_certificates()
+                .map(|it| (it.serial().clone(), day(it.revocation_date))),
+        )
     };
     run(dir, 0, "ca --members m --clients a,b").unwrap();
     let first = serial("a");
@@ -133,12 +203,22 @@ fn a_ca_of_another_tool_signs_but_is_not_renewed() {
     let key = rcgen::KeyPair::generate().unwrap();
     let mut params = rcgen::CertificateParams::default();
     let name = rcgen::DnValue::PrintableString("etcd-ca".try_into().unwrap());
-    params.distinguished_name.push(rcgen::DnType::CommonName, name);
+    params
+        .distinguished_name
+        .push(rcgen::DnType::CommonName, name);
     params.is_ca = rcgen::IsCa::Ca(rcgen::BasicConstraints::Unconstrained);
     let certificate = params.self_signed(&key).unwrap().pem();
     fs::write(dir.join(CA_KEY), key.serialize_pem()).unwrap();
     fs::write(dir.join(CA_CERTIFICATE), key.serialize_pem() + &certificate).unwrap();
     run(dir, 0, "client a").unwrap();
-    assert_eq!(read(&dir.join("a/ca.crt")).unwrap(), certificate, "the key of the CA is not copied");
-    assert!(run(dir, 0, "renew --ca").unwrap_err().contains("as `cert ca` has written it"));
+    assert_eq!(
+        read(&dir.join("a/ca.crt")).unwrap(),
+        certificate,
+        "the key of the CA is not copied"
+    );
+    assert!(
+        run(dir, 0, "renew --ca")
+            .unwrap_err()
+            .contains("as `cert ca` has written it")
+    );
 }

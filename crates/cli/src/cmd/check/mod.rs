@@ -3,7 +3,9 @@ use std::time::Duration;
 use futures::stream::{FuturesUnordered, StreamExt as _};
 use stentor_client::raw::Client;
 use stentor_proto::KeyInterval;
-use stentor_proto::etcdserverpb::{CompactionRequest, DefragmentRequest, DeleteRangeRequest, PutRequest, RangeRequest};
+use stentor_proto::etcdserverpb::{
+    CompactionRequest, DefragmentRequest, DeleteRangeRequest, PutRequest, RangeRequest,
+};
 use tokio::time::Instant;
 
 use crate::failure::{Exit, Failure, Result, text};
@@ -33,7 +35,9 @@ pub(crate) enum Command {
         duration: Duration,
     },
     /// Write a fixed number of keys, and show how much memory the server needs for them
-    #[command(after_help = "Example:\n  stentorctl check datascale --load=s --auto-compact --auto-defrag")]
+    #[command(
+        after_help = "Example:\n  stentorctl check datascale --load=s --auto-compact --auto-defrag"
+    )]
     Datascale {
         #[command(flatten)]
         common: Common,
@@ -67,10 +71,22 @@ const VALUE_BYTES: usize = 1024;
 
 fn load(name: &str) -> Result<Load> {
     match name {
-        "s" | "small" => Ok(Load { perf: (50, 150), datascale: (50, 10_000) }),
-        "m" | "medium" => Ok(Load { perf: (200, 1_000), datascale: (200, 100_000) }),
-        "l" | "large" => Ok(Load { perf: (500, 8_000), datascale: (500, 1_000_000) }),
-        "xl" | "xLarge" => Ok(Load { perf: (1_000, 15_000), datascale: (1_000, 3_000_000) }),
+        "s" | "small" => Ok(Load {
+            perf: (50, 150),
+            datascale: (50, 10_000),
+        }),
+        "m" | "medium" => Ok(Load {
+            perf: (200, 1_000),
+            datascale: (200, 100_000),
+        }),
+        "l" | "large" => Ok(Load {
+            perf: (500, 8_000),
+            datascale: (500, 1_000_000),
+        }),
+        "xl" | "xLarge" => Ok(Load {
+            perf: (1_000, 15_000),
+            datascale: (1_000, 3_000_000),
+        }),
         _ => Err(Failure::unsupported(format!("unknown load option {name}"))),
     }
 }
@@ -78,24 +94,42 @@ fn load(name: &str) -> Result<Load> {
 impl Command {
     pub(crate) async fn run(self, session: &Session) -> Result<()> {
         match self {
-            Command::Perf { common, prefix, duration } => perf(session, &common, prefix, duration).await,
+            Command::Perf {
+                common,
+                prefix,
+                duration,
+            } => perf(session, &common, prefix, duration).await,
             Command::Datascale { common, prefix } => datascale(session, &common, prefix).await,
         }
     }
 }
 
-async fn perf(session: &Session, common: &Common, prefix: String, duration: Duration) -> Result<()> {
+async fn perf(
+    session: &Session,
+    common: &Common,
+    prefix: String,
+    duration: Duration,
+) -> Result<()> {
     let (writers, rate) = load(&common.load)?.perf;
     let reserved = CheckKeys::reserve(session, prefix).await?;
     let report = run_at_rate(writers, rate, duration, |n, due| reserved.put(n, due)).await;
     reserved.clean(common).await?;
     let (text, passed) = report.evaluate(rate);
     show(text)?;
-    if passed { Ok(()) } else { Err(Failure::silent(Exit::Error)) }
+    if passed {
+        Ok(())
+    } else {
+        Err(Failure::silent(Exit::Error))
+    }
 }
 
 /// Starts `rate` writes per second, of which at most `writers` run at the same time.
-async fn run_at_rate<F>(writers: usize, rate: u32, duration: Duration, put: impl Fn(u64, Instant) -> F) -> Report
+async fn run_at_rate<F>(
+    writers: usize,
+    rate: u32,
+    duration: Duration,
+    put: impl Fn(u64, Instant) -> F,
+) -> Report
 where
     F: Future<Output = Write>,
 {
@@ -136,7 +170,11 @@ async fn datascale(session: &Session, common: &Common, prefix: String) -> Result
     let resident = || async {
         memory::resident_bytes(session, &reserved.client)
             .await
-            .map_err(|why| Failure::error(format!("FAIL: Could not read process_resident_memory_bytes: {why}")))
+            .map_err(|why| {
+                Failure::error(format!(
+                    "FAIL: Could not read process_resident_memory_bytes: {why}"
+                ))
+            })
     };
     show(format!(
         "Start data scale check for work load [{keys} key-value pairs, {VALUE_BYTES} bytes per key-value, {writers} \
@@ -145,7 +183,8 @@ async fn datascale(session: &Session, common: &Common, prefix: String) -> Result
     let before = resident().await?;
     let mut report = Report::default();
     let bar = count_bar(keys, "keys");
-    let mut puts = futures::stream::iter((0..keys).map(|n| reserved.put(n, Instant::now()))).buffer_unordered(writers);
+    let mut puts = futures::stream::iter((0..keys).map(|n| reserved.put(n, Instant::now())))
+        .buffer_unordered(writers);
     while let Some(write) = puts.next().await {
         report.take(write);
         bar.inc(1);
@@ -157,7 +196,9 @@ async fn datascale(session: &Session, common: &Common, prefix: String) -> Result
         return show(report.errors_text()).and(Err(Failure::silent(Exit::Error)));
     }
     let megabytes = (after as f64 - before as f64) / f64::from(1 << 20);
-    show(format!("PASS: Approximate system memory used : {megabytes:.2} MB.\n"))
+    show(format!(
+        "PASS: Approximate system memory used : {megabytes:.2} MB.\n"
+    ))
 }
 
 /// Result of a write: its duration or error.
@@ -175,28 +216,61 @@ impl CheckKeys {
     async fn reserve(session: &Session, prefix: String) -> Result<CheckKeys> {
         let client = session.connect().await?;
         let (key, range_end) = KeyInterval::prefix(prefix.clone()).to_wire();
-        let found = client.call(RangeRequest { key, range_end, limit: 1, ..Default::default() }).await?;
+        let found = client
+            .call(RangeRequest {
+                key,
+                range_end,
+                limit: 1,
+                ..Default::default()
+            })
+            .await?;
         if !found.kvs.is_empty() {
             let quoted = go::quote(prefix.as_bytes());
-            let message = format!("prefix {quoted} has keys. Delete with \"stentorctl del --prefix {prefix}\" first.");
+            let message = format!(
+                "prefix {quoted} has keys. Delete with \"stentorctl del --prefix {prefix}\" first."
+            );
             return Err(Failure::new(Exit::Interrupted, message));
         }
-        Ok(CheckKeys { client, prefix, value: vec![b'x'; VALUE_BYTES].into() })
+        Ok(CheckKeys {
+            client,
+            prefix,
+            value: vec![b'x'; VALUE_BYTES].into(),
+        })
     }
 
     async fn put(&self, n: u64, due: Instant) -> Write {
         let key = format!("{}{n:016x}", self.prefix).into();
-        let request = PutRequest { key, value: self.value.clone(), ..Default::default() };
-        self.client.call(request).await.map(|_| due.elapsed()).map_err(|e| text(&e))
+        let request = PutRequest {
+            key,
+            value: self.value.clone(),
+            ..Default::default()
+        };
+        self.client
+            .call(request)
+            .await
+            .map(|_| due.elapsed())
+            .map_err(|e| text(&e))
     }
 
     async fn clean(&self, common: &Common) -> Result<()> {
         let (key, range_end) = KeyInterval::prefix(self.prefix.clone()).to_wire();
-        let deleted = self.client.call(DeleteRangeRequest { key, range_end, prev_kv: false }).await?;
+        let deleted = self
+            .client
+            .call(DeleteRangeRequest {
+                key,
+                range_end,
+                prev_kv: false,
+            })
+            .await?;
         if common.auto_compact {
             let revision = deleted.header.map_or(0, |h| h.revision);
             show(format!("Compacting with revision {revision}\n"))?;
-            self.client.call(CompactionRequest { revision, physical: true }).await?;
+            self.client
+                .call(CompactionRequest {
+                    revision,
+                    physical: true,
+                })
+                .await?;
             show(format!("Compacted with revision {revision}\n"))?;
         }
         if common.auto_defrag {
@@ -219,19 +293,28 @@ mod tests {
             tokio::time::sleep(took).await;
             Ok(due.elapsed())
         };
-        run_at_rate(writers, 10, Duration::from_secs(10), put).await.evaluate(10).0
+        run_at_rate(writers, 10, Duration::from_secs(10), put)
+            .await
+            .evaluate(10)
+            .0
     }
 
     #[tokio::test(start_paused = true)]
     async fn latency_is_measured_until_the_response() {
         let expected = "PASS: Throughput is 10 writes/s\nPASS: Slowest request took 0.007000s\nPASS: Stddev is \
                         0.000000s\nPASS\n";
-        assert_eq!(report_of_check(50, Duration::from_millis(7)).await, expected);
+        assert_eq!(
+            report_of_check(50, Duration::from_millis(7)).await,
+            expected
+        );
     }
 
     #[tokio::test(start_paused = true)]
     async fn waiting_for_a_free_writer_counts_as_latency() {
         let text = report_of_check(1, Duration::from_millis(200)).await;
-        assert!(text.contains("FAIL: Slowest request took too long"), "{text}");
+        assert!(
+            text.contains("FAIL: Slowest request took too long"),
+            "{text}"
+        );
     }
 }

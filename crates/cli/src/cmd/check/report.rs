@@ -41,7 +41,11 @@ impl Report {
 
     /// Formats one line per kind of error.
     pub(super) fn errors_text(&self) -> String {
-        let lines: String = self.errors.iter().map(|(why, count)| format!("FAIL: ERROR({why}) -> {count}\n")).collect();
+        let lines: String = self
+            .errors
+            .iter()
+            .map(|(why, count)| format!("FAIL: ERROR({why}) -> {count}\n"))
+            .collect();
         format!("FAIL: too many errors\n{lines}")
     }
 
@@ -57,7 +61,11 @@ impl Report {
         }
         let mut criterion = |good: bool, pass: String, fail: String| {
             passed &= good;
-            let _ = if good { writeln!(out, "PASS: {pass}") } else { writeln!(out, "FAIL: {fail}") };
+            let _ = if good {
+                writeln!(out, "PASS: {pass}")
+            } else {
+                writeln!(out, "FAIL: {fail}")
+            };
         };
         // Round the value, because the last write ends slightly before or after the test.
         let writes = reached.round();
@@ -86,7 +94,10 @@ mod tests {
     use super::*;
 
     fn report(writes: &[Write]) -> Report {
-        let mut report = Report { took: Duration::from_secs(1), ..Default::default() };
+        let mut report = Report {
+            took: Duration::from_secs(1),
+            ..Default::default()
+        };
         writes.iter().cloned().for_each(|w| report.take(w));
         report
     }
@@ -95,8 +106,7 @@ mod tests {
     fn enough_fast_writes_pass() {
         let (text, passed) = report(&vec![Ok(Duration::from_millis(10)); 100]).evaluate(100);
         assert!(passed);
-        let expected =
-            "PASS: Throughput is 100 writes/s\nPASS: Slowest request took 0.010000s\nPASS: Stddev is 0.000000s\nPASS\n";
+        let expected = "PASS: Throughput is 100 writes/s\nPASS: Slowest request took 0.010000s\nPASS: Stddev is 0.000000s\nPASS\n";
         assert_eq!(text, expected);
     }
 
@@ -105,12 +115,28 @@ mod tests {
         let fast = Ok(Duration::from_millis(10));
         for (writes, says) in [
             (vec![fast.clone(); 50], "Throughput too low: 50 writes/s"),
-            ([vec![fast.clone(); 99], vec![Ok(Duration::from_secs(1))]].concat(), "Slowest request took too long"),
-            ([vec![fast.clone(); 90], vec![Ok(Duration::from_millis(490)); 10]].concat(), "Stddev too high"),
-            ([vec![fast; 100], vec![Err("no".to_owned())]].concat(), "ERROR(no) -> 1"),
+            (
+                [vec![fast.clone(); 99], vec![Ok(Duration::from_secs(1))]].concat(),
+                "Slowest request took too long",
+            ),
+            (
+                [
+                    vec![fast.clone(); 90],
+                    vec![Ok(Duration::from_millis(490)); 10],
+                ]
+                .concat(),
+                "Stddev too high",
+            ),
+            (
+                [vec![fast; 100], vec![Err("no".to_owned())]].concat(),
+                "ERROR(no) -> 1",
+            ),
         ] {
             let (text, passed) = report(&writes).evaluate(100);
-            assert!(!passed && text.contains(says) && text.ends_with("FAIL\n"), "{text}");
+            assert!(
+                !passed && text.contains(says) && text.ends_with("FAIL\n"),
+                "{text}"
+            );
         }
     }
 }

@@ -39,7 +39,8 @@ impl Args {
             [_, _] if self.listen => return Err(Failure::args("proposal given but -l is set")),
             [name, proposal] => (name, Some(proposal)),
             _ => {
-                let message = "elect takes one election name argument and an optional proposal argument";
+                let message =
+                    "elect takes one election name argument and an optional proposal argument";
                 return Err(Failure::args(message));
             }
         };
@@ -58,11 +59,27 @@ impl Args {
     }
 }
 
-async fn lead(holder: &mut LeaseHolder, name: &OsStr, proposal: &OsStr, session: &Session) -> Result<()> {
-    let campaign = holder.client.election(bytes(name)).campaign(bytes(proposal)).lease(&holder.lease);
+async fn lead(
+    holder: &mut LeaseHolder,
+    name: &OsStr,
+    proposal: &OsStr,
+    session: &Session,
+) -> Result<()> {
+    let campaign = holder
+        .client
+        .election(bytes(name))
+        .campaign(bytes(proposal))
+        .lease(&holder.lease);
     let leadership = holder.wait_for(campaign).await?;
-    show(session.printer.get(&read_own_key(leadership.key(), session).await?, Show::Pairs))?;
-    holder.hold(leadership.lost()).await.map_err(|why| Failure::error(format!("elect: {why}")))
+    show(
+        session
+            .printer
+            .get(&read_own_key(leadership.key(), session).await?, Show::Pairs),
+    )?;
+    holder
+        .hold(leadership.lost())
+        .await
+        .map_err(|why| Failure::error(format!("elect: {why}")))
 }
 
 /// Prints each new leader and each new proposal.
@@ -72,7 +89,11 @@ async fn listen(name: &OsStr, session: &Session) -> Result<()> {
     let mut leaders = session.client()?.election(bytes(name)).observe().await?;
     while let Some(leader) = leaders.next().await {
         if let Some(pair) = leader? {
-            show(session.printer.get(&range_response(&pair, session).await?, Show::Pairs))?;
+            show(
+                session
+                    .printer
+                    .get(&range_response(&pair, session).await?, Show::Pairs),
+            )?;
         }
     }
     Err(Failure::error("elect: observer lost"))
@@ -84,5 +105,9 @@ async fn range_response(pair: &KeyValue, session: &Session) -> Result<RangeRespo
         Format::Simple => None,
         _ => read_own_key(pair.key(), session).await?.header,
     };
-    Ok(RangeResponse { header, kvs: vec![pair_message(pair)], ..Default::default() })
+    Ok(RangeResponse {
+        header,
+        kvs: vec![pair_message(pair)],
+        ..Default::default()
+    })
 }

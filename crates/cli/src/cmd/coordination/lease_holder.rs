@@ -27,11 +27,18 @@ impl LeaseHolder {
             lease = client.lease(ttl) => lease?,
             () = interrupts.next() => return Err(interrupted()),
         };
-        Ok(LeaseHolder { client, lease, interrupts })
+        Ok(LeaseHolder {
+            client,
+            lease,
+            interrupts,
+        })
     }
 
     /// Waits for the lock or leadership. Returns an error after a signal.
-    pub(super) async fn wait_for<T>(&mut self, turn: impl IntoFuture<Output = stentor_client::Result<T>>) -> Result<T> {
+    pub(super) async fn wait_for<T>(
+        &mut self,
+        turn: impl IntoFuture<Output = stentor_client::Result<T>>,
+    ) -> Result<T> {
         tokio::select! {
             taken = turn.into_future() => Ok(taken?),
             () = self.interrupts.next() => Err(interrupted()),
@@ -39,7 +46,10 @@ impl LeaseHolder {
     }
 
     /// Holds the lock or leadership until a signal arrives. Returns the reason if it is lost before.
-    pub(super) async fn hold(&mut self, lost: impl Future<Output = OwnershipLoss>) -> Result<(), String> {
+    pub(super) async fn hold(
+        &mut self,
+        lost: impl Future<Output = OwnershipLoss>,
+    ) -> Result<(), String> {
         tokio::select! {
             why = lost => Err(match why {
                 // etcdctl detects only this reason, and prints this message.
@@ -67,5 +77,10 @@ fn interrupted() -> Failure {
 
 /// Reads the current state of the key that represents the lock or leadership.
 pub(super) async fn read_own_key(key: &Bytes, session: &Session) -> Result<RangeResponse> {
-    session.read(RangeRequest { key: key.clone(), ..Default::default() }).await
+    session
+        .read(RangeRequest {
+            key: key.clone(),
+            ..Default::default()
+        })
+        .await
 }

@@ -39,10 +39,15 @@ const LONG_TTL: Duration = Duration::from_secs(60);
 impl Args {
     pub(crate) async fn run(self, session: &Session) -> Result<()> {
         let Some((name, command)) = self.name_and_command.split_first() else {
-            return Err(Failure::args("lock takes a lock name argument and an optional command to execute"));
+            return Err(Failure::args(
+                "lock takes a lock name argument and an optional command to execute",
+            ));
         };
         session.printer.refuse(Format::Table)?;
-        let ttl = u64::try_from(self.ttl).ok().filter(|ttl| *ttl > 0).map_or(LONG_TTL, Duration::from_secs);
+        let ttl = u64::try_from(self.ttl)
+            .ok()
+            .filter(|ttl| *ttl > 0)
+            .map_or(LONG_TTL, Duration::from_secs);
         let mut holder = LeaseHolder::begin(session, ttl).await?;
         let done = under_lock(&mut holder, name, Exec::new(command), session).await;
         let ended = holder.end().await;
@@ -50,7 +55,12 @@ impl Args {
     }
 }
 
-async fn under_lock(holder: &mut LeaseHolder, name: &OsStr, exec: Option<Exec>, session: &Session) -> Result<()> {
+async fn under_lock(
+    holder: &mut LeaseHolder,
+    name: &OsStr,
+    exec: Option<Exec>,
+    session: &Session,
+) -> Result<()> {
     let lock = holder.client.lock(bytes(name)).lease(&holder.lease);
     let guard = holder.wait_for(lock).await?;
     let pair = read_own_key(guard.key(), session).await?;
@@ -68,7 +78,10 @@ async fn under_lock(holder: &mut LeaseHolder, name: &OsStr, exec: Option<Exec>, 
 /// Runs the command until it ends, even if the lock is lost in the meantime.
 async fn run(exec: &Exec, guard: &LockGuard, revision: i64) -> Result<()> {
     let key = crate::os::string(guard.key().to_vec())?;
-    let mut running = pin!(exec.status(vec![("ETCD_LOCK_KEY", key), ("ETCD_LOCK_REV", revision.to_string().into())]));
+    let mut running = pin!(exec.status(vec![
+        ("ETCD_LOCK_KEY", key),
+        ("ETCD_LOCK_REV", revision.to_string().into())
+    ]));
     let status = tokio::select! {
         status = &mut running => status,
         why = guard.lost() => {
@@ -80,7 +93,10 @@ async fn run(exec: &Exec, guard: &LockGuard, revision: i64) -> Result<()> {
         Ok(status) if status.success() => Ok(()),
         // Exit code that Go reports for a process ended by a signal.
         Ok(status) => {
-            let code = status.code().and_then(|code| u8::try_from(code).ok()).unwrap_or(u8::MAX);
+            let code = status
+                .code()
+                .and_then(|code| u8::try_from(code).ok())
+                .unwrap_or(u8::MAX);
             Err(Failure::new(Exit::Command(code), ended(status)))
         }
         Err(cause) => Err(Failure::error(cause)),

@@ -89,18 +89,38 @@ impl Args {
             };
             findings.extend(found.into_iter().map(|finding| (check, finding)));
         }
-        let count = |status| findings.iter().filter(|(_, finding)| finding.status == status).count();
+        let count = |status| {
+            findings
+                .iter()
+                .filter(|(_, finding)| finding.status == status)
+                .count()
+        };
         let problems = count(Status::Problem);
         let unknown = count(Status::Unknown);
         let passed = problems + unknown == 0;
-        show(if session.printer.format == Format::Json { json(&findings, passed) } else { text(&findings) })?;
-        if passed { Ok(()) } else { Err(Failure::error(format!("problems: {problems}, unknown: {unknown}"))) }
+        show(if session.printer.format == Format::Json {
+            json(&findings, passed)
+        } else {
+            text(&findings)
+        })?;
+        if passed {
+            Ok(())
+        } else {
+            Err(Failure::error(format!(
+                "problems: {problems}, unknown: {unknown}"
+            )))
+        }
     }
 }
 
 impl Finding {
     fn new(status: Status, message: impl Into<String>, advice: &'static str) -> Finding {
-        Finding { status, members: Vec::new(), message: message.into(), advice }
+        Finding {
+            status,
+            members: Vec::new(),
+            message: message.into(),
+            advice,
+        }
     }
 }
 
@@ -110,9 +130,28 @@ fn name(variant: impl std::fmt::Debug) -> String {
 
 fn text(findings: &[(Check, Finding)]) -> String {
     let mut out = String::new();
-    for (check, Finding { status, members, message, advice }) in findings {
-        let members = if members.is_empty() { String::new() } else { members.join(", ") + ": " };
-        let _ = writeln!(out, "{:9}{:14}{members}{}", name(status), name(check), escape::text(message.trim_end()));
+    for (
+        check,
+        Finding {
+            status,
+            members,
+            message,
+            advice,
+        },
+    ) in findings
+    {
+        let members = if members.is_empty() {
+            String::new()
+        } else {
+            members.join(", ") + ": "
+        };
+        let _ = writeln!(
+            out,
+            "{:9}{:14}{members}{}",
+            name(status),
+            name(check),
+            escape::text(message.trim_end())
+        );
         for line in advice.lines() {
             let _ = writeln!(out, "{:23}{line}", "");
         }
@@ -134,12 +173,25 @@ fn json(findings: &[(Check, Finding)], passed: bool) -> String {
         message: &'a str,
         advice: String,
     }
-    let findings = findings.iter().map(|(check, Finding { status, members, message, advice })| Entry {
-        check: name(check),
-        status: name(status),
-        members,
-        message: message.trim_end(),
-        advice: advice.replace('\n', " "),
-    });
-    json::line(Report { passed, findings: findings.collect() })
+    let findings = findings.iter().map(
+        |(
+            check,
+            Finding {
+                status,
+                members,
+                message,
+                advice,
+            },
+        )| Entry {
+            check: name(check),
+            status: name(status),
+            members,
+            message: message.trim_end(),
+            advice: advice.replace('\n', " "),
+        },
+    );
+    json::line(Report {
+        passed,
+        findings: findings.collect(),
+    })
 }

@@ -23,7 +23,9 @@ pub(crate) struct Args {
 
 impl Args {
     pub(crate) async fn run(self, session: &Session) -> Result<()> {
-        session.printer.refuse_all(&[Format::Fields, Format::Protobuf])?;
+        session
+            .printer
+            .refuse_all(&[Format::Fields, Format::Protobuf])?;
         // Invalid settings say nothing about the cluster.
         session.client()?;
         let cluster = survey(session).await;
@@ -31,19 +33,33 @@ impl Args {
         let mut table = Table::new(&["name", "role", "revision", "used", "health"]);
         servers.iter().for_each(|server| table.row(server.cells()));
         show(match session.printer.format {
-            Format::Json => json::line(Overview { servers: &servers, has_all_members: cluster.members.is_some() }),
+            Format::Json => json::line(Overview {
+                servers: &servers,
+                has_all_members: cluster.members.is_some(),
+            }),
             Format::Table => table.to_string(),
             _ => table.plain(&[0, 1, 3, 4]),
         })?;
         if cluster.members.is_none() {
-            eprintln!("These are only the given endpoints, since none of them has listed the members of a cluster.");
+            eprintln!(
+                "These are only the given endpoints, since none of them has listed the members of a cluster."
+            );
         }
-        if servers.iter().any(|server| server.percent() >= Some(FULL_PERCENT)) {
+        if servers
+            .iter()
+            .any(|server| server.percent() >= Some(FULL_PERCENT))
+        {
             eprintln!("Writes stop when the quota is full. `top` shows what fills it.");
         }
-        match servers.iter().filter(|server| server.problem.is_some()).count() {
+        match servers
+            .iter()
+            .filter(|server| server.problem.is_some())
+            .count()
+        {
             0 => Ok(()),
-            unhealthy => Err(Failure::error(format!("not healthy: {unhealthy}; `doctor` says what to do"))),
+            unhealthy => Err(Failure::error(format!(
+                "not healthy: {unhealthy}; `doctor` says what to do"
+            ))),
         }
     }
 }
@@ -79,7 +95,11 @@ impl Row<'_> {
             revision: status.map(|status| status.header.unwrap_or_default().revision),
             used_bytes: status.map(|status| status.db_size),
             quota_bytes: status.map(|status| status.db_size_quota),
-            problem: server.health_error.as_ref().or(server.status.as_ref().err()).map(|why| why.trim_end()),
+            problem: server
+                .health_error
+                .as_ref()
+                .or(server.status.as_ref().err())
+                .map(|why| why.trim_end()),
         }
     }
 
@@ -89,13 +109,16 @@ impl Row<'_> {
     }
 
     fn cells(&self) -> Vec<String> {
-        let [used, quota] =
-            [self.used_bytes, self.quota_bytes].map(|bytes| bytes.map_or("?".to_owned(), |it| size(it.unsigned_abs())));
+        let [used, quota] = [self.used_bytes, self.quota_bytes]
+            .map(|bytes| bytes.map_or("?".to_owned(), |it| size(it.unsigned_abs())));
         vec![
             self.name.to_owned(),
             self.role.unwrap_or("?").to_owned(),
-            self.revision.map_or("?".to_owned(), |revision| revision.to_string()),
-            self.percent().map(|percent| format!("{used} of {quota} ({percent} %)")).unwrap_or(used),
+            self.revision
+                .map_or("?".to_owned(), |revision| revision.to_string()),
+            self.percent()
+                .map(|percent| format!("{used} of {quota} ({percent} %)"))
+                .unwrap_or(used),
             escape::text(self.problem.unwrap_or("ok")),
         ]
     }

@@ -4,8 +4,12 @@ use std::time::SystemTime;
 
 use futures::future::{LocalBoxFuture, join_all};
 use stentor_client::raw::{Client, Error};
-use stentor_proto::etcdserverpb::{AuthStatusRequest, Member, MemberListRequest, StatusRequest, StatusResponse};
-use stentor_proto::introspectionpb::{CertificateFile, DiagnosticsRequest, DiagnosticsResponse, ReplicationRequest};
+use stentor_proto::etcdserverpb::{
+    AuthStatusRequest, Member, MemberListRequest, StatusRequest, StatusResponse,
+};
+use stentor_proto::introspectionpb::{
+    CertificateFile, DiagnosticsRequest, DiagnosticsResponse, ReplicationRequest,
+};
 use stentor_proto::{EtcdError, relaypb};
 
 use crate::cmd::health::{self, is_on_journal};
@@ -71,29 +75,58 @@ impl Server {
 
     /// Returns the ids of its cluster and of itself, if it is a member that has responded.
     fn ids(&self) -> Option<(u64, u64)> {
-        let header = self.status.as_ref().ok().filter(|_| !self.is_relay)?.header?;
+        let header = self
+            .status
+            .as_ref()
+            .ok()
+            .filter(|_| !self.is_relay)?
+            .header?;
         Some((header.cluster_id, header.member_id))
     }
 }
 
 pub(super) async fn survey(session: &Session) -> Cluster {
-    let mut given = join_all(session.endpoints.iter().map(|endpoint| examine(session, endpoint))).await;
+    let mut given = join_all(
+        session
+            .endpoints
+            .iter()
+            .map(|endpoint| examine(session, endpoint)),
+    )
+    .await;
     // A healthy member has the current list.
-    let listing =
-        given.iter().filter(|server| server.members.is_some()).min_by_key(|server| server.health_error.is_some());
+    let listing = given
+        .iter()
+        .filter(|server| server.members.is_some())
+        .min_by_key(|server| server.health_error.is_some());
     let cluster_id = listing.and_then(Server::ids).map(|(cluster, _)| cluster);
     let members = listing.and_then(|server| server.members.clone());
     let mut servers = Vec::new();
     let mut out_of_reach = Vec::new();
     if let (Some(cluster_id), Some(members)) = (cluster_id, &members) {
         let (hidden, reachable): (Vec<_>, Vec<_>) = members.iter().partition(|member| {
-            shares_urls(member, members) && !given.iter().any(|server| server.ids() == Some((cluster_id, member.id)))
+            shares_urls(member, members)
+                && !given
+                    .iter()
+                    .any(|server| server.ids() == Some((cluster_id, member.id)))
         });
-        out_of_reach = hidden.into_iter().map(|member| health::member_name(member.id, &member.name)).collect();
-        servers = join_all(reachable.into_iter().map(|member| find(session, &given, cluster_id, member))).await;
-        given.retain(|server| !members.iter().any(|member| stands_for(server, cluster_id, member)));
+        out_of_reach = hidden
+            .into_iter()
+            .map(|member| health::member_name(member.id, &member.name))
+            .collect();
+        servers = join_all(
+            reachable
+                .into_iter()
+                .map(|member| find(session, &given, cluster_id, member)),
+        )
+        .await;
+        given.retain(|server| {
+            !members
+                .iter()
+                .any(|member| stands_for(server, cluster_id, member))
+        });
         for foreign in given.iter_mut().filter(|server| server.ids().is_some()) {
-            foreign.health_error = Some("it is not a member of the same cluster as the other endpoints".to_owned());
+            foreign.health_error =
+                Some("it is not a member of the same cluster as the other endpoints".to_owned());
         }
     }
     servers.extend(given);
@@ -102,22 +135,41 @@ pub(super) async fn survey(session: &Session) -> Cluster {
         path: path.to_owned(),
         expires_unix_ms: cert::expiry(path.as_ref()).map_or(0, unix_ms),
     });
-    Cluster { servers, members, out_of_reach, own_certificate, now_unix_ms: unix_ms(SystemTime::now()) }
+    Cluster {
+        servers,
+        members,
+        out_of_reach,
+        own_certificate,
+        now_unix_ms: unix_ms(SystemTime::now()),
+    }
 }
 
 /// Returns whether a member on a journal advertises the same URLs as another one, such as that of a load balancer.
 fn shares_urls(member: &Member, all: &[Member]) -> bool {
-    is_on_journal(member) && all.iter().any(|other| other.id != member.id && other.client_ur_ls == member.client_ur_ls)
+    is_on_journal(member)
+        && all
+            .iter()
+            .any(|other| other.id != member.id && other.client_ur_ls == member.client_ur_ls)
 }
 
 /// Returns whether a given endpoint is this member, or has failed at one of its addresses.
 fn stands_for(server: &Server, cluster_id: u64, member: &Member) -> bool {
-    let is_listed = || member.client_ur_ls.iter().any(|url| address(url) == address(&server.name));
-    server.ids().map_or_else(|| !server.is_relay && is_listed(), |ids| ids == (cluster_id, member.id))
+    let is_listed = || {
+        member
+            .client_ur_ls
+            .iter()
+            .any(|url| address(url) == address(&server.name))
+    };
+    server.ids().map_or_else(
+        || !server.is_relay && is_listed(),
+        |ids| ids == (cluster_id, member.id),
+    )
 }
 
 fn address(url: &str) -> &str {
-    url.split_once("://").map_or(url, |(_, address)| address).trim_end_matches('/')
+    url.split_once("://")
+        .map_or(url, |(_, address)| address)
+        .trim_end_matches('/')
 }
 
 /// Examines a member at the first address at which it responds. A given endpoint is preferred, since it may be a
@@ -125,18 +177,33 @@ fn address(url: &str) -> &str {
 async fn find(session: &Session, given: &[Server], cluster_id: u64, member: &Member) -> Server {
     let name = health::member_name(member.id, &member.name);
     let ids = Some((cluster_id, member.id));
-    let mut tried: Vec<Server> =
-        given.iter().filter(|server| stands_for(server, cluster_id, member)).cloned().collect();
+    let mut tried: Vec<Server> = given
+        .iter()
+        .filter(|server| stands_for(server, cluster_id, member))
+        .cloned()
+        .collect();
     if !tried.iter().any(|server| server.ids() == ids) {
-        let is_new = |url: &&String| !tried.iter().any(|server| address(&server.name) == address(url));
-        let others = join_all(member.client_ur_ls.iter().filter(is_new).map(|url| examine(session, url))).await;
+        let is_new = |url: &&String| {
+            !tried
+                .iter()
+                .any(|server| address(&server.name) == address(url))
+        };
+        let others = join_all(
+            member
+                .client_ur_ls
+                .iter()
+                .filter(is_new)
+                .map(|url| examine(session, url)),
+        )
+        .await;
         tried.extend(others);
     }
     match tried.into_iter().min_by_key(|server| server.ids() != ids) {
         None => Server::unreachable(&name, "it was added, but has never started".to_owned()),
-        Some(other) if other.status.is_ok() && other.ids() != ids => {
-            Server::unreachable(&name, format!("another server responds at its client URL {}", other.name))
-        }
+        Some(other) if other.status.is_ok() && other.ids() != ids => Server::unreachable(
+            &name,
+            format!("another server responds at its client URL {}", other.name),
+        ),
         Some(server) => Server { name, ..server },
     }
 }
@@ -153,13 +220,18 @@ fn examine<'a>(session: &'a Session, endpoint: &'a str) -> LocalBoxFuture<'a, Se
 async fn ask(client: &Client, endpoint: &str) -> Server {
     let timed = async {
         let before = unix_ms(SystemTime::now());
-        (client.call(DiagnosticsRequest {}).await, (before, unix_ms(SystemTime::now())))
+        (
+            client.call(DiagnosticsRequest {}).await,
+            (before, unix_ms(SystemTime::now())),
+        )
     };
     let ((diagnostics, asked_unix_ms), status, relay, list, details, (_, health_error)) = tokio::join!(
         timed,
         client.call(StatusRequest {}),
         client.call(relaypb::StatusRequest {}),
-        client.call(MemberListRequest { linearizable: false }),
+        client.call(MemberListRequest {
+            linearizable: false
+        }),
         client.call(ReplicationRequest { details: true }),
         health::probe(client),
     );
@@ -175,15 +247,25 @@ async fn ask(client: &Client, endpoint: &str) -> Server {
     }
     let health_error = match &status {
         // A learner refuses the probe.
-        Ok(status) if status.is_learner => Some(status.errors.join(", ")).filter(|errors| !errors.is_empty()),
+        Ok(status) if status.is_learner => {
+            Some(status.errors.join(", ")).filter(|errors| !errors.is_empty())
+        }
         _ => health_error,
     };
-    let members = list.ok().filter(|_| !is_relay && status.is_ok()).map(|list| list.members);
+    let members = list
+        .ok()
+        .filter(|_| !is_relay && status.is_ok())
+        .map(|list| list.members);
     let own = details.ok().and_then(|all| {
         let id = all.header?.member_id;
-        all.members.into_iter().find(|member| member.id == id)?.details
+        all.members
+            .into_iter()
+            .find(|member| member.id == id)?
+            .details
     });
-    let free_bytes = own.filter(|own| !is_relay && own.disk_bytes > 0).map(|own| own.disk_free_bytes);
+    let free_bytes = own
+        .filter(|own| !is_relay && own.disk_bytes > 0)
+        .map(|own| own.disk_free_bytes);
     Server {
         name: endpoint.to_owned(),
         health_error,
@@ -198,8 +280,13 @@ async fn ask(client: &Client, endpoint: &str) -> Server {
 
 fn reason(error: Error) -> String {
     match error {
-        Error::Server { code: UNIMPLEMENTED, .. } => "only Stentor reports this".to_owned(),
-        Error::Etcd(EtcdError::PermissionDenied) => "this check needs a user with the role root".to_owned(),
+        Error::Server {
+            code: UNIMPLEMENTED,
+            ..
+        } => "only Stentor reports this".to_owned(),
+        Error::Etcd(EtcdError::PermissionDenied) => {
+            "this check needs a user with the role root".to_owned()
+        }
         other => text(&other),
     }
 }

@@ -9,12 +9,20 @@ const NOW: u64 = 20_000 * DAY;
 
 /// Returns three members with nothing wrong.
 fn sound() -> Cluster {
-    let listener = Listener { url: "URL".into(), is_local: false, is_encrypted: true, requires_certificate: true };
+    let listener = Listener {
+        url: "URL".into(),
+        is_local: false,
+        is_encrypted: true,
+        requires_certificate: true,
+    };
     let diagnostics = DiagnosticsResponse {
         now_unix_ms: NOW,
         client_listeners: vec![listener.clone()],
         peer_listeners: vec![listener],
-        certificates: vec![CertificateFile { path: "tls.crt".into(), expires_unix_ms: NOW + 31 * DAY }],
+        certificates: vec![CertificateFile {
+            path: "tls.crt".into(),
+            expires_unix_ms: NOW + 31 * DAY,
+        }],
         compacts_automatically: true,
         snapshot_interval_ms: 7 * DAY,
         scheduled_snapshot_unix_ms: NOW - 7 * DAY,
@@ -25,23 +33,42 @@ fn sound() -> Cluster {
     };
     let server = |name: &str| Server {
         health_error: None,
-        status: Ok(StatusResponse { db_size: 790, db_size_quota: 1_000, ..Default::default() }),
+        status: Ok(StatusResponse {
+            db_size: 790,
+            db_size_quota: 1_000,
+            ..Default::default()
+        }),
         diagnostics: Ok(diagnostics.clone()),
         asked_unix_ms: (NOW - 10, NOW + 10),
         ..Server::unreachable(name, String::new())
     };
-    let member = Member { peer_ur_ls: vec!["URL".into()], ..Member::default() };
+    let member = Member {
+        peer_ur_ls: vec!["URL".into()],
+        ..Member::default()
+    };
     let servers = ["a", "b", "c"].map(server).into();
     let members = Some(vec![member; 3]);
-    Cluster { servers, members, now_unix_ms: NOW, ..Cluster::default() }
+    Cluster {
+        servers,
+        members,
+        now_unix_ms: NOW,
+        ..Cluster::default()
+    }
 }
 
 /// Returns a line for each finding other than success.
 fn findings(cluster: &Cluster) -> Vec<String> {
     let mut lines = Vec::new();
     for &check in Check::value_variants() {
-        for finding in checks::run(check, cluster).into_iter().filter(|finding| finding.status != Status::Ok) {
-            assert_eq!(finding.status == Status::Problem, !finding.advice.is_empty(), "{finding:?}");
+        for finding in checks::run(check, cluster)
+            .into_iter()
+            .filter(|finding| finding.status != Status::Ok)
+        {
+            assert_eq!(
+                finding.status == Status::Problem,
+                !finding.advice.is_empty(),
+                "{finding:?}"
+            );
             lines.push(format!(
                 "{} {} {}: {}",
                 name(finding.status),
@@ -60,59 +87,152 @@ type Change = fn(&mut DiagnosticsResponse);
 #[track_caller]
 fn expect(members: usize, change: Change, expected: &str) {
     let mut cluster = sound();
-    cluster.servers[..members].iter_mut().for_each(|server| change(server.diagnostics.as_mut().unwrap()));
+    cluster.servers[..members]
+        .iter_mut()
+        .for_each(|server| change(server.diagnostics.as_mut().unwrap()));
     let found = findings(&cluster);
     assert_eq!(found.len(), usize::from(!expected.is_empty()), "{found:?}");
-    assert!(found.iter().all(|line| line.starts_with(expected)), "{found:?}");
+    assert!(
+        found.iter().all(|line| line.starts_with(expected)),
+        "{found:?}"
+    );
 }
 
 #[test]
 fn each_risk_of_one_member_is_found() {
     expect(0, |_| {}, "");
-    expect(1, |it| it.lost_writes = vec!["DIR".into()], "problem health a: DIR has writes that the cluster has lost");
-    expect(1, |it| it.write_error = "full".into(), "problem health a: can't write: full");
-    expect(1, |it| it.certificates[0].expires_unix_ms -= 2 * DAY, "problem certificates a: tls.crt expires in 29d");
-    expect(1, |it| it.certificates[0].expires_unix_ms = NOW - DAY, "problem certificates a: tls.crt expired 24h ago");
-    expect(1, |it| it.certificates[0].expires_unix_ms = 0, "problem certificates a: tls.crt can't be read");
-    expect(1, |it| it.scheduled_snapshot_unix_ms -= 4 * DAY, "problem backups a: the newest scheduled snapshot is 11d");
-    expect(1, |it| it.scheduled_snapshot_unix_ms = 0, "problem backups a: no scheduled snapshot");
-    expect(2, |it| it.client_listeners[0].requires_certificate = false, "problem access a,b: anyone who reaches URL");
+    expect(
+        1,
+        |it| it.lost_writes = vec!["DIR".into()],
+        "problem health a: DIR has writes that the cluster has lost",
+    );
+    expect(
+        1,
+        |it| it.write_error = "full".into(),
+        "problem health a: can't write: full",
+    );
+    expect(
+        1,
+        |it| it.certificates[0].expires_unix_ms -= 2 * DAY,
+        "problem certificates a: tls.crt expires in 29d",
+    );
+    expect(
+        1,
+        |it| it.certificates[0].expires_unix_ms = NOW - DAY,
+        "problem certificates a: tls.crt expired 24h ago",
+    );
+    expect(
+        1,
+        |it| it.certificates[0].expires_unix_ms = 0,
+        "problem certificates a: tls.crt can't be read",
+    );
+    expect(
+        1,
+        |it| it.scheduled_snapshot_unix_ms -= 4 * DAY,
+        "problem backups a: the newest scheduled snapshot is 11d",
+    );
+    expect(
+        1,
+        |it| it.scheduled_snapshot_unix_ms = 0,
+        "problem backups a: no scheduled snapshot",
+    );
+    expect(
+        2,
+        |it| it.client_listeners[0].requires_certificate = false,
+        "problem access a,b: anyone who reaches URL",
+    );
     expect(
         1,
         |it| it.peer_listeners[0].requires_certificate = false,
         "problem access a: anyone who reaches URL can act",
     );
-    expect(1, |it| it.client_listeners[0] = Listener { is_local: true, ..Default::default() }, "");
+    expect(
+        1,
+        |it| {
+            it.client_listeners[0] = Listener {
+                is_local: true,
+                ..Default::default()
+            }
+        },
+        "",
+    );
     expect(
         1,
         |it| (it.auth_enabled, it.client_listeners[0]) = (true, Listener::default()),
         "problem access a: passwords",
     );
-    expect(1, |it| it.slow_log_syncs += 1, "problem disk a: 11 of 1000 syncs");
-    expect(1, |it| it.skips_syncs = true, "problem disk a: with unsafe-no-fsync");
+    expect(
+        1,
+        |it| it.slow_log_syncs += 1,
+        "problem disk a: 11 of 1000 syncs",
+    );
+    expect(
+        1,
+        |it| it.skips_syncs = true,
+        "problem disk a: with unsafe-no-fsync",
+    );
     expect(1, |it| it.log_syncs = 0, "unknown disk a");
     expect(1, |it| it.now_unix_ms += 1_010, "");
-    expect(1, |it| it.now_unix_ms -= 5_500, "problem clock a: its clock is 5s behind that of b");
-    expect(3, |it| it.now_unix_ms += 3_605_000, "problem clock b: its clock is 60m ahead of that of this machine");
+    expect(
+        1,
+        |it| it.now_unix_ms -= 5_500,
+        "problem clock a: its clock is 5s behind that of b",
+    );
+    expect(
+        3,
+        |it| it.now_unix_ms += 3_605_000,
+        "problem clock b: its clock is 60m ahead of that of this machine",
+    );
 }
 
 #[test]
 fn clients_may_compact_and_back_up_instead_of_the_members() {
-    expect(3, |it| it.compacts_automatically = false, "problem compaction a,b,c: no compaction");
-    expect(3, |it| (it.compacts_automatically, it.compacted_unix_ms) = (false, NOW - DAY), "");
-    expect(3, |it| (it.compacts_automatically, it.compacted_unix_ms) = (false, NOW - 3 * DAY), "problem compaction");
-    expect(1, |it| (it.compacts_automatically, it.compacted_unix_ms) = (false, NOW), "problem compaction a: automatic");
+    expect(
+        3,
+        |it| it.compacts_automatically = false,
+        "problem compaction a,b,c: no compaction",
+    );
+    expect(
+        3,
+        |it| (it.compacts_automatically, it.compacted_unix_ms) = (false, NOW - DAY),
+        "",
+    );
+    expect(
+        3,
+        |it| (it.compacts_automatically, it.compacted_unix_ms) = (false, NOW - 3 * DAY),
+        "problem compaction",
+    );
+    expect(
+        1,
+        |it| (it.compacts_automatically, it.compacted_unix_ms) = (false, NOW),
+        "problem compaction a: automatic",
+    );
     expect(2, |it| it.snapshot_interval_ms = 0, "");
-    expect(3, |it| it.snapshot_interval_ms = 0, "problem backups : the newest snapshot is 7d old");
-    expect(3, |it| (it.snapshot_interval_ms, it.sent_snapshot_unix_ms) = (0, NOW - DAY), "");
+    expect(
+        3,
+        |it| it.snapshot_interval_ms = 0,
+        "problem backups : the newest snapshot is 7d old",
+    );
+    expect(
+        3,
+        |it| (it.snapshot_interval_ms, it.sent_snapshot_unix_ms) = (0, NOW - DAY),
+        "",
+    );
 }
 
 #[test]
 fn a_cluster_with_a_failed_member_is_not_told_that_one_may_fail() {
     let mut cluster = sound();
     cluster.servers[2] = Server::unreachable("c", "down".into());
-    assert_eq!(checks::run(Check::Voters, &cluster)[0].message, "3 voters, of which 2 must be running");
-    assert!(checks::run(Check::Health, &cluster)[0].advice.contains("recovery.md"));
+    assert_eq!(
+        checks::run(Check::Voters, &cluster)[0].message,
+        "3 voters, of which 2 must be running"
+    );
+    assert!(
+        checks::run(Check::Health, &cluster)[0]
+            .advice
+            .contains("recovery.md")
+    );
 }
 
 #[test]
@@ -121,7 +241,10 @@ fn voters_the_quota_and_the_own_certificate_are_checked() {
     cluster.members.as_mut().unwrap()[2].is_learner = true;
     cluster.servers[1].status.as_mut().unwrap().db_size = 800;
     (cluster.servers[0].free_bytes, cluster.servers[2].free_bytes) = (Some(790), Some(789));
-    cluster.own_certificate = Some(CertificateFile { path: "me.crt".into(), expires_unix_ms: NOW + 3 * DAY });
+    cluster.own_certificate = Some(CertificateFile {
+        path: "me.crt".into(),
+        expires_unix_ms: NOW + 3 * DAY,
+    });
     let expected = [
         "problem voters : 2 voters survive no more failures than 1",
         "problem quota b: 80 % of 1000 B is used",
@@ -136,29 +259,69 @@ fn a_check_that_misses_a_member_doesnt_pass() {
     let mut cluster = sound();
     cluster.servers[2] = Server::unreachable("c", "down".to_owned());
     let found = findings(&cluster);
-    assert_eq!((found[0].as_str(), found.len()), ("problem health c: down", 8), "only the voters are known: {found:?}");
-    assert!(found[1..].iter().all(|line| line.starts_with("unknown")), "{found:?}");
+    assert_eq!(
+        (found[0].as_str(), found.len()),
+        ("problem health c: down", 8),
+        "only the voters are known: {found:?}"
+    );
+    assert!(
+        found[1..].iter().all(|line| line.starts_with("unknown")),
+        "{found:?}"
+    );
     cluster.servers[2].health_error = Some(stentor_proto::EtcdError::PermissionDenied.to_string());
     assert!(findings(&cluster)[0].starts_with("unknown health c"));
-    let unlisted = findings(&Cluster { members: None, ..sound() });
-    assert_eq!(unlisted.iter().filter(|line| line.starts_with("unknown")).count(), 9, "{unlisted:?}");
+    let unlisted = findings(&Cluster {
+        members: None,
+        ..sound()
+    });
+    assert_eq!(
+        unlisted
+            .iter()
+            .filter(|line| line.starts_with("unknown"))
+            .count(),
+        9,
+        "{unlisted:?}"
+    );
 }
 
 #[test]
 fn members_on_a_journal_get_no_advice_about_a_majority_or_their_disks() {
-    let mut cluster = Cluster { members: Some(vec![Member::default(); 4]), out_of_reach: vec!["d".into()], ..sound() };
-    for report in cluster.servers.iter_mut().flat_map(|server| &mut server.diagnostics) {
+    let mut cluster = Cluster {
+        members: Some(vec![Member::default(); 4]),
+        out_of_reach: vec!["d".into()],
+        ..sound()
+    };
+    for report in cluster
+        .servers
+        .iter_mut()
+        .flat_map(|server| &mut server.diagnostics)
+    {
         (report.journal, report.log_syncs, report.slow_log_syncs) = ("DB".into(), 0, 0);
     }
     let found = findings(&cluster);
-    assert!(found[0].starts_with("skipped health d: not examined"), "{found:?}");
-    assert_eq!(found[1..], ["skipped voters : no majority is needed: the log is in DB"]);
+    assert!(
+        found[0].starts_with("skipped health d: not examined"),
+        "{found:?}"
+    );
+    assert_eq!(
+        found[1..],
+        ["skipped voters : no majority is needed: the log is in DB"]
+    );
 
     let report = cluster.servers[0].diagnostics.as_mut().unwrap();
     (report.write_error, report.log_syncs, report.slow_log_syncs) = ("unreachable".into(), 10, 10);
     for check in [Check::Health, Check::Disk] {
-        assert!(checks::run(check, &cluster)[0].advice.contains("the database"), "{check:?}");
+        assert!(
+            checks::run(check, &cluster)[0]
+                .advice
+                .contains("the database"),
+            "{check:?}"
+        );
     }
-    cluster.servers[1].diagnostics.as_mut().unwrap().journal_warning = "pg_dump holds back vacuum".into();
+    cluster.servers[1]
+        .diagnostics
+        .as_mut()
+        .unwrap()
+        .journal_warning = "pg_dump holds back vacuum".into();
     assert!(findings(&cluster).contains(&"problem disk b: pg_dump holds back vacuum".to_owned()));
 }

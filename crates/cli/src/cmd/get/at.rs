@@ -9,17 +9,34 @@ use crate::print::{Format, pair_message, warn_if_unreliable};
 use crate::session::Session;
 
 /// Serves a request without sorting and filters from history. The header has only the revision that was read.
-pub(super) async fn read(request: RangeRequest, at: Moment, session: &Session) -> Result<RangeResponse> {
+pub(super) async fn read(
+    request: RangeRequest,
+    at: Moment,
+    session: &Session,
+) -> Result<RangeResponse> {
     let past = session.client()?.history();
     let at = past.resolve(at).await?;
     warn_if_unreliable(at);
     let range = client_range(request.key, request.range_end);
-    let header = Some(ResponseHeader { revision: at.revision.get(), ..Default::default() });
-    let mut response = RangeResponse { header, ..Default::default() };
+    let header = Some(ResponseHeader {
+        revision: at.revision.get(),
+        ..Default::default()
+    });
+    let mut response = RangeResponse {
+        header,
+        ..Default::default()
+    };
     if !request.count_only {
         let scan = past.list(range.clone(), at);
-        let mut scan = if request.keys_only { scan.keys_only() } else { scan };
-        let limit = usize::try_from(request.limit).ok().filter(|limit| *limit > 0).unwrap_or(usize::MAX);
+        let mut scan = if request.keys_only {
+            scan.keys_only()
+        } else {
+            scan
+        };
+        let limit = usize::try_from(request.limit)
+            .ok()
+            .filter(|limit| *limit > 0)
+            .unwrap_or(usize::MAX);
         while let Some(version) = scan.next().await.transpose()? {
             if response.kvs.len() == limit {
                 response.more = true;

@@ -87,12 +87,16 @@ impl Args {
             return Err(Failure::args("`--at` is not supported in transactions"));
         }
         let Some(key) = self.key_and_end.first() else {
-            return Err(Failure::args("get command needs one argument as key and an optional argument as range_end"));
+            return Err(Failure::args(
+                "get command needs one argument as key and an optional argument as range_end",
+            ));
         };
         let end = self.key_and_end.get(1).map(|e| bytes(e));
         let (key, range_end) = key_range(bytes(key), end, self.prefix, self.from_key)?.to_wire();
         if self.keys_only && self.count_only {
-            return Err(Failure::args("`--keys-only` and `--count-only` cannot be set at the same time, choose one"));
+            return Err(Failure::args(
+                "`--keys-only` and `--count-only` cannot be set at the same time, choose one",
+            ));
         }
         let linearizable = linearizable(&self.consistency)?;
         let target = self.sort_target()?;
@@ -120,7 +124,10 @@ impl Args {
             "ASCEND" if target == SortTarget::Key => Ok(SortOrder::None),
             "ASCEND" => Ok(SortOrder::Ascend),
             "DESCEND" => Ok(SortOrder::Descend),
-            _ => Err(Failure::unsupported(format!("bad sort order {}", self.order))),
+            _ => Err(Failure::unsupported(format!(
+                "bad sort order {}",
+                self.order
+            ))),
         }
     }
 
@@ -131,7 +138,10 @@ impl Args {
             "MODIFY" => Ok(SortTarget::Mod),
             "VALUE" => Ok(SortTarget::Value),
             "VERSION" => Ok(SortTarget::Version),
-            _ => Err(Failure::unsupported(format!("bad sort target {}", self.sort_by))),
+            _ => Err(Failure::unsupported(format!(
+                "bad sort target {}",
+                self.sort_by
+            ))),
         }
     }
 
@@ -143,24 +153,37 @@ impl Args {
         }
         let format = session.printer.format;
         if self.count_only && format != Format::Fields {
-            return Err(Failure::args("--count-only is only for `--write-out=fields`"));
+            return Err(Failure::args(
+                "--count-only is only for `--write-out=fields`",
+            ));
         }
         if self.print_value_only && format != Format::Simple {
-            return Err(Failure::args("print-value-only is only for `--write-out=simple`"));
+            return Err(Failure::args(
+                "print-value-only is only for `--write-out=simple`",
+            ));
         }
         session.printer.refuse(Format::Table)?;
         let is_one_key = request.range_end.is_empty();
         let limit = request.limit;
         let session = &session.long_running_if(!is_one_key);
-        let shown = if self.print_value_only { Show::Values } else { Show::Pairs };
+        let shown = if self.print_value_only {
+            Show::Values
+        } else {
+            Show::Pairs
+        };
         let response = match at {
             Some(moment) => waiting("reading", at::read(request, moment, session)).await?,
             None if self.stream => {
                 // Only the simple format can be printed before the end. A pipe may block, and the server drops a stalled read.
-                let is_early =
-                    format == Format::Simple && std::fs::metadata("/dev/stdout").is_ok_and(|out| out.is_file());
+                let is_early = format == Format::Simple
+                    && std::fs::metadata("/dev/stdout").is_ok_and(|out| out.is_file());
                 let print = |chunk: &RangeResponse| show(session.printer.get(chunk, shown));
-                stream(&session.connect().await?, request, is_early.then_some(&print)).await?
+                stream(
+                    &session.connect().await?,
+                    request,
+                    is_early.then_some(&print),
+                )
+                .await?
             }
             None => waiting("reading", session.connect().await?.call(request)).await?,
         };
@@ -169,7 +192,9 @@ impl Args {
         if format == Format::Simple && response.more {
             hint(&format!("There are more keys than these {limit}."));
         } else if format == Format::Simple && is_one_key && response.count == 0 {
-            hint("There is no such key. To read the keys that begin with it, add --prefix, or use `ls`.");
+            hint(
+                "There is no such key. To read the keys that begin with it, add --prefix, or use `ls`.",
+            );
         }
         Ok(())
     }
@@ -198,7 +223,9 @@ async fn stream(
     let mut chunks = client.range_stream(request).await?;
     let mut whole = RangeResponse::default();
     while let Some(chunk) = chunks.next().await? {
-        let chunk = chunk.range_response.ok_or(Error::Protocol("a chunk without a response"))?;
+        let chunk = chunk
+            .range_response
+            .ok_or(Error::Protocol("a chunk without a response"))?;
         match print {
             Some(print) => print(&chunk)?,
             None => whole.kvs.extend(chunk.kvs),

@@ -41,7 +41,9 @@ impl Args {
         printer.require_simple_or_json()?;
         let history = session.long_running().client()?.history();
         let from = match history.resolve(self.from.unwrap_or(DEFAULT_FROM)).await {
-            Err(error) if self.from.is_none() && moment::is_before_history(&error) => history.oldest().await?,
+            Err(error) if self.from.is_none() && moment::is_before_history(&error) => {
+                history.oldest().await?
+            }
             found => found?,
         };
         let to = history.resolve(self.to).await?;
@@ -66,20 +68,34 @@ impl Args {
             show(printer.difference(&difference, self.values))?;
             next = scan.next().await.transpose()?;
         }
-        show(format!("{added} added, {changed} changed, {removed} removed\n"))?;
+        show(format!(
+            "{added} added, {changed} changed, {removed} removed\n"
+        ))?;
         let from = from.revision;
         let to = to.revision;
-        let history = session.command(&format!("history --since {}{}", from.min(to), self.keys.arguments()));
+        let history = session.command(&format!(
+            "history --since {}{}",
+            from.min(to),
+            self.keys.arguments()
+        ));
         if added + changed + removed == 0 {
-            eprintln!("Changes that were reverted in between don't show here, but in:\n  {history}");
+            eprintln!(
+                "Changes that were reverted in between don't show here, but in:\n  {history}"
+            );
             self.keys.suggest_prefix();
         } else if from == Revision::FIRST {
             eprintln!(
                 "The store was empty then, so all keys are new. To see how they have changed since:\n  {history}"
             );
         } else {
-            let values = if self.values { "" } else { "`--values` shows what has changed. " };
-            eprintln!("{values}`undo REVISION` takes a change back, and `restore-keys` puts keys back as they were.");
+            let values = if self.values {
+                ""
+            } else {
+                "`--values` shows what has changed. "
+            };
+            eprintln!(
+                "{values}`undo REVISION` takes a change back, and `restore-keys` puts keys back as they were."
+            );
         }
         Ok(())
     }

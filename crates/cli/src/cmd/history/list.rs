@@ -79,18 +79,26 @@ impl Args {
         let is_prefix = self.keys.is_prefix();
         let history = session.long_running().client()?.history();
         let since = self.resolve(&history).await?;
-        let limit = self.limit.unwrap_or(if is_prefix && self.since.is_none() { PREFIX_LIMIT } else { 0 }) as u64;
+        let limit = self.limit.unwrap_or(if is_prefix && self.since.is_none() {
+            PREFIX_LIMIT
+        } else {
+            0
+        }) as u64;
         let mut changes = self.changes(&history, since, is_json || self.diff);
         let mut tally = Tally::default();
         let mut versions = Vec::new();
         let more = loop {
-            let Some(version) = changes.next().await? else { break false };
+            let Some(version) = changes.next().await? else {
+                break false;
+            };
             if limit > 0 && tally.changes == limit {
                 break true;
             }
             tally.add(&version, self.keys.key().len());
             match self.diff && !is_json {
-                true => show(printer.version_with_diff(&version, version.previous.as_ref(), is_prefix))?,
+                true => {
+                    show(printer.version_with_diff(&version, version.previous.as_ref(), is_prefix))?
+                }
                 false => versions.push(version),
             }
         };
@@ -104,7 +112,10 @@ impl Args {
         if more {
             eprintln!("There are older changes than these {limit}. `--limit 0` lists all.");
         } else if since.is_none() && oldest.revision > Revision::FIRST {
-            eprintln!("History starts at {}. Earlier changes are gone.", stamp(oldest));
+            eprintln!(
+                "History starts at {}. Earlier changes are gone.",
+                stamp(oldest)
+            );
         }
         self.explain(&tally, since, session);
         Ok(())
@@ -112,7 +123,9 @@ impl Args {
 
     /// Returns the revision of `--since`, or `None` if all kept history is newer.
     async fn resolve(&self, history: &History) -> Result<Option<Stamp>> {
-        let Some(since) = self.since else { return Ok(None) };
+        let Some(since) = self.since else {
+            return Ok(None);
+        };
         match history.resolve(since).await {
             Err(error) if moment::is_before_history(&error) => Ok(None),
             found => Ok(Some(found.inspect(|found| warn_if_unreliable(*found))?)),
@@ -126,7 +139,11 @@ impl Args {
             return Changes::OfPrefix(if needs_values { scan } else { scan.keys_only() });
         }
         let scan = history.versions(self.keys.key());
-        Changes::OfKey { versions: if needs_values { scan } else { scan.keys_only() }, older: None, after }
+        Changes::OfKey {
+            versions: if needs_values { scan } else { scan.keys_only() },
+            older: None,
+            after,
+        }
     }
 
     /// Says what the list lacks, and what to do next.
@@ -139,14 +156,23 @@ impl Args {
             return self.keys.suggest_prefix();
         }
         if tally.changes > LONG_LIST && (2..=MAX_GROUPS).contains(&tally.groups.len()) {
-            let group = |(prefix, count): (&Vec<u8>, &u64)| format!("{} ({count})", session.printer.key(prefix));
+            let group = |(prefix, count): (&Vec<u8>, &u64)| {
+                format!("{} ({count})", session.printer.key(prefix))
+            };
             let groups: Vec<_> = tally.groups.iter().map(group).collect();
-            eprintln!("These changes are in {}. Name a prefix to see only its changes.", groups.join(", "));
+            eprintln!(
+                "These changes are in {}. Name a prefix to see only its changes.",
+                groups.join(", ")
+            );
         }
         if !tally.has_users {
             eprintln!("Users are recorded only while authentication and the audit log are on.");
         }
-        let diff = if self.diff { "" } else { "`--diff` shows what has changed. " };
+        let diff = if self.diff {
+            ""
+        } else {
+            "`--diff` shows what has changed. "
+        };
         eprintln!("{diff}`undo REVISION` takes a change back.");
     }
 }
@@ -156,16 +182,24 @@ impl Changes {
     async fn next(&mut self) -> Result<Option<Version>> {
         match self {
             Changes::OfPrefix(scan) => Ok(scan.next().await.transpose()?),
-            Changes::OfKey { versions, older, after } => {
+            Changes::OfKey {
+                versions,
+                older,
+                after,
+            } => {
                 let version = match older.take() {
                     Some(version) => Some(version),
                     None => versions.next().await.transpose()?,
                 };
-                let Some(mut version) = version.filter(|version| version.kv.mod_revision() > *after) else {
+                let Some(mut version) =
+                    version.filter(|version| version.kv.mod_revision() > *after)
+                else {
                     return Ok(None);
                 };
                 *older = versions.next().await.transpose()?;
-                let previous = older.as_ref().filter(|older| !older.deleted && version.kv.version() != 1);
+                let previous = older
+                    .as_ref()
+                    .filter(|older| !older.deleted && version.kv.version() != 1);
                 version.previous = previous.map(|previous| previous.kv.clone());
                 Ok(Some(version))
             }

@@ -79,12 +79,18 @@ impl Args {
                  later moments; to delete the keys anyway, use `--at 1`",
             ));
         }
-        let [finish, undo] = [plan.target(), plan.base()].map(|at| self.command("", at.revision, session));
+        let [finish, undo] =
+            [plan.target(), plan.base()].map(|at| self.command("", at.revision, session));
         let advice = format!("finish it with:\n  {finish}\nor undo it with:\n  {undo}");
         if let Some(revision) = self.execution.run(&mut plan, &advice, session).await? {
             let keys = count(plan.changes().len());
-            show(format!("Restored {keys} at revision {revision}. To undo this:\n  {undo}\n"))?;
-        } else if plan.changes().is_empty() && !self.prefix && self.key.as_encoded_bytes().ends_with(b"/") {
+            show(format!(
+                "Restored {keys} at revision {revision}. To undo this:\n  {undo}\n"
+            ))?;
+        } else if plan.changes().is_empty()
+            && !self.prefix
+            && self.key.as_encoded_bytes().ends_with(b"/")
+        {
             eprintln!("{ADD_PREFIX}");
         }
         Ok(())
@@ -93,7 +99,11 @@ impl Args {
     /// Returns the command line that restores the same keys to a revision. Each of the `flags` ends with a space.
     fn command(&self, flags: &str, at: Revision, session: &Session) -> String {
         let prefix = if self.prefix { " --prefix" } else { "" };
-        let dashes = if self.key.as_encoded_bytes().starts_with(b"-") { " --" } else { "" };
+        let dashes = if self.key.as_encoded_bytes().starts_with(b"-") {
+            " --"
+        } else {
+            ""
+        };
         session.command(&format!(
             "restore-keys {flags}--at {at}{prefix}{dashes} {}",
             escape::shell(self.key.as_encoded_bytes())
@@ -106,7 +116,9 @@ impl Execution {
     pub(super) fn check(&self, session: &Session) -> Result<()> {
         session.printer.require_simple_or_json()?;
         if session.printer.format == Format::Json && !self.yes && !self.dry_run {
-            return Err(Failure::args("`--write-out=json` requires `--yes` or `--dry-run`"));
+            return Err(Failure::args(
+                "`--write-out=json` requires `--yes` or `--dry-run`",
+            ));
         }
         Ok(())
     }
@@ -120,7 +132,11 @@ impl Execution {
         session: &Session,
     ) -> Result<Option<Revision>> {
         if session.printer.format == Format::Json {
-            let revision = if self.dry_run { Ok(None) } else { apply(plan, advice).await.map(Some) };
+            let revision = if self.dry_run {
+                Ok(None)
+            } else {
+                apply(plan, advice).await.map(Some)
+            };
             show(restore_json(plan, *revision.as_ref().unwrap_or(&None)))?;
             return revision.map(|_| None);
         }
@@ -133,8 +149,16 @@ impl Execution {
             return show(format!("Would restore {keys}.\n")).map(|()| None);
         }
         if !self.yes {
-            let deleted = plan.changes().iter().filter(|change| change.after().is_none()).count();
-            let deleting = if deleted > 0 { format!(", deleting {deleted}") } else { String::new() };
+            let deleted = plan
+                .changes()
+                .iter()
+                .filter(|change| change.after().is_none())
+                .count();
+            let deleting = if deleted > 0 {
+                format!(", deleting {deleted}")
+            } else {
+                String::new()
+            };
             confirm(&format!("Restore {keys}{deleting}?")).await?;
         }
         apply(plan, advice).await.map(Some)
@@ -154,7 +178,11 @@ async fn apply(plan: &mut RestorePlan, advice: &str) -> Result<Revision> {
         }
     };
     if applied.is_err() {
-        eprintln!("Stopped after {} of {}. You can {advice}", plan.applied(), count(plan.changes().len()));
+        eprintln!(
+            "Stopped after {} of {}. You can {advice}",
+            plan.applied(),
+            count(plan.changes().len())
+        );
     }
     applied
 }
@@ -162,18 +190,30 @@ async fn apply(plan: &mut RestorePlan, advice: &str) -> Result<Revision> {
 /// Asks a question on the terminal, and fails unless the answer is yes.
 async fn confirm(question: &str) -> Result<()> {
     if !std::io::stdin().is_terminal() {
-        return Err(Failure::args("nothing was changed: without a terminal, confirm with `--yes`"));
+        return Err(Failure::args(
+            "nothing was changed: without a terminal, confirm with `--yes`",
+        ));
     }
     eprint!("{question} [y/N] ");
     // On another thread, so that connections stay alive meanwhile.
     let answer = tokio::task::spawn_blocking(|| std::io::stdin().lines().next().transpose());
-    let answer = answer.await.map_err(std::io::Error::other)??.unwrap_or_default();
+    let answer = answer
+        .await
+        .map_err(std::io::Error::other)??
+        .unwrap_or_default();
     match answer.trim().to_lowercase().as_str() {
         "y" | "yes" => Ok(()),
-        _ => Err(Failure::new(Exit::Interrupted, "not confirmed; nothing was changed")),
+        _ => Err(Failure::new(
+            Exit::Interrupted,
+            "not confirmed; nothing was changed",
+        )),
     }
 }
 
 pub(super) fn count(keys: usize) -> String {
-    if keys == 1 { "1 key".to_owned() } else { format!("{keys} keys") }
+    if keys == 1 {
+        "1 key".to_owned()
+    } else {
+        format!("{keys} keys")
+    }
 }

@@ -41,7 +41,11 @@ impl Selection {
             (false, true) => " --prefix=false",
             _ => "",
         };
-        format!("{flag}{} {}", if key.starts_with(b"-") { " --" } else { "" }, escape::shell(&key))
+        format!(
+            "{flag}{} {}",
+            if key.starts_with(b"-") { " --" } else { "" },
+            escape::shell(&key)
+        )
     }
 
     /// Explains an empty result that may be due to a missing `--prefix`.
@@ -54,5 +58,9 @@ impl Selection {
 
 /// Returns the range selected by a key and `--prefix`.
 pub(super) fn key_or_prefix(key: Bytes, prefix: bool) -> KeyRange {
-    if prefix { KeyRange::prefix(key) } else { KeyRange::key(key) }
+    if prefix {
+        KeyRange::prefix(key)
+    } else {
+        KeyRange::key(key)
+    }
 }

@@ -55,8 +55,16 @@ impl Copied {
 
     /// Returns deletions for copied keys that are missing from the complete list.
     pub(super) fn unlisted(&self, revision: Revision) -> Vec<Change> {
-        let gone = self.keys.iter().filter(|(_, known)| known.list != self.list);
-        gone.map(|(key, _)| Change { key: key.clone(), value: None, revision }).collect()
+        let gone = self
+            .keys
+            .iter()
+            .filter(|(_, known)| known.list != self.list);
+        gone.map(|(key, _)| Change {
+            key: key.clone(),
+            value: None,
+            revision,
+        })
+        .collect()
     }
 
     /// Records a change that was written to the destination.
@@ -70,6 +78,12 @@ impl Copied {
 
     pub(super) fn put(&mut self, key: &Bytes, revision: Revision) {
         // Copy the key, because a key received from the network keeps its whole message in memory.
-        self.keys.insert(Bytes::copy_from_slice(key), Known { revision, list: self.list });
+        self.keys.insert(
+            Bytes::copy_from_slice(key),
+            Known {
+                revision,
+                list: self.list,
+            },
+        );
     }
 }

@@ -80,7 +80,9 @@ impl Args {
         let destination = self.destination(session)?;
         let prefixes = self.prefixes()?;
         let from = Revision::new(self.rev).filter(|rev| *rev > Revision::FIRST);
-        let max_txn_ops = usize::try_from(self.max_txn_ops).unwrap_or(usize::MAX).max(1);
+        let max_txn_ops = usize::try_from(self.max_txn_ops)
+            .unwrap_or(usize::MAX)
+            .max(1);
         let written = Cell::new(0);
         let source = session.connected_client().await?;
         let destination = destination.connected_client().await?;
@@ -97,7 +99,9 @@ impl Args {
         };
         match mirror.next() {
             Some(next) => {
-                eprintln!("the destination has all changes before revision {next}: continue with --rev={next}");
+                eprintln!(
+                    "the destination has all changes before revision {next}: continue with --rev={next}"
+                );
             }
             None => eprintln!(
                 "the destination is not up to date yet. If the source deletes keys before the next run, they remain at \
@@ -119,10 +123,17 @@ impl Args {
             insecure_transport: self.dest_insecure_transport,
             insecure_skip_verify: false,
         };
-        let tls = tls.checked().map_err(|_| Failure::args("--dest-cert and --dest-key must be used together"))?;
-        let credentials =
-            credentials(&self.dest_user, &self.dest_password, || password::ask("Destination password: "))?;
-        Ok(session.for_cluster(endpoints.split(',').map(str::to_owned).collect(), credentials, tls))
+        let tls = tls
+            .checked()
+            .map_err(|_| Failure::args("--dest-cert and --dest-key must be used together"))?;
+        let credentials = credentials(&self.dest_user, &self.dest_password, || {
+            password::ask("Destination password: ")
+        })?;
+        Ok(session.for_cluster(
+            endpoints.split(',').map(str::to_owned).collect(),
+            credentials,
+            tls,
+        ))
     }
 
     fn prefixes(&self) -> Result<Prefixes> {
@@ -138,7 +149,10 @@ impl Args {
             (false, true) => source.clone(),
             (false, false) => destination,
         };
-        Ok(Prefixes { source, destination })
+        Ok(Prefixes {
+            source,
+            destination,
+        })
     }
 }
 

@@ -14,7 +14,9 @@ use std::time::Duration;
 use bytes::Bytes;
 use stentor_client::request::WatchBuilder;
 use stentor_client::txn::{Op, delete, put};
-use stentor_client::{Batch, Client, Error, ErrorKind, EventKind, KeyRange, Result, Revision, WatchItem};
+use stentor_client::{
+    Batch, Client, Error, ErrorKind, EventKind, KeyRange, Result, Revision, WatchItem,
+};
 
 use super::copied::{Change, Copied};
 
@@ -54,7 +56,15 @@ impl<'a> Mirror<'a> {
     ) -> Mirror<'a> {
         let copied = Copied::default();
         let seen = Revision::ZERO;
-        Mirror { source, destination, prefixes, max_txn_ops, copied, seen, written }
+        Mirror {
+            source,
+            destination,
+            prefixes,
+            max_txn_ops,
+            copied,
+            seen,
+            written,
+        }
     }
 
     /// Copies until an error occurs that retries can't solve. With `from`, it copies only changes from that revision
@@ -162,9 +172,17 @@ impl<'a> Mirror<'a> {
                     EventKind::Delete => None,
                     _ => continue,
                 };
-                changes.insert(key, Change { key: key.clone(), value, revision });
+                changes.insert(
+                    key,
+                    Change {
+                        key: key.clone(),
+                        value,
+                        revision,
+                    },
+                );
             }
-            self.write(&changes.into_values().collect::<Vec<_>>()).await?;
+            self.write(&changes.into_values().collect::<Vec<_>>())
+                .await?;
             // Only after the write, or a run that continues from `next` would skip this revision.
             self.seen = revision;
         }
@@ -179,7 +197,12 @@ impl<'a> Mirror<'a> {
         let mut is_reported = false;
         while !rest.is_empty() {
             let (now, later) = rest.split_at(fitting_changes(rest, most));
-            match self.destination.txn().then_all(now.iter().map(|change| self.prefixes.step(change))).await {
+            match self
+                .destination
+                .txn()
+                .then_all(now.iter().map(|change| self.prefixes.step(change)))
+                .await
+            {
                 Ok(_) => {
                     now.iter().for_each(|change| self.copied.take(change));
                     self.written.set(self.written.get() + now.len() as u64);
@@ -202,7 +225,10 @@ impl<'a> Mirror<'a> {
 
 impl Prefixes {
     fn step(&self, change: &Change) -> Op {
-        let below = change.key.strip_prefix(&self.source[..]).unwrap_or(&change.key);
+        let below = change
+            .key
+            .strip_prefix(&self.source[..])
+            .unwrap_or(&change.key);
         let key = [&self.destination, below].concat();
         match &change.value {
             Some(value) => put(key, value.clone()).into(),

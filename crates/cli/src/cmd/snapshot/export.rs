@@ -29,8 +29,13 @@ impl Export {
     pub(super) fn run(self, stop: &AtomicBool) -> Result<()> {
         let Export { source, target } = self;
         // Don't lose the backup.
-        if target.canonicalize().is_ok_and(|target| source.canonicalize().is_ok_and(|source| source == target)) {
-            return Err(Failure::args("snapshot export requires two different files"));
+        if target
+            .canonicalize()
+            .is_ok_and(|target| source.canonicalize().is_ok_and(|source| source == target))
+        {
+            return Err(Failure::args(
+                "snapshot export requires two different files",
+            ));
         }
         let input = Input::open(&source, &std::env::temp_dir(), stop)?;
         let source = &input.name;
@@ -38,13 +43,23 @@ impl Export {
         summary.verify().map_err(Failure::error)?;
         match summary.format {
             Format::Stentor => {}
-            Format::Etcd => return Err(Failure::error(format!("{} is a snapshot of etcd already", source.display()))),
+            Format::Etcd => {
+                return Err(Failure::error(format!(
+                    "{} is a snapshot of etcd already",
+                    source.display()
+                )));
+            }
             Format::Unknown => {
-                return Err(Failure::error(format!("{} is not a snapshot of Stentor", source.display())));
+                return Err(Failure::error(format!(
+                    "{} is not a snapshot of Stentor",
+                    source.display()
+                )));
             }
         }
         let part = Partial::create(&target)?;
-        let snapshot = input.source("converting", stop).map_err(failed("open", source))?;
+        let snapshot = input
+            .source("converting", stop)
+            .map_err(failed("open", source))?;
         let snapshot = BufReader::with_capacity(1 << 20, snapshot);
         let mut database = BufWriter::with_capacity(1 << 20, Uncached::new(&part.file));
         let header = stentor_state::etcd_snapshot::export(snapshot, &mut database)
@@ -52,7 +67,11 @@ impl Export {
         drop(database);
         // The hash can only be computed now, because the first page is written last.
         let hash = part.check("hashing", stop)?.actual;
-        let append = || (&part.file).seek(SeekFrom::End(0)).and_then(|_| (&part.file).write_all(&hash));
+        let append = || {
+            (&part.file)
+                .seek(SeekFrom::End(0))
+                .and_then(|_| (&part.file).write_all(&hash))
+        };
         append().map_err(failed("write", &part.path))?;
         part.persist()?;
         show(format!(

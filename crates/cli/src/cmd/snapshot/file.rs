@@ -35,26 +35,44 @@ impl Input {
     pub(super) fn open(path: &Path, scratch: &Path, stop: &AtomicBool) -> Result<Input> {
         if path == Path::new(STANDARD) {
             if io::stdin().is_terminal() {
-                return Err(Failure::args("standard input is a terminal: pipe a snapshot into this command"));
+                return Err(Failure::args(
+                    "standard input is a terminal: pipe a snapshot into this command",
+                ));
             }
-            return Input::buffer(Box::new(io::stdin()), "standard input".into(), scratch, stop);
+            return Input::buffer(
+                Box::new(io::stdin()),
+                "standard input".into(),
+                scratch,
+                stop,
+            );
         }
         let unreadable = |error| unreadable(path, error);
         let file = File::open(path).map_err(unreadable)?;
         if file.metadata().map_err(unreadable)?.is_file() {
-            return Ok(Input { file, name: path.to_owned() });
+            return Ok(Input {
+                file,
+                name: path.to_owned(),
+            });
         }
         Input::buffer(Box::new(file), path.to_owned(), scratch, stop)
     }
 
-    fn buffer(mut pipe: Box<dyn Read + Send>, name: PathBuf, scratch: &Path, stop: &AtomicBool) -> Result<Input> {
+    fn buffer(
+        mut pipe: Box<dyn Read + Send>,
+        name: PathBuf,
+        scratch: &Path,
+        stop: &AtomicBool,
+    ) -> Result<Input> {
         let mut file = tempfile::tempfile_in(scratch).map_err(failed("write", scratch))?;
         let (sender, chunks) = mpsc::sync_channel(4);
         // A read can't be interrupted, so it gets a thread that may outlive this function.
         std::thread::spawn(move || {
             let mut read = || {
                 let mut chunk = Vec::new();
-                pipe.by_ref().take(1 << 20).read_to_end(&mut chunk).map(|_| chunk)
+                pipe.by_ref()
+                    .take(1 << 20)
+                    .read_to_end(&mut chunk)
+                    .map(|_| chunk)
             };
             while sender.send(read()).is_ok() {}
         });
@@ -71,7 +89,11 @@ impl Input {
     }
 
     /// Starts to read from the beginning. `what` is the label of the progress bar.
-    pub(super) fn source<'a>(&'a self, what: &'static str, stop: &'a AtomicBool) -> io::Result<Source<'a>> {
+    pub(super) fn source<'a>(
+        &'a self,
+        what: &'static str,
+        stop: &'a AtomicBool,
+    ) -> io::Result<Source<'a>> {
         let mut file = &self.file;
         file.rewind()?;
         let bar = bytes_bar(what);
@@ -80,7 +102,12 @@ impl Input {
         let mut start = [0; MAGIC.len()];
         let is_sequential = file.read_exact(&mut start).is_ok() && start == *MAGIC;
         file.rewind()?;
-        Ok(Source { file, uncached: is_sequential.then(|| Uncached::new(file)), stop, bar })
+        Ok(Source {
+            file,
+            uncached: is_sequential.then(|| Uncached::new(file)),
+            stop,
+            bar,
+        })
     }
 }
 
@@ -124,7 +151,10 @@ pub(super) fn check(input: &Input, what: &'static str, stop: &AtomicBool) -> Res
         summarize(&mut file, length)
     };
     summary().map_err(|error| match error {
-        SnapshotError::Length(_) => Failure::error(format!("{} is not a complete snapshot: {error}", path.display())),
+        SnapshotError::Length(_) => Failure::error(format!(
+            "{} is not a complete snapshot: {error}",
+            path.display()
+        )),
         _ => unreadable(path, error),
     })
 }
@@ -152,7 +182,13 @@ pub(super) fn unreadable(path: &Path, error: impl Display) -> Failure {
 pub(super) fn failed(what: &str, path: &Path) -> impl Fn(io::Error) -> Failure + Copy {
     move |error| {
         let path = path.display();
-        Failure::new(Exit::Interrupted, format!("could not {what} {path} ({what} {path}: {})", io_text(&error)))
+        Failure::new(
+            Exit::Interrupted,
+            format!(
+                "could not {what} {path} ({what} {path}: {})",
+                io_text(&error)
+            ),
+        )
     }
 }
 
@@ -169,7 +205,8 @@ impl Partial {
     pub(super) fn create(target: &Path) -> Result<Partial> {
         // The rename would replace a device or a pipe, or a link such as /dev/stdout.
         let is_special = target.metadata().is_ok_and(|found| !found.is_file());
-        if is_special || target == Path::new(STANDARD) || target.parent() == Some(Path::new("/dev")) {
+        if is_special || target == Path::new(STANDARD) || target.parent() == Some(Path::new("/dev"))
+        {
             let message = "is not a regular file; only `snapshot save -` writes to standard output";
             return Err(Failure::args(format!("{} {message}", target.display())));
         }
@@ -191,29 +228,57 @@ impl Partial {
             let mut options = OpenOptions::new();
             #[cfg(unix)]
             std::os::unix::fs::OpenOptionsExt::mode(&mut options, 0o600);
-            let file = options.read(true).write(true).create_new(true).open(&path)?;
+            let file = options
+                .read(true)
+                .write(true)
+                .create_new(true)
+                .open(&path)?;
             Ok((file, TempPath::try_from_path(&path)?))
         };
         let (file, temporary) = open().map_err(failed("open", &path))?;
-        Ok(Partial { file, path, temporary, target: target.to_owned() })
+        Ok(Partial {
+            file,
+            path,
+            temporary,
+            target: target.to_owned(),
+        })
     }
 
     /// Reads and hashes what was written, with a progress bar labelled `what`.
     pub(super) fn check(&self, what: &'static str, stop: &AtomicBool) -> Result<Summary> {
         let file = self.file.try_clone().map_err(failed("open", &self.path))?;
-        check(&Input { file, name: self.path.clone() }, what, stop)
+        check(
+            &Input {
+                file,
+                name: self.path.clone(),
+            },
+            what,
+            stop,
+        )
     }
 
     /// Syncs the file and gives it its final name.
     pub(super) fn persist(self) -> Result<()> {
-        let Partial { file, path, temporary, target } = self;
+        let Partial {
+            file,
+            path,
+            temporary,
+            target,
+        } = self;
         // Sync before the rename, or a power failure could replace the previous backup by an incomplete file.
         file.sync_all().map_err(failed("write", &path))?;
-        temporary.persist(&target).map_err(|e| e.error).and_then(|()| durable::sync(durable::parent(&target))).map_err(
-            |e| {
-                let message = format!("could not rename {} to {} ({})", path.display(), target.display(), io_text(&e));
+        temporary
+            .persist(&target)
+            .map_err(|e| e.error)
+            .and_then(|()| durable::sync(durable::parent(&target)))
+            .map_err(|e| {
+                let message = format!(
+                    "could not rename {} to {} ({})",
+                    path.display(),
+                    target.display(),
+                    io_text(&e)
+                );
                 Failure::new(Exit::Interrupted, message)
-            },
-        )
+            })
     }
 }

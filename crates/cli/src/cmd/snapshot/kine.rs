@@ -19,7 +19,13 @@ const END: &str = "\u{10ffff}";
 
 /// Returns whether the server says that it is kine.
 pub(super) async fn is_kine(client: &Client, session: &Session) -> bool {
-    let list = timeout(session.command_timeout, client.call(MemberListRequest { linearizable: false })).await;
+    let list = timeout(
+        session.command_timeout,
+        client.call(MemberListRequest {
+            linearizable: false,
+        }),
+    )
+    .await;
     matches!(list, Ok(Ok(list)) if matches!(&list.members[..], [member] if member.name == "kine" && member.id == 0))
 }
 
@@ -29,16 +35,33 @@ pub(super) async fn snapshot(client: &Client, session: &Session) -> Result<Bytes
         let response = timeout(session.command_timeout, client.call(request)).await;
         response.unwrap_or(Err(Error::DeadlineExceeded))
     };
-    let count = || RangeRequest { key: "\0".into(), range_end: "\0".into(), count_only: true, ..Default::default() };
-    let revision_of = |response: &RangeResponse| response.header.as_ref().map_or(0, |header| header.revision);
+    let count = || RangeRequest {
+        key: "\0".into(),
+        range_end: "\0".into(),
+        count_only: true,
+        ..Default::default()
+    };
+    let revision_of =
+        |response: &RangeResponse| response.header.as_ref().map_or(0, |header| header.revision);
     let revision = revision_of(&range(count()).await?);
-    let expected = range(RangeRequest { revision, ..count() }).await?.count;
+    let expected = range(RangeRequest {
+        revision,
+        ..count()
+    })
+    .await?
+    .count;
 
     let mut keys = KineKeys::default();
     let mut key = Bytes::from(FIRST);
     let bar = count_bar(expected.unsigned_abs(), "reading the keys of kine");
     loop {
-        let request = RangeRequest { key, range_end: END.into(), revision, limit: PAGE, ..Default::default() };
+        let request = RangeRequest {
+            key,
+            range_end: END.into(),
+            revision,
+            limit: PAGE,
+            ..Default::default()
+        };
         let RangeResponse { kvs, more, .. } = range(request).await?;
         // The next page repeats the last key. Given the usual zero after it, kine would skip some of the next ones.
         key = kvs.last().map(|pair| pair.key.clone()).unwrap_or_default();

@@ -56,11 +56,15 @@ impl Command {
         match self {
             Command::Save { file } => match file.as_slice() {
                 [file] => save::save(file, session).await,
-                _ => Err(Failure::args("snapshot save expects one argument <filename>")),
+                _ => Err(Failure::args(
+                    "snapshot save expects one argument <filename>",
+                )),
             },
             Command::Status { file } => match file.as_slice() {
                 [file] => status(file, session),
-                _ => Err(Failure::args("snapshot status requires exactly one argument")),
+                _ => Err(Failure::args(
+                    "snapshot status requires exactly one argument",
+                )),
             },
             Command::Restore(restore) => {
                 unless_interrupted(&mut Interrupts::listen()?, move |stop| restore.run(stop)).await

@@ -59,19 +59,29 @@ impl Restore {
     /// Prepares the data directory. Stops and removes partial files after `stop` was set.
     pub(super) fn run(self, stop: &AtomicBool) -> Result<()> {
         let [file] = self.file.as_slice() else {
-            return Err(Failure::args("snapshot restore requires exactly one argument"));
+            return Err(Failure::args(
+                "snapshot restore requires exactly one argument",
+            ));
         };
         let members = self.members()?;
         if self.mark_compacted && self.bump_revision == Some(0) {
-            return Err(Failure::args("--mark-compacted requires a --bump-revision above 0"));
+            return Err(Failure::args(
+                "--mark-compacted requires a --bump-revision above 0",
+            ));
         }
-        let dir = self.data_dir.clone().unwrap_or_else(|| format!("{}.etcd", self.name).into());
+        let dir = self
+            .data_dir
+            .clone()
+            .unwrap_or_else(|| format!("{}.etcd", self.name).into());
         ensure_free("data-dir", &dir)?;
         if let Some(wal_dir) = &self.wal_dir {
             ensure_free("wal-dir", wal_dir)?;
         }
         // The data's own file system has room for a copy of a pipe, unlike /tmp. Nothing is created there yet.
-        let existing = dir.ancestors().find(|dir| dir.is_dir()).unwrap_or(Path::new("."));
+        let existing = dir
+            .ancestors()
+            .find(|dir| dir.is_dir())
+            .unwrap_or(Path::new("."));
         let input = Input::open(file, existing, stop)?;
         let file = &input.name;
         let summary = check(&input, "verifying", stop)?;
@@ -90,35 +100,61 @@ impl Restore {
         };
         match summary.format {
             Format::Stentor => place(&restore, &dir, |target| {
-                let mut source = input.source("copying", stop).map_err(failed("open", file))?;
-                io::copy(&mut source, target).map(drop).map_err(failed("copy", file))
+                let mut source = input
+                    .source("copying", stop)
+                    .map_err(failed("open", file))?;
+                io::copy(&mut source, target)
+                    .map(drop)
+                    .map_err(failed("copy", file))
             })?,
             Format::Etcd => {
                 let snapshot = open_etcd(&input, "converting", stop)?;
-                place(&restore, &dir, |target| snapshot.convert(target).map(drop).map_err(|e| unreadable(file, e)))?;
+                place(&restore, &dir, |target| {
+                    snapshot
+                        .convert(target)
+                        .map(drop)
+                        .map_err(|e| unreadable(file, e))
+                })?;
             }
             Format::Unknown => {
-                return Err(Failure::error(format!("{} is not a snapshot of Stentor or etcd", file.display())));
+                return Err(Failure::error(format!(
+                    "{} is not a snapshot of Stentor or etcd",
+                    file.display()
+                )));
             }
         }
         warn_about_owner(&dir, existing);
         let dir = dir.display();
-        show(format!("Snapshot copied to {dir}: start the server with --data-dir={dir} to restore it\n"))
+        show(format!(
+            "Snapshot copied to {dir}: start the server with --data-dir={dir} to restore it\n"
+        ))
     }
 
     /// Returns the members of the new cluster, or none if they were not given.
     fn members(&self) -> Result<Vec<MemberRecord>> {
-        let urls = self.initial_advertise_peer_urls.as_deref().map(|urls| sorted(urls.split(',')));
+        let urls = self
+            .initial_advertise_peer_urls
+            .as_deref()
+            .map(|urls| sorted(urls.split(',')));
         let Some(cluster) = &self.initial_cluster else {
             // Without the list, this member would start as a single node and serve old data beside the real cluster.
-            let incomplete =
-                "--initial-advertise-peer-urls requires --initial-cluster, with all members of the new cluster";
-            return if urls.is_some() { Err(Failure::args(incomplete)) } else { Ok(Vec::new()) };
+            let incomplete = "--initial-advertise-peer-urls requires --initial-cluster, with all members of the new cluster";
+            return if urls.is_some() {
+                Err(Failure::args(incomplete))
+            } else {
+                Ok(Vec::new())
+            };
         };
         let mut members: BTreeMap<&str, Vec<&str>> = BTreeMap::new();
-        for item in cluster.split(',').map(str::trim).filter(|item| !item.is_empty()) {
+        for item in cluster
+            .split(',')
+            .map(str::trim)
+            .filter(|item| !item.is_empty())
+        {
             let Some((name, url)) = item.split_once('=') else {
-                return Err(Failure::args(format!("--initial-cluster: {item:?} is not in the form NAME=URL")));
+                return Err(Failure::args(format!(
+                    "--initial-cluster: {item:?} is not in the form NAME=URL"
+                )));
             };
             members.entry(name).or_default().push(url);
         }
@@ -157,7 +193,9 @@ fn warn_about_owner(dir: &Path, above: &Path) {
 fn warn_about_owner(_: &Path, _: &Path) {}
 
 fn sorted<'a>(urls: impl Iterator<Item = &'a str>) -> Vec<String> {
-    let mut urls: Vec<_> = urls.map(|url| url.trim().trim_end_matches('/').to_owned()).collect();
+    let mut urls: Vec<_> = urls
+        .map(|url| url.trim().trim_end_matches('/').to_owned())
+        .collect();
     urls.sort();
     urls
 }
@@ -165,7 +203,11 @@ fn sorted<'a>(urls: impl Iterator<Item = &'a str>) -> Vec<String> {
 /// Checks that a directory is missing or empty. The root of a new file system counts as empty.
 fn ensure_free(flag: &str, dir: &Path) -> Result<()> {
     let first = match fs::read_dir(dir) {
-        Ok(mut entries) => entries.find(|entry| !entry.as_ref().is_ok_and(|entry| entry.file_name() == "lost+found")),
+        Ok(mut entries) => entries.find(|entry| {
+            !entry
+                .as_ref()
+                .is_ok_and(|entry| entry.file_name() == "lost+found")
+        }),
         Err(e) if e.kind() == io::ErrorKind::NotFound => None,
         Err(e) => Some(Err(e)),
     };
@@ -178,7 +220,10 @@ fn ensure_free(flag: &str, dir: &Path) -> Result<()> {
         Some(Err(e)) => e.to_string(),
     };
     // The beginning is etcdutl's text.
-    Err(Failure::error(format!("{flag} \"{}\" not empty or could not be read: {detail}", dir.display())))
+    Err(Failure::error(format!(
+        "{flag} \"{}\" not empty or could not be read: {detail}",
+        dir.display()
+    )))
 }
 
 /// File name under which the server looks for a snapshot to load.
@@ -194,11 +239,17 @@ fn place(
     let mut builder = fs::DirBuilder::new();
     #[cfg(unix)]
     builder.mode(0o700);
-    builder.recursive(true).create(dir).map_err(failed("create", dir))?;
+    builder
+        .recursive(true)
+        .create(dir)
+        .map_err(failed("create", dir))?;
     // The note comes first, so that no server takes the directory for a new one if this process is killed.
     let note = dir.join(MEMBER_FILE);
-    let noted = File::create_new(&note).and_then(|mut file| file.write_all(RESTORE_NOTE.as_bytes()).map(|()| file));
-    noted.and_then(|file| file.sync_all()).map_err(failed("write", &note))?;
+    let noted = File::create_new(&note)
+        .and_then(|mut file| file.write_all(RESTORE_NOTE.as_bytes()).map(|()| file));
+    noted
+        .and_then(|file| file.sync_all())
+        .map_err(failed("write", &note))?;
     let write = || {
         let part = Partial::create_new(&dir.join(RESTORE))?;
         let unwritten = failed("write", &part.path);
@@ -215,7 +266,9 @@ fn place(
     })?;
     placeholder::complete(dir).map_err(failed("write", dir))?;
     // The directory may be new, so make its own name durable as well.
-    fs::canonicalize(dir).and_then(|dir| durable::sync(durable::parent(&dir))).map_err(failed("write", dir))
+    fs::canonicalize(dir)
+        .and_then(|dir| durable::sync(durable::parent(&dir)))
+        .map_err(failed("write", dir))
 }
 
 #[cfg(test)]
@@ -265,17 +318,38 @@ mod tests {
         let placed = fs::read(dir.join(RESTORE)).unwrap();
         let mut rest = Cursor::new(&placed[..]);
         let restore_of = read_restore(&mut rest).unwrap().unwrap();
-        assert_eq!((restore_of.bump_revision, restore_of.bump_by_time), (0, true));
+        assert_eq!(
+            (restore_of.bump_revision, restore_of.bump_by_time),
+            (0, true)
+        );
         assert_eq!(restore_of.members, []);
         assert_eq!(placed[rest.position() as usize..], fs::read(&file).unwrap());
-        assert_eq!(fs::read_to_string(dir.join(MEMBER_FILE)).unwrap(), RESTORE_NOTE);
+        assert_eq!(
+            fs::read_to_string(dir.join(MEMBER_FILE)).unwrap(),
+            RESTORE_NOTE
+        );
         assert!(dir.join("member/snap/db").is_file() && dir.join("member/wal").is_dir());
-        assert!(run(restore(&file, &dir)).unwrap_err().message.unwrap().contains("not empty"));
+        assert!(
+            run(restore(&file, &dir))
+                .unwrap_err()
+                .message
+                .unwrap()
+                .contains("not empty")
+        );
 
         let mounted = temp.path().join("mounted");
         fs::create_dir_all(mounted.join("lost+found")).unwrap();
-        let with_old_log = Restore { wal_dir: Some(dir), ..restore(&file, &mounted) };
-        assert!(run(with_old_log).unwrap_err().message.unwrap().starts_with("wal-dir"));
+        let with_old_log = Restore {
+            wal_dir: Some(dir),
+            ..restore(&file, &mounted)
+        };
+        assert!(
+            run(with_old_log)
+                .unwrap_err()
+                .message
+                .unwrap()
+                .starts_with("wal-dir")
+        );
         run(restore(&file, &mounted)).unwrap();
     }
 
@@ -285,15 +359,29 @@ mod tests {
         let dir = temp.path().join("data");
         let foreign = snapshot(temp.path(), b"etcd");
         assert!(
-            run(restore(&foreign, &dir)).unwrap_err().message.unwrap().contains("not a snapshot of Stentor or etcd")
+            run(restore(&foreign, &dir))
+                .unwrap_err()
+                .message
+                .unwrap()
+                .contains("not a snapshot of Stentor or etcd")
         );
         let file = snapshot(temp.path(), MAGIC);
         let mut bytes = fs::read(&file).unwrap();
         bytes[600] ^= 1;
         fs::write(&file, bytes).unwrap();
-        assert!(run(restore(&file, &dir)).unwrap_err().message.unwrap().contains("damaged"));
+        assert!(
+            run(restore(&file, &dir))
+                .unwrap_err()
+                .message
+                .unwrap()
+                .contains("damaged")
+        );
         assert!(!dir.exists());
-        run(Restore { skip_hash_check: true, ..restore(&file, &dir) }).unwrap();
+        run(Restore {
+            skip_hash_check: true,
+            ..restore(&file, &dir)
+        })
+        .unwrap();
     }
 
     #[test]
@@ -320,16 +408,39 @@ mod tests {
             ..restore(&file, &dir)
         };
         run(args).unwrap();
-        let placed = read_restore(&mut File::open(dir.join(RESTORE)).unwrap()).unwrap().unwrap();
-        let members: Vec<_> = placed.members.iter().map(|m| (m.name.as_str(), m.peer_urls.join(" "))).collect();
-        assert_eq!(members, [("a", "http://a:1 http://a:2".to_owned()), ("b", "http://b:1".to_owned())]);
-        assert_eq!((placed.name.as_str(), placed.bump_revision, placed.mark_compacted), ("b", 0, false));
+        let placed = read_restore(&mut File::open(dir.join(RESTORE)).unwrap())
+            .unwrap()
+            .unwrap();
+        let members: Vec<_> = placed
+            .members
+            .iter()
+            .map(|m| (m.name.as_str(), m.peer_urls.join(" ")))
+            .collect();
+        assert_eq!(
+            members,
+            [
+                ("a", "http://a:1 http://a:2".to_owned()),
+                ("b", "http://b:1".to_owned())
+            ]
+        );
+        assert_eq!(
+            (
+                placed.name.as_str(),
+                placed.bump_revision,
+                placed.mark_compacted
+            ),
+            ("b", 0, false)
+        );
         assert!(!placed.bump_by_time);
         assert_eq!(placed.sha256[..], summarize_file(&file).actual);
     }
 
     fn summarize_file(file: &Path) -> Summary {
-        summarize(&mut File::open(file).unwrap(), fs::metadata(file).unwrap().len()).unwrap()
+        summarize(
+            &mut File::open(file).unwrap(),
+            fs::metadata(file).unwrap().len(),
+        )
+        .unwrap()
     }
 
     #[test]
@@ -339,10 +450,23 @@ mod tests {
         let dir = temp.path().join("data");
         let plain = || restore(&file, &dir);
         for args in [
-            Restore { mark_compacted: true, bump_revision: Some(0), ..plain() },
-            Restore { initial_cluster: Some("a=http://a:1,b=http://b:1".into()), ..plain() },
-            Restore { initial_advertise_peer_urls: Some("http://a:1".into()), ..plain() },
-            Restore { initial_cluster: Some("http://a:1".into()), ..plain() },
+            Restore {
+                mark_compacted: true,
+                bump_revision: Some(0),
+                ..plain()
+            },
+            Restore {
+                initial_cluster: Some("a=http://a:1,b=http://b:1".into()),
+                ..plain()
+            },
+            Restore {
+                initial_advertise_peer_urls: Some("http://a:1".into()),
+                ..plain()
+            },
+            Restore {
+                initial_cluster: Some("http://a:1".into()),
+                ..plain()
+            },
             Restore {
                 initial_cluster: Some("default=http://a:1".into()),
                 initial_advertise_peer_urls: Some("http://b:1".into()),

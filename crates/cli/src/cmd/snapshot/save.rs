@@ -28,7 +28,8 @@ const WAITING_CHUNKS: usize = 8;
 pub(super) async fn save(path: &Path, session: &Session) -> Result<()> {
     if session.endpoints.len() > 1 {
         let all = session.endpoints.join(" ");
-        let message = format!("snapshot must be requested to one selected node, not multiple [{all}]");
+        let message =
+            format!("snapshot must be requested to one selected node, not multiple [{all}]");
         return Err(Failure::new(Exit::Interrupted, message));
     }
     if path == Path::new(STANDARD) {
@@ -52,17 +53,31 @@ pub(super) async fn save(path: &Path, session: &Session) -> Result<()> {
 
 async fn to_standard_output(session: &Session) -> Result<()> {
     if io::stdout().is_terminal() {
-        return Err(Failure::args("standard output is a terminal: redirect it, or name a file"));
+        return Err(Failure::args(
+            "standard output is a terminal: redirect it, or name a file",
+        ));
     }
     let unwritten = |error: io::Error| {
-        Failure::new(Exit::Io, format!("the snapshot is incomplete: can't write it ({})", io_text(&error)))
+        Failure::new(
+            Exit::Io,
+            format!(
+                "the snapshot is incomplete: can't write it ({})",
+                io_text(&error)
+            ),
+        )
     };
-    fetch(crate::os::stdout()?, unwritten, session).await.map(drop)
+    fetch(crate::os::stdout()?, unwritten, session)
+        .await
+        .map(drop)
 }
 
 /// Writes and verifies a snapshot. After any failure, the output lacks its hash, so it can't pass for complete. Returns
 /// the server's version, or an empty string if the server doesn't send it.
-async fn fetch(out: File, unwritten: impl Fn(io::Error) -> Failure, session: &Session) -> Result<String> {
+async fn fetch(
+    out: File,
+    unwritten: impl Fn(io::Error) -> Failure,
+    session: &Session,
+) -> Result<String> {
     let mut download = Download::start(session).await?;
     let (chunks, mut waiting) = mpsc::channel::<Bytes>(WAITING_CHUNKS);
     // On a thread, so that the connection stays alive while a disk or the reader of a pipe is slow.
@@ -73,15 +88,23 @@ async fn fetch(out: File, unwritten: impl Fn(io::Error) -> Failure, session: &Se
         }
         Ok(verifier)
     });
-    while let Some(data) = download.next().await.map_err(|failure| failure.within("the snapshot is incomplete"))? {
+    while let Some(data) = download
+        .next()
+        .await
+        .map_err(|failure| failure.within("the snapshot is incomplete"))?
+    {
         if chunks.send(data).await.is_err() {
             break;
         }
     }
     drop(chunks);
-    let written = writing.await.unwrap_or_else(|panicked| Err(io::Error::other(panicked)));
+    let written = writing
+        .await
+        .unwrap_or_else(|panicked| Err(io::Error::other(panicked)));
     if !written.and_then(Verifier::finish).map_err(unwritten)? {
-        return Err(Failure::error("the snapshot is damaged, since it doesn't match its hash: save it again"));
+        return Err(Failure::error(
+            "the snapshot is damaged, since it doesn't match its hash: save it again",
+        ));
     }
     Ok(download.version)
 }
@@ -106,12 +129,21 @@ impl Download {
         });
         let (stream, first) = match begun.await.map_err(|_| Error::DeadlineExceeded)? {
             Ok((stream, first)) => (Some(stream), first),
-            Err(_) if kine::is_kine(&client, session).await => {
-                (None, Some(SnapshotResponse { blob: kine::snapshot(&client, session).await?, ..Default::default() }))
-            }
+            Err(_) if kine::is_kine(&client, session).await => (
+                None,
+                Some(SnapshotResponse {
+                    blob: kine::snapshot(&client, session).await?,
+                    ..Default::default()
+                }),
+            ),
             Err(error) => return Err(error.into()),
         };
-        Ok(Download { stream, first, version: String::new(), bar: bytes_bar("fetching") })
+        Ok(Download {
+            stream,
+            first,
+            version: String::new(),
+            bar: bytes_bar("fetching"),
+        })
     }
 
     async fn next(&mut self) -> Result<Option<Bytes>> {
@@ -121,7 +153,8 @@ impl Download {
         };
         let Some(chunk) = chunk else { return Ok(None) };
         self.bar.inc(chunk.blob.len() as u64);
-        self.bar.set_length(self.bar.position().saturating_add(chunk.remaining_bytes));
+        self.bar
+            .set_length(self.bar.position().saturating_add(chunk.remaining_bytes));
         if !chunk.version.is_empty() {
             self.version = chunk.version;
         }
@@ -138,7 +171,11 @@ struct Verifier<W> {
 
 impl<W: Write> Verifier<W> {
     fn new(out: W) -> Verifier<W> {
-        Verifier { out, hash: Sha256::new(), tail: Vec::new() }
+        Verifier {
+            out,
+            hash: Sha256::new(),
+            tail: Vec::new(),
+        }
     }
 
     fn pass(&mut self, data: &[u8]) -> io::Result<()> {
@@ -174,7 +211,8 @@ mod tests {
             let pass = |data: &[u8]| {
                 let mut written = Vec::new();
                 let mut verifier = Verifier::new(&mut written);
-                data.chunks(chunk_bytes).for_each(|chunk| verifier.pass(chunk).unwrap());
+                data.chunks(chunk_bytes)
+                    .for_each(|chunk| verifier.pass(chunk).unwrap());
                 (verifier.finish().unwrap(), written)
             };
             assert_eq!(pass(&snapshot), (true, snapshot.clone()));

@@ -23,18 +23,28 @@ enum Operation {
 }
 
 /// Parses a transaction. Calls `prompt` with the name of each part before reading it.
-pub(crate) fn read(input: &mut impl BufRead, mut prompt: impl FnMut(&str) -> Result<()>) -> Result<TxnRequest> {
+pub(crate) fn read(
+    input: &mut impl BufRead,
+    mut prompt: impl FnMut(&str) -> Result<()>,
+) -> Result<TxnRequest> {
     prompt("compares:")?;
     let compare = block(input, |line, _| compare(line))?;
     prompt("success requests (get, put, del):")?;
     let success = block(input, operation)?;
     prompt("failure requests (get, put, del):")?;
     let failure = block(input, operation)?;
-    Ok(TxnRequest { compare, success, failure })
+    Ok(TxnRequest {
+        compare,
+        success,
+        failure,
+    })
 }
 
 /// Parses lines up to an empty one. `item` may read further lines from the input.
-fn block<R: BufRead, T>(input: &mut R, mut item: impl FnMut(&str, &mut R) -> Result<T>) -> Result<Vec<T>> {
+fn block<R: BufRead, T>(
+    input: &mut R,
+    mut item: impl FnMut(&str, &mut R) -> Result<T>,
+) -> Result<Vec<T>> {
     let mut items = Vec::new();
     loop {
         let line = line(input)?;
@@ -53,7 +63,8 @@ fn line(input: &mut impl BufRead) -> Result<String> {
     if line.pop() != Some(b'\n') {
         return Err(Failure::input("EOF"));
     }
-    String::from_utf8(line).map_err(|_| Failure::input("the line is not valid UTF-8: write other bytes as \"\\xff\""))
+    String::from_utf8(line)
+        .map_err(|_| Failure::input("the line is not valid UTF-8: write other bytes as \"\\xff\""))
 }
 
 /// Result of parsing a comparison, up to the first error.
@@ -67,9 +78,13 @@ struct Parts<'a> {
 /// Parses `"key") OPERATOR "value"`. Ignores the rest of the line.
 fn parts(text: &str) -> Parts<'_> {
     let mut parts = Parts::default();
-    let Some((key, rest)) = go::unquote(text.trim_start_matches(' ')) else { return parts };
+    let Some((key, rest)) = go::unquote(text.trim_start_matches(' ')) else {
+        return parts;
+    };
     parts.key = key;
-    let Some(rest) = rest.strip_prefix(')').filter(|r| r.starts_with(' ')) else { return parts };
+    let Some(rest) = rest.strip_prefix(')').filter(|r| r.starts_with(' ')) else {
+        return parts;
+    };
     let rest = rest.trim_start_matches(' ');
     let (operator, rest) = rest.split_at(rest.find(char::is_whitespace).unwrap_or(rest.len()));
     parts.operator = operator;
@@ -80,19 +95,35 @@ fn parts(text: &str) -> Parts<'_> {
 /// Parses a comparison, such as `mod("key") > "0"`.
 fn compare(line: &str) -> Result<Compare> {
     let malformed = |more: String| Failure::input(format!("malformed comparison: {line}{more}"));
-    let (target, rest) = line.split_once('(').ok_or_else(|| malformed(String::new()))?;
+    let (target, rest) = line
+        .split_once('(')
+        .ok_or_else(|| malformed(String::new()))?;
     let parts = parts(rest);
     let Some(value) = parts.value else {
         let key = go::quote(&parts.key);
-        return Err(malformed(format!("; got {target}({key}) {} \"\"", parts.operator)));
+        return Err(malformed(format!(
+            "; got {target}({key}) {} \"\"",
+            parts.operator
+        )));
     };
     let invalid = || Failure::input(format!("invalid txn compare request: {line}"));
-    let number = |base| str::from_utf8(&value).ok().and_then(|v| go::parse_int(v, base).ok()).ok_or_else(invalid);
+    let number = |base| {
+        str::from_utf8(&value)
+            .ok()
+            .and_then(|v| go::parse_int(v, base).ok())
+            .ok_or_else(invalid)
+    };
     let (target, operand) = match target {
         "ver" | "version" => (CompareTarget::Version, TargetUnion::Version(number(10)?)),
-        "c" | "create" => (CompareTarget::Create, TargetUnion::CreateRevision(number(10)?)),
+        "c" | "create" => (
+            CompareTarget::Create,
+            TargetUnion::CreateRevision(number(10)?),
+        ),
         "m" | "mod" => (CompareTarget::Mod, TargetUnion::ModRevision(number(10)?)),
-        "val" | "value" => (CompareTarget::Value, TargetUnion::Value(Bytes::from(value.clone()))),
+        "val" | "value" => (
+            CompareTarget::Value,
+            TargetUnion::Value(Bytes::from(value.clone())),
+        ),
         "lease" => (CompareTarget::Lease, TargetUnion::Lease(number(16)?)),
         unknown => return Err(malformed(format!(" (unknown target {unknown})"))),
     };
@@ -101,7 +132,11 @@ fn compare(line: &str) -> Result<Compare> {
         "!=" => CompareResult::NotEqual,
         ">" => CompareResult::Greater,
         "<" => CompareResult::Less,
-        unknown => return Err(malformed(format!(" (unknown operator {unknown}, expected one of = != > <)"))),
+        unknown => {
+            return Err(malformed(format!(
+                " (unknown operator {unknown}, expected one of = != > <)"
+            )));
+        }
     };
     Ok(Compare {
         result: result.into(),
@@ -117,21 +152,31 @@ fn compare(line: &str) -> Result<Compare> {
 fn operation(line: &str, input: &mut impl BufRead) -> Result<RequestOp> {
     let words = words(line)?;
     if words.len() < 2 {
-        return Err(Failure::input(format!("invalid txn compare request: {line}")));
+        return Err(Failure::input(format!(
+            "invalid txn compare request: {line}"
+        )));
     }
     let command = like_go(Operation::augment_subcommands(
-        clap::Command::new("txn").no_binary_name(true).subcommand_required(true).disable_help_subcommand(true),
+        clap::Command::new("txn")
+            .no_binary_name(true)
+            .subcommand_required(true)
+            .disable_help_subcommand(true),
     ));
-    let operation = command.try_get_matches_from(words).and_then(|m| Operation::from_arg_matches(&m)).map_err(|e| {
-        eprintln!("{}", e.render().to_string().trim_end());
-        Failure::input(format!("invalid txn request: {line}"))
-    })?;
+    let operation = command
+        .try_get_matches_from(words)
+        .and_then(|m| Operation::from_arg_matches(&m))
+        .map_err(|e| {
+            eprintln!("{}", e.render().to_string().trim_end());
+            Failure::input(format!("invalid txn request: {line}"))
+        })?;
     let request = match operation {
         Operation::Get(get) => Request::RequestRange(get.request()?),
         Operation::Put(put) => Request::RequestPut(put.request(input)?),
         Operation::Del(del) => Request::RequestDeleteRange(del.request()?),
     };
-    Ok(RequestOp { request: Some(request) })
+    Ok(RequestOp {
+        request: Some(request),
+    })
 }
 
 /// Splits a line into words like a shell. Double-quoted words may contain escapes, single-quoted ones are literal.
@@ -141,11 +186,14 @@ pub(crate) fn words(line: &str) -> Result<Vec<OsString>> {
     let mut rest = line.trim_start();
     while let Some(first) = rest.chars().next() {
         let word = match first {
-            '"' if is_closed(rest) => {
-                Some(go::unquote(rest).ok_or_else(|| Failure::input("invalid escape sequence in a quoted string"))?)
-            }
+            '"' if is_closed(rest) => Some(
+                go::unquote(rest)
+                    .ok_or_else(|| Failure::input("invalid escape sequence in a quoted string"))?,
+            ),
             '"' => None,
-            '\'' => rest[1..].split_once('\'').map(|(word, after)| (word.into(), after)),
+            '\'' => rest[1..]
+                .split_once('\'')
+                .map(|(word, after)| (word.into(), after)),
             _ => {
                 let (word, after) = rest.split_once(char::is_whitespace).unwrap_or((rest, ""));
                 Some((word.into(), after))
@@ -160,7 +208,10 @@ pub(crate) fn words(line: &str) -> Result<Vec<OsString>> {
 
 /// Returns whether the double quote at the start of `text` is followed by another one that isn't escaped.
 fn is_closed(text: &str) -> bool {
-    text[1..].replace(r"\\", "").replace(r#"\""#, "").contains('"')
+    text[1..]
+        .replace(r"\\", "")
+        .replace(r#"\""#, "")
+        .contains('"')
 }
 
 #[cfg(test)]
@@ -184,14 +235,27 @@ mod tests {
             parse("  mod(\"a\")  >  \"0\" \nval(\"b\") != \"x\\ny\"\n\nput a \"x y\"\nget --prefix a\n\ndel b\n\n")
                 .unwrap();
         assert_eq!(txn.compare.len(), 2);
-        assert_eq!(txn.compare[0].target_union, Some(TargetUnion::ModRevision(0)));
+        assert_eq!(
+            txn.compare[0].target_union,
+            Some(TargetUnion::ModRevision(0))
+        );
         assert_eq!(txn.compare[0].result, i32::from(CompareResult::Greater));
-        assert_eq!(txn.compare[1].target_union, Some(TargetUnion::Value("x\ny".into())));
-        let Some(Request::RequestPut(put)) = &txn.success[0].request else { panic!("{txn:?}") };
+        assert_eq!(
+            txn.compare[1].target_union,
+            Some(TargetUnion::Value("x\ny".into()))
+        );
+        let Some(Request::RequestPut(put)) = &txn.success[0].request else {
+            panic!("{txn:?}")
+        };
         assert_eq!((&put.key[..], &put.value[..]), (&b"a"[..], &b"x y"[..]));
-        let Some(Request::RequestRange(get)) = &txn.success[1].request else { panic!("{txn:?}") };
+        let Some(Request::RequestRange(get)) = &txn.success[1].request else {
+            panic!("{txn:?}")
+        };
         assert_eq!(&get.range_end[..], b"b");
-        assert!(matches!(txn.failure[0].request, Some(Request::RequestDeleteRange(_))));
+        assert!(matches!(
+            txn.failure[0].request,
+            Some(Request::RequestDeleteRange(_))
+        ));
     }
 
     #[test]
@@ -203,11 +267,26 @@ mod tests {
     #[test]
     fn reports_errors_in_comparisons() {
         assert_eq!(message("foo\n"), "malformed comparison: foo");
-        assert_eq!(message("mod(a) > \"0\"\n"), "malformed comparison: mod(a) > \"0\"; got mod(\"\")  \"\"");
-        assert_eq!(message("mod(\"a\") > 0\n"), "malformed comparison: mod(\"a\") > 0; got mod(\"a\") > \"\"");
-        assert_eq!(message("mod(\"a\")>\"0\"\n"), "malformed comparison: mod(\"a\")>\"0\"; got mod(\"a\")  \"\"");
-        assert_eq!(message("zod(\"a\") > \"0\"\n"), "malformed comparison: zod(\"a\") > \"0\" (unknown target zod)");
-        assert_eq!(message("mod(\"a\") > \"zz\"\n"), "invalid txn compare request: mod(\"a\") > \"zz\"");
+        assert_eq!(
+            message("mod(a) > \"0\"\n"),
+            "malformed comparison: mod(a) > \"0\"; got mod(\"\")  \"\""
+        );
+        assert_eq!(
+            message("mod(\"a\") > 0\n"),
+            "malformed comparison: mod(\"a\") > 0; got mod(\"a\") > \"\""
+        );
+        assert_eq!(
+            message("mod(\"a\")>\"0\"\n"),
+            "malformed comparison: mod(\"a\")>\"0\"; got mod(\"a\")  \"\""
+        );
+        assert_eq!(
+            message("zod(\"a\") > \"0\"\n"),
+            "malformed comparison: zod(\"a\") > \"0\" (unknown target zod)"
+        );
+        assert_eq!(
+            message("mod(\"a\") > \"zz\"\n"),
+            "invalid txn compare request: mod(\"a\") > \"zz\""
+        );
         assert!(message("mod(\"a\") >= \"0\"\n").contains("unknown operator >="));
         assert_eq!(message("mod(\"a\") > \"0\""), "EOF");
     }
@@ -216,15 +295,30 @@ mod tests {
     fn reports_errors_in_operations() {
         assert_eq!(message("\nput\n"), "invalid txn compare request: put");
         assert_eq!(message("\nfoo a\n"), "invalid txn request: foo a");
-        assert_eq!(message("\nget a --nope\n"), "invalid txn request: get a --nope");
+        assert_eq!(
+            message("\nget a --nope\n"),
+            "invalid txn request: get a --nope"
+        );
         assert_eq!(parse("\nput a\n").unwrap_err().exit, Exit::BadArgs);
     }
 
     #[test]
     fn parses_quoted_words() {
-        let words = |line| words(line).unwrap().into_iter().map(OsString::into_encoded_bytes).collect::<Vec<_>>();
-        assert_eq!(words(r#"put "k k" 'it is' x'y "" ''"#), [&b"put"[..], b"k k", b"it is", b"x'y", b"", b""]);
-        assert_eq!(words(r#"a"b c"d "\xff\n" `r`"#), [&b"a\"b"[..], b"c\"d", b"\xff\n", b"`r`"]);
+        let words = |line| {
+            words(line)
+                .unwrap()
+                .into_iter()
+                .map(OsString::into_encoded_bytes)
+                .collect::<Vec<_>>()
+        };
+        assert_eq!(
+            words(r#"put "k k" 'it is' x'y "" ''"#),
+            [&b"put"[..], b"k k", b"it is", b"x'y", b"", b""]
+        );
+        assert_eq!(
+            words(r#"a"b c"d "\xff\n" `r`"#),
+            [&b"a\"b"[..], b"c\"d", b"\xff\n", b"`r`"]
+        );
         assert_eq!(words(r#"q "open 'too"#), [&b"q"[..], b"open", b"too"]);
         assert!(super::words(r#"a "\q""#).is_err());
     }

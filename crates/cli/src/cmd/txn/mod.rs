@@ -37,9 +37,18 @@ impl Args {
     pub(crate) async fn run(self, session: &Session) -> Result<()> {
         refuse_arguments(&self.none, "txn command does not accept argument")?;
         session.printer.refuse(Format::Table)?;
-        let prompt = |what: &str| if self.interactive { show(format!("{what}\n")) } else { Ok(()) };
+        let prompt = |what: &str| {
+            if self.interactive {
+                show(format!("{what}\n"))
+            } else {
+                Ok(())
+            }
+        };
         let request = grammar::read(&mut std::io::stdin().lock(), prompt)?;
-        let client = session.long_running_if(has_range(&request)).connect().await?;
+        let client = session
+            .long_running_if(has_range(&request))
+            .connect()
+            .await?;
         let response = waiting("running the transaction", client.call(request)).await?;
         show(session.printer.txn(&response))
     }
@@ -47,9 +56,12 @@ impl Args {
 
 /// Returns whether a transaction reads or deletes a range of keys.
 fn has_range(txn: &TxnRequest) -> bool {
-    txn.success.iter().chain(&txn.failure).any(|op| match &op.request {
-        Some(Request::RequestRange(range)) => !range.range_end.is_empty(),
-        Some(Request::RequestDeleteRange(delete)) => !delete.range_end.is_empty(),
-        _ => false,
-    })
+    txn.success
+        .iter()
+        .chain(&txn.failure)
+        .any(|op| match &op.request {
+            Some(Request::RequestRange(range)) => !range.range_end.is_empty(),
+            Some(Request::RequestDeleteRange(delete)) => !delete.range_end.is_empty(),
+            _ => false,
+        })
 }

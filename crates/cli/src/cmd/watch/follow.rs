@@ -18,14 +18,27 @@ pub(super) async fn run(watcher: &Watcher, client: &Client, session: &Session) -
             Update::Put(pair) => (EventType::Put, pair),
             Update::Delete(pair) => (EventType::Delete, pair),
             Update::Gap(gap) if watcher.follow => {
-                eprintln!("Warning: {gap}. The net difference follows, without deletes of keys that were never shown.");
+                eprintln!(
+                    "Warning: {gap}. The net difference follows, without deletes of keys that were never shown."
+                );
                 continue;
             }
-            Update::Gap(gap) => return Err(Failure::error(format!("{gap}. With --follow, the watch goes on"))),
+            Update::Gap(gap) => {
+                return Err(Failure::error(format!(
+                    "{gap}. With --follow, the watch goes on"
+                )));
+            }
             Update::Synced(_) if events.is_empty() => continue,
             Update::Synced(position) => {
-                let header = Some(ResponseHeader { revision: position.revision().get(), ..Default::default() });
-                let response = WatchResponse { header, events: std::mem::take(&mut events), ..Default::default() };
+                let header = Some(ResponseHeader {
+                    revision: position.revision().get(),
+                    ..Default::default()
+                });
+                let response = WatchResponse {
+                    header,
+                    events: std::mem::take(&mut events),
+                    ..Default::default()
+                };
                 watcher.show(&response, session).await?;
                 continue;
             }
@@ -34,14 +47,22 @@ pub(super) async fn run(watcher: &Watcher, client: &Client, session: &Session) -
             Prev::Value(prev) => Some(pair_message(prev)),
             _ => None,
         };
-        events.push(Event { r#type: kind.into(), kv: Some(pair_message(&pair)), prev_kv });
+        events.push(Event {
+            r#type: kind.into(),
+            kv: Some(pair_message(&pair)),
+            prev_kv,
+        });
     }
     Ok(())
 }
 
 async fn start(watcher: &Watcher, client: &Client) -> Result<Follow> {
     let updates = client.follow(watcher.range.clone());
-    let updates = if watcher.prev_kv { updates.prev_kv() } else { updates };
+    let updates = if watcher.prev_kv {
+        updates.prev_kv()
+    } else {
+        updates
+    };
     let after = match (watcher.since, Revision::new(watcher.revision)) {
         (Some(since), _) => {
             let stamp = client.history().resolve(since).await?;

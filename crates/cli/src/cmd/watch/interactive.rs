@@ -66,7 +66,10 @@ fn read_lines(send: &mpsc::Sender<String>) {
         if input.read_until(b'\n', &mut line).is_err() || line.pop() != Some(b'\n') {
             return;
         }
-        if send.blocking_send(String::from_utf8_lossy(&line).into_owned()).is_err() {
+        if send
+            .blocking_send(String::from_utf8_lossy(&line).into_owned())
+            .is_err()
+        {
             return;
         }
     }
@@ -76,11 +79,13 @@ fn read_lines(send: &mpsc::Sender<String>) {
 fn read(line: &str, env: &[OsString]) -> Result<Result<Line, String>> {
     let words = words(line)?;
     Ok(match words.first().and_then(|w| w.to_str()) {
-        None => Err(format!("Invalid command: {line} (watch and progress supported)")),
+        None => Err(format!(
+            "Invalid command: {line} (watch and progress supported)"
+        )),
         Some("progress") => Ok(Line::Progress),
-        Some("watch") if words.len() < 2 && env.is_empty() => {
-            Err(format!("Invalid command {line} (command type or key is not provided)"))
-        }
+        Some("watch") if words.len() < 2 && env.is_empty() => Err(format!(
+            "Invalid command {line} (command type or key is not provided)"
+        )),
         Some("watch") => Ok(Line::Watch(Box::new(parse(words)?))),
         Some(_) => Err(format!("Invalid command {line} (only support watch)")),
     })
@@ -88,12 +93,18 @@ fn read(line: &str, env: &[OsString]) -> Result<Result<Line, String>> {
 
 fn parse(words: Vec<OsString>) -> Result<Args> {
     let command = like_go(Args::augment_args(clap::Command::new("watch")));
-    let parsed = command.try_get_matches_from(words).and_then(|m| Args::from_arg_matches(&m));
+    let parsed = command
+        .try_get_matches_from(words)
+        .and_then(|m| Args::from_arg_matches(&m));
     parsed.map_err(|error| match help_or_failure(&error, &Place::default()) {
         Ok(()) => Failure::silent(Exit::BadArgs),
         Err(failure) => {
             // Keep only the first line of the message, because usage information doesn't help here.
-            let message = failure.message.as_deref().and_then(|m| m.lines().next()).unwrap_or_default();
+            let message = failure
+                .message
+                .as_deref()
+                .and_then(|m| m.lines().next())
+                .unwrap_or_default();
             Failure::args(message)
         }
     })
@@ -107,21 +118,37 @@ mod tests {
     fn input_lines_are_parsed_like_etcdctl() {
         let none = [];
         assert!(matches!(read("progress", &none), Ok(Ok(Line::Progress))));
-        assert!(matches!(read("watch 'a b' --rev 3 -- echo x", &none), Ok(Ok(Line::Watch(_)))));
+        assert!(matches!(
+            read("watch 'a b' --rev 3 -- echo x", &none),
+            Ok(Ok(Line::Watch(_)))
+        ));
         let rejection = |line| read(line, &none).unwrap().unwrap_err();
-        assert_eq!(rejection(""), "Invalid command:  (watch and progress supported)");
+        assert_eq!(
+            rejection(""),
+            "Invalid command:  (watch and progress supported)"
+        );
         assert_eq!(rejection("foo"), "Invalid command foo (only support watch)");
-        assert_eq!(rejection("watch"), "Invalid command watch (command type or key is not provided)");
-        assert_eq!(read("watch a --nope", &none).unwrap_err(), Failure::args("unknown flag: --nope"));
+        assert_eq!(
+            rejection("watch"),
+            "Invalid command watch (command type or key is not provided)"
+        );
+        assert_eq!(
+            read("watch a --nope", &none).unwrap_err(),
+            Failure::args("unknown flag: --nope")
+        );
     }
 
     #[test]
     fn the_environment_names_keys_where_the_line_names_none() {
         let env = ["k".into(), "m".into()];
-        let Ok(Ok(Line::Watch(args))) = read("watch", &env) else { panic!("no watch") };
+        let Ok(Ok(Line::Watch(args))) = read("watch", &env) else {
+            panic!("no watch")
+        };
         let watcher = args.watcher(&env).unwrap();
         assert_eq!(watcher.range, stentor_client::KeyRange::interval("k", "m"));
-        let Ok(Ok(Line::Watch(args))) = read("watch other", &env) else { panic!("no watch") };
+        let Ok(Ok(Line::Watch(args))) = read("watch other", &env) else {
+            panic!("no watch")
+        };
         assert_eq!(args.watcher(&env).unwrap_err().exit, Exit::BadArgs);
     }
 }

@@ -73,27 +73,44 @@ pub(crate) struct Args {
 /// Returns the key that environment variables name, if any, and then its range end.
 fn keys_from_environment() -> Vec<OsString> {
     let get = |name| std::env::var_os(name).filter(|value| !value.is_empty());
-    ["ETCDCTL_WATCH_KEY", "ETCDCTL_WATCH_RANGE_END"].into_iter().map_while(get).collect()
+    ["ETCDCTL_WATCH_KEY", "ETCDCTL_WATCH_RANGE_END"]
+        .into_iter()
+        .map_while(get)
+        .collect()
 }
 
 impl Args {
     /// Creates the watch for these arguments. Uses the environment's keys if the arguments contain none.
     pub(crate) fn watcher(self, env: &[OsString]) -> Result<Watcher> {
         if self.since.is_some() {
-            refuse_with("--since", &[("--rev", self.rev != 0), ("--progress-notify", self.progress_notify)])?;
+            refuse_with(
+                "--since",
+                &[
+                    ("--rev", self.rev != 0),
+                    ("--progress-notify", self.progress_notify),
+                ],
+            )?;
         }
         if self.follow {
             refuse_with("--follow", &[("--progress-notify", self.progress_notify)])?;
         }
         let keys = match (&self.key_and_end[..], env) {
             (keys, []) | ([], keys) => keys,
-            _ => return Err(Failure::args("bad number of arguments (found conflicting environment key)")),
+            _ => {
+                return Err(Failure::args(
+                    "bad number of arguments (found conflicting environment key)",
+                ));
+            }
         };
         let prefix = self.prefix || (keys.is_empty() && !self.from_key);
         let (key, end) = match keys {
             [] if self.prefix || self.from_key || self.since.is_some() => (Bytes::new(), None),
             [key] => (bytes(key), None),
-            [_, _] if self.prefix => return Err(Failure::args("`range_end` and `--prefix` are mutually exclusive")),
+            [_, _] if self.prefix => {
+                return Err(Failure::args(
+                    "`range_end` and `--prefix` are mutually exclusive",
+                ));
+            }
             [key, end] => (bytes(key), Some(bytes(end))),
             _ => return Err(Failure::args("bad number of arguments")),
         };
@@ -102,7 +119,11 @@ impl Args {
             hint(ADD_PREFIX);
         }
         // Servers watch from the lowest key if none is given, but refuse the read that precedes a watch.
-        let key = if key.is_empty() { Bytes::from_static(b"\0") } else { key };
+        let key = if key.is_empty() {
+            Bytes::from_static(b"\0")
+        } else {
+            key
+        };
         Ok(Watcher {
             range: client_range(key, range_end),
             revision: self.rev,
@@ -118,11 +139,19 @@ impl Args {
         session.printer.refuse(Format::Table)?;
         let env = keys_from_environment();
         if self.interactive {
-            refuse_with("--interactive", &[("--since", self.since.is_some()), ("--follow", self.follow)])?;
+            refuse_with(
+                "--interactive",
+                &[("--since", self.since.is_some()), ("--follow", self.follow)],
+            )?;
             return interactive::run(session, &env).await;
         }
         let (_progress, asked) = mpsc::channel(1);
-        self.watcher(&env)?.run(&session.client_reporting_outages()?, session, asked).await?;
-        Err(Failure::new(Exit::Interrupted, "watch is canceled by the server"))
+        self.watcher(&env)?
+            .run(&session.client_reporting_outages()?, session, asked)
+            .await?;
+        Err(Failure::new(
+            Exit::Interrupted,
+            "watch is canceled by the server",
+        ))
     }
 }

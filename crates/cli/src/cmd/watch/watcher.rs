@@ -35,7 +35,12 @@ const EMPTY_RANGE: &str = "mvcc: watcher range is empty";
 
 impl Watcher {
     /// Prints events until the server cancels the watch. Each message on `progress` requests a progress notification.
-    pub(crate) async fn run(self, client: &Client, session: &Session, mut progress: mpsc::Receiver<()>) -> Result<()> {
+    pub(crate) async fn run(
+        self,
+        client: &Client,
+        session: &Session,
+        mut progress: mpsc::Receiver<()>,
+    ) -> Result<()> {
         if self.follow || self.since.is_some() {
             return follow::run(&self, client, session).await;
         }
@@ -45,7 +50,11 @@ impl Watcher {
             Some(revision) => request.from(revision),
             None => return show_refusal(&refusal(EtcdError::Compacted.text().to_owned()), session),
         };
-        let request = if self.prev_kv { request.prev_kv() } else { request };
+        let request = if self.prev_kv {
+            request.prev_kv()
+        } else {
+            request
+        };
         let mut watch = match request.with_responses().await {
             // The library doesn't send a range that ends before it begins.
             Err(error) if error.kind() == ErrorKind::InvalidArgument => {
@@ -77,7 +86,10 @@ impl Watcher {
             } else if !response.events.is_empty() {
                 self.show(&response, session).await?;
             } else if self.wants_progress(&response, &mut pending) {
-                show(format!("progress notify: {}\n", response.header.map_or(0, |header| header.revision)))?;
+                show(format!(
+                    "progress notify: {}\n",
+                    response.header.map_or(0, |header| header.revision)
+                ))?;
                 self.show(&response, session).await?;
             }
         }
@@ -107,18 +119,33 @@ fn show_end(error: Error, refused: Option<WatchResponse>, session: &Session) -> 
         Some(message) => response.cancel_reason.ends_with(message),
         None => response.cancel_reason.is_empty(),
     };
-    match (refused.filter(is_cause), error.server_message().and_then(EtcdError::from_text)) {
+    match (
+        refused.filter(is_cause),
+        error.server_message().and_then(EtcdError::from_text),
+    ) {
         (Some(response), _) => show_refusal(&response, session),
         // The library reads a key before it watches, so the server has refused that read instead of the watch.
         (None, Some(denied @ (EtcdError::PermissionDenied | EtcdError::UserEmpty))) => {
-            show_refusal(&refusal(format!("rpc error: code = {:?} desc = {}", denied.code(), denied.text())), session)
+            show_refusal(
+                &refusal(format!(
+                    "rpc error: code = {:?} desc = {}",
+                    denied.code(),
+                    denied.text()
+                )),
+                session,
+            )
         }
         (None, _) => Err(error.into()),
     }
 }
 
 fn refusal(cancel_reason: String) -> WatchResponse {
-    WatchResponse { created: true, canceled: true, cancel_reason, ..WatchResponse::default() }
+    WatchResponse {
+        created: true,
+        canceled: true,
+        cancel_reason,
+        ..WatchResponse::default()
+    }
 }
 
 fn show_refusal(response: &WatchResponse, session: &Session) -> Result<()> {
@@ -171,6 +198,9 @@ mod tests {
         };
         let (ended, ()) = tokio::join!(watcher.run(&client, &session, asked), replace);
         let message = ended.unwrap_err().message.unwrap();
-        assert!(message.contains("the store's history was replaced"), "{message}");
+        assert!(
+            message.contains("the store's history was replaced"),
+            "{message}"
+        );
     }
 }

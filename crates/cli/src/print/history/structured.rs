@@ -31,7 +31,11 @@ struct VersionsJson {
 }
 
 pub(crate) fn versions_json(versions: &[Version], more: bool, oldest: Stamp) -> String {
-    json::line(VersionsJson { versions: versions.iter().map(version).collect(), more, oldest: stamp(oldest) })
+    json::line(VersionsJson {
+        versions: versions.iter().map(version).collect(),
+        more,
+        oldest: stamp(oldest),
+    })
 }
 
 #[derive(Serialize)]
@@ -42,7 +46,11 @@ struct DiffJson {
 }
 
 pub(crate) fn diff_json(from: Stamp, to: Stamp, found: &[Difference]) -> impl Serialize {
-    DiffJson { from: stamp(from), to: stamp(to), differences: found.iter().map(difference).collect() }
+    DiffJson {
+        from: stamp(from),
+        to: stamp(to),
+        differences: found.iter().map(difference).collect(),
+    }
 }
 
 #[derive(Serialize)]
@@ -118,5 +126,9 @@ struct StampJson {
 }
 
 fn stamp(stamp: Stamp) -> StampJson {
-    StampJson { revision: stamp.revision.get(), unix_ms: stamp.time.map_or(0, unix_ms), unreliable: !stamp.is_reliable }
+    StampJson {
+        revision: stamp.revision.get(),
+        unix_ms: stamp.time.map_or(0, unix_ms),
+        unreliable: !stamp.is_reliable,
+    }
 }

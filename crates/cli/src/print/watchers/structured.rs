@@ -17,7 +17,12 @@ pub(super) fn fields(r: &WatchersResponse, f: &mut Fields) {
     f.field("SlowestLagMs", t.slowest_lag_ms);
     f.field("HeldBytes", t.held_bytes);
     f.field("CompactRevision", t.compact_revision);
-    for missing in r.coverage.iter().flat_map(|all| &all.members).filter(|member| !member.error.is_empty()) {
+    for missing in r
+        .coverage
+        .iter()
+        .flat_map(|all| &all.members)
+        .filter(|member| !member.error.is_empty())
+    {
         f.quoted("MissingMember", &missing.name);
     }
     for w in &r.watchers {

@@ -19,7 +19,12 @@ fn response() -> WatchersResponse {
     let unsynced = WatcherState::Unsynced;
     let blocked = WatcherState::Blocked;
     WatchersResponse {
-        header: Some(ResponseHeader { cluster_id: 1, member_id: 2, revision: 1000, raft_term: 2 }),
+        header: Some(ResponseHeader {
+            cluster_id: 1,
+            member_id: 2,
+            revision: 1000,
+            raft_term: 2,
+        }),
         now_unix_ms: 1_700_000_090_000,
         totals: Some(Totals {
             streams: 3,
@@ -84,7 +89,11 @@ fn response() -> WatchersResponse {
                 held_bytes: 65_536,
                 ..stream(3, "10.0.0.9:40112", "tonic/0.14.2")
             },
-            Stream { synced: 1, next_revision: 1001, ..stream(4, "[::1]:5", "") },
+            Stream {
+                synced: 1,
+                next_revision: 1001,
+                ..stream(4, "[::1]:5", "")
+            },
             Stream {
                 unsynced: 1,
                 next_revision: 101,
@@ -93,7 +102,11 @@ fn response() -> WatchersResponse {
                 behind_since_unix_ms: 1_700_000_085_750,
                 events: 20_000,
                 bytes: 5_300_000,
-                ..stream(12, "10.0.0.7:51034", "kube-apiserver/v1.35.0 (linux/amd64) kubernetes")
+                ..stream(
+                    12,
+                    "10.0.0.7:51034",
+                    "kube-apiserver/v1.35.0 (linux/amd64) kubernetes",
+                )
             },
         ],
         coverage: None,
@@ -118,7 +131,10 @@ fn formats_watchers_as_tables() {
 │      4 │        [::1]:5 │                         - │  0 │             \"single\" │   synced │   0 │      - │ 1001 │      0 │     0 B │                fragment │
 └────────┴────────────────┴───────────────────────────┴────┴──────────────────────┴──────────┴─────┴────────┴──────┴────────┴─────────┴─────────────────────────┘
 ";
-    assert_eq!(shown(Format::Table, &WatcherList::first(response(), false)), format!("{SUMMARY}{expected}"));
+    assert_eq!(
+        shown(Format::Table, &WatcherList::first(response(), false)),
+        format!("{SUMMARY}{expected}")
+    );
 }
 
 #[test]
@@ -129,7 +145,10 @@ STREAM  PEER            CLIENT                     ID  RANGE                 STA
      3  10.0.0.9:40112  tonic/0.14.2                7  [\"a\\x00\", \"b\")        blocked    11   1m15s   990       5     70 B  -
      4  [::1]:5         -                           0  \"single\"              synced      0       -  1001       0      0 B  fragment
 ";
-    assert_eq!(shown(Format::Simple, &WatcherList::first(response(), false)), format!("{SUMMARY}{expected}"));
+    assert_eq!(
+        shown(Format::Simple, &WatcherList::first(response(), false)),
+        format!("{SUMMARY}{expected}")
+    );
     let expected = "
 STREAM  PEER            CLIENT                       AGE  WATCHERS  SYNCED  UNSYNCED  BLOCKED  LAG  BEHIND  EVENTS    BYTES    HELD
      3  10.0.0.9:40112  tonic/0.14.2               1m30s         1       0         0        1   11   1m15s       5     70 B  64 KiB
@@ -137,20 +156,40 @@ STREAM  PEER            CLIENT                       AGE  WATCHERS  SYNCED  UNSY
     12  10.0.0.7:51034  kube-apiserver/v1.35.0 (…  1m30s         1       0         1        0  900    4.2s   20000  5.1 MiB     0 B
 ";
     let mut streams = response();
-    streams.streams.iter_mut().for_each(|stream| stream.matching = 1);
-    assert_eq!(shown(Format::Simple, &WatcherList::first(streams, true)), format!("{SUMMARY}{expected}"));
+    streams
+        .streams
+        .iter_mut()
+        .for_each(|stream| stream.matching = 1);
+    assert_eq!(
+        shown(Format::Simple, &WatcherList::first(streams, true)),
+        format!("{SUMMARY}{expected}")
+    );
 }
 
 #[test]
 fn a_cluster_shows_members_and_what_is_missing() {
     let mut response = response();
-    let member =
-        |id, name: &str, error: &str| CoveredMember { id, name: name.into(), error: error.into(), truncated: false };
-    let members = vec![member(0, "a", ""), member(1, "b", ""), member(2, "c", "no response")];
-    response.coverage = Some(Coverage { members, is_relay: false });
+    let member = |id, name: &str, error: &str| CoveredMember {
+        id,
+        name: name.into(),
+        error: error.into(),
+        truncated: false,
+    };
+    let members = vec![
+        member(0, "a", ""),
+        member(1, "b", ""),
+        member(2, "c", "no response"),
+    ];
+    response.coverage = Some(Coverage {
+        members,
+        is_relay: false,
+    });
     // Both members have a stream 12.
     response.watchers.truncate(2);
-    (response.watchers[1].member_id, response.watchers[1].stream_id) = (1, 12);
+    (
+        response.watchers[1].member_id,
+        response.watchers[1].stream_id,
+    ) = (1, 12);
     (response.streams[0].member_id, response.streams[0].id) = (1, 12);
     let text = shown(Format::Simple, &WatcherList::first(response, false));
     let lines: Vec<_> = text.lines().skip(2).collect();
@@ -161,27 +200,55 @@ fn a_cluster_shows_members_and_what_is_missing() {
         "Watchers that are not listed: 1.",
         "The watchers of member c are missing: no response.",
     ];
-    assert!(lines.len() == 5 && lines.iter().zip(starts).all(|(line, start)| line.starts_with(start)), "{text}");
+    assert!(
+        lines.len() == 5
+            && lines
+                .iter()
+                .zip(starts)
+                .all(|(line, start)| line.starts_with(start)),
+        "{text}"
+    );
 }
 
 #[test]
 fn the_summary_does_not_speak_for_a_missing_member() {
-    let member = |error: &str| CoveredMember { error: error.into(), ..CoveredMember::default() };
+    let member = |error: &str| CoveredMember {
+        error: error.into(),
+        ..CoveredMember::default()
+    };
     let line = |members| {
-        let coverage = Some(Coverage { members, is_relay: false });
-        summary(&WatchersResponse { coverage, ..WatchersResponse::default() })
+        let coverage = Some(Coverage {
+            members,
+            is_relay: false,
+        });
+        summary(&WatchersResponse {
+            coverage,
+            ..WatchersResponse::default()
+        })
     };
     let partial = line(vec![member(""), member(""), member("no response")]);
-    assert!(partial.contains("; only 2 of 3 members: streams 0;"), "{partial}");
-    assert!(partial.contains("; none behind there, unknown elsewhere;"), "{partial}");
+    assert!(
+        partial.contains("; only 2 of 3 members: streams 0;"),
+        "{partial}"
+    );
+    assert!(
+        partial.contains("; none behind there, unknown elsewhere;"),
+        "{partial}"
+    );
     let whole = line(vec![member(""), member("")]);
-    assert!(whole.contains("; streams 0;") && whole.contains("; none behind;"), "{whole}");
+    assert!(
+        whole.contains("; streams 0;") && whole.contains("; none behind;"),
+        "{whole}"
+    );
 }
 
 #[test]
 fn an_unknown_lag_is_not_shown_as_none() {
     let mut response = response();
-    (response.watchers[0].lag_ms, response.watchers[0].behind_since_unix_ms) = (0, 0);
+    (
+        response.watchers[0].lag_ms,
+        response.watchers[0].behind_since_unix_ms,
+    ) = (0, 0);
     let text = shown(Format::Simple, &WatcherList::first(response, false));
     assert!(text.contains("unsynced  900       ?"), "{text}");
 }
@@ -193,7 +260,10 @@ fn formats_watchers_as_json() {
     response.watchers.remove(0);
     response.streams.truncate(1);
     let expected = r#"{"header":{"cluster_id":1,"member_id":2,"revision":1000,"raft_term":2},"now_unix_ms":1700000090000,"totals":{"streams":3,"synced":1,"unsynced":1,"blocked":1,"matching":3,"slowest_lag_revisions":900,"slowest_lag_ms":75300,"held_bytes":8400000,"compact_revision":7},"watchers":[{"stream_id":3,"watch_id":7,"key":"YQA=","range_end":"Yg==","state":"blocked","next_revision":990,"lag_revisions":11,"lag_ms":75300,"behind_since_unix_ms":1700000014700,"events":5,"bytes":70}],"streams":[{"id":3,"peer":"10.0.0.9:40112","user_agent":"tonic/0.14.2","opened_unix_ms":1700000000000,"watchers":1,"synced":0,"unsynced":0,"blocked":1,"next_revision":990,"lag_revisions":11,"lag_ms":75300,"behind_since_unix_ms":1700000014700,"events":5,"bytes":70,"held_bytes":65536}]}"#;
-    assert_eq!(shown(Format::Json, &WatcherList::first(response, false)), format!("{expected}\n"));
+    assert_eq!(
+        shown(Format::Json, &WatcherList::first(response, false)),
+        format!("{expected}\n")
+    );
 }
 
 /// The two lists are two seconds apart.
@@ -201,7 +271,10 @@ fn formats_watchers_as_json() {
 fn rates_are_computed_between_two_surveys() {
     let first = WatcherList::next(response(), false, None);
     let text = shown(Format::Simple, &first);
-    assert!(text.contains("EVENTS/S") && text.contains("    -        -"), "no rates yet: {text}");
+    assert!(
+        text.contains("EVENTS/S") && text.contains("    -        -"),
+        "no rates yet: {text}"
+    );
     let mut later = response();
     later.now_unix_ms += 2_000;
     later.watchers[0].events += 5_000;
@@ -221,20 +294,46 @@ fn rates_are_computed_between_two_surveys() {
 #[test]
 fn ranges_are_shown_by_their_meaning() {
     let range = |key: &[u8], end: &[u8]| {
-        let printer = Printer { format: Format::Simple, hex: false };
-        printer.range(&Watcher { key: key.to_vec().into(), range_end: end.to_vec().into(), ..Watcher::default() })
+        let printer = Printer {
+            format: Format::Simple,
+            hex: false,
+        };
+        printer.range(&Watcher {
+            key: key.to_vec().into(),
+            range_end: end.to_vec().into(),
+            ..Watcher::default()
+        })
     };
     assert_eq!(range(b"a", b""), "\"a\"");
     assert_eq!(range(b"a/", b"a0"), "\"a/\"...");
     assert_eq!(range(b"a", b"c"), "[\"a\", \"c\")");
     assert_eq!(range(b"a", b"\0"), "[\"a\", ..)");
     assert_eq!(range(b"\0", b"\0"), "all keys");
-    assert_eq!(range(b"\x1b[31m\n", b""), "\"\\x1b[31m\\n\"", "no control characters");
+    assert_eq!(
+        range(b"\x1b[31m\n", b""),
+        "\"\\x1b[31m\\n\"",
+        "no control characters"
+    );
     assert_eq!(range(&[b'k'; 500], b"").chars().count(), KEY_CHARS + 1);
 }
 
 #[test]
 fn longer_times_have_lower_precision() {
-    let times = [0, 7, 1_000, 4_250, 59_999, 60_000, 3_599_000, 3_600_000, 100_000_000];
-    assert_eq!(times.map(age), ["-", "7ms", "1.0s", "4.2s", "59.9s", "1m00s", "59m59s", "1h00m", "27h46m"]);
+    let times = [
+        0,
+        7,
+        1_000,
+        4_250,
+        59_999,
+        60_000,
+        3_599_000,
+        3_600_000,
+        100_000_000,
+    ];
+    assert_eq!(
+        times.map(age),
+        [
+            "-", "7ms", "1.0s", "4.2s", "59.9s", "1m00s", "59m59s", "1h00m", "27h46m"
+        ]
+    );
 }

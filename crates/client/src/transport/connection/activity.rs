@@ -56,6 +56,10 @@ impl Service<http::Request<Body>> for Tracked {
             activity.record();
             frame
         };
-        Box::pin(async move { Ok(response.await?.map(|body| Body::new(body.map_frame(record)))) })
+        Box::pin(async move {
+            Ok(response
+                .await?
+                .map(|body| Body::new(body.map_frame(record))))
+        })
     }
 }

@@ -23,7 +23,8 @@ use crate::transport::{KeepAlive, Observer, caught};
 use crate::{Endpoint, fault};
 
 /// Takes the endpoint, the number of earlier attempts for the same purpose, and the timeout.
-type Connect = dyn Fn(Endpoint, usize, Duration) -> BoxFuture<'static, io::Result<Box<dyn Io>>> + Send + Sync;
+type Connect =
+    dyn Fn(Endpoint, usize, Duration) -> BoxFuture<'static, io::Result<Box<dyn Io>>> + Send + Sync;
 
 /// Transport to an endpoint: TCP, or the program's own connector.
 #[derive(Clone)]
@@ -57,7 +58,8 @@ impl Dial {
             let connect = connect.clone();
             Box::pin(async move {
                 let connected = caught(async { connect(endpoint).await }).await;
-                let io = connected.map_err(|panicked| io::Error::other(format!("the connector {panicked}")))??;
+                let io = connected
+                    .map_err(|panicked| io::Error::other(format!("the connector {panicked}")))??;
                 Ok(Box::new(io) as Box<dyn Io>)
             })
         }))
@@ -83,7 +85,11 @@ pub(crate) fn user_agent(program: &str) -> Result<HeaderValue, Fault> {
     const CLIENT: &str = concat!("stentor-client/", env!("CARGO_PKG_VERSION"));
     let name = format!("{program} {CLIENT}");
     // A header could carry other bytes, but not every server reads them.
-    if name.is_ascii() { HeaderValue::from_str(name.trim_start()).map_err(|_| Fault::Name) } else { Err(Fault::Name) }
+    if name.is_ascii() {
+        HeaderValue::from_str(name.trim_start()).map_err(|_| Fault::Name)
+    } else {
+        Err(Fault::Name)
+    }
 }
 
 /// Flow-control window of a stream: the server may send this much before the stream is read.
@@ -134,8 +140,15 @@ impl DialOptions {
     }
 
     /// Opens an HTTP/2 connection, and waits until the server has sent its first frame.
-    pub(crate) async fn open(&self, endpoint: &Endpoint, history: &Arc<DialHistory>) -> Result<Dialed, Fault> {
-        let unreachable = |reason: Reason| Fault::Unreachable { endpoint: endpoint.to_string(), reason };
+    pub(crate) async fn open(
+        &self,
+        endpoint: &Endpoint,
+        history: &Arc<DialHistory>,
+    ) -> Result<Dialed, Fault> {
+        let unreachable = |reason: Reason| Fault::Unreachable {
+            endpoint: endpoint.to_string(),
+            reason,
+        };
         let keep_alive = self.keep_alive.for_connection();
         let mut transport = Channel::builder(endpoint.uri.clone())
             .http2_keep_alive_interval(keep_alive.interval)
@@ -146,28 +159,44 @@ impl DialOptions {
         if self.has_tls() {
             transport = transport.origin(endpoint.origin_of_tls());
         }
-        transport = transport.user_agent(self.user_agent.clone()).map_err(|e| unreachable(Reason::of(e)))?;
-        let options = DialOptions { keep_alive, ..self.clone() };
-        let state = Arc::new(ChannelState::new(options, endpoint.clone(), history.clone()));
+        transport = transport
+            .user_agent(self.user_agent.clone())
+            .map_err(|e| unreachable(Reason::of(e)))?;
+        let options = DialOptions {
+            keep_alive,
+            ..self.clone()
+        };
+        let state = Arc::new(ChannelState::new(
+            options,
+            endpoint.clone(),
+            history.clone(),
+        ));
         let connector = tower::service_fn({
             let state = state.clone();
             move |_| connect(state.clone())
         });
         let deadline = Instant::now() + self.connect_timeout;
         // Without the box, Rust 1.90 can't prove that the futures of the callers are `Send`.
-        let connecting = futures_util::FutureExt::boxed(transport.connect_with_connector(connector));
-        let channel =
-            timeout_at(deadline, connecting).await.map_err(|_| unreachable(TIMED_OUT.into()))?.map_err(|e| {
-                match (fault::is_tls_failure(&e), fault::transport_failure(e)) {
-                    (true, reason) => Fault::Tls { endpoint: endpoint.to_string(), reason },
+        let connecting =
+            futures_util::FutureExt::boxed(transport.connect_with_connector(connector));
+        let channel = timeout_at(deadline, connecting)
+            .await
+            .map_err(|_| unreachable(TIMED_OUT.into()))?
+            .map_err(
+                |e| match (fault::is_tls_failure(&e), fault::transport_failure(e)) {
+                    (true, reason) => Fault::Tls {
+                        endpoint: endpoint.to_string(),
+                        reason,
+                    },
                     (false, reason) => state.explain(unreachable(reason)),
-                }
-            })?;
+                },
+            )?;
         match timeout_at(deadline, state.wait_until_open()).await {
             Ok(Ok(())) => Ok(Dialed { channel, state }),
-            Ok(Err(why @ Unusable::ExpectsTls)) => {
-                Err(Fault::Tls { endpoint: endpoint.to_string(), reason: why.to_string().into() })
-            }
+            Ok(Err(why @ Unusable::ExpectsTls)) => Err(Fault::Tls {
+                endpoint: endpoint.to_string(),
+                reason: why.to_string().into(),
+            }),
             // A TLS server in Go closes the connection in silence.
             Ok(Err(Unusable::Ended(why))) if !self.has_tls() => {
                 let text = format!("{why}; if it expects TLS, use https://");
@@ -182,7 +211,12 @@ impl DialOptions {
 
 /// Opens a byte stream for a channel, encrypted if the client has TLS settings.
 async fn connect(state: Arc<ChannelState>) -> Result<TokioIo<MonitoredIo>, tower::BoxError> {
-    let ChannelState { options, endpoint, history, .. } = &*state;
+    let ChannelState {
+        options,
+        endpoint,
+        history,
+        ..
+    } = &*state;
     let opening = async {
         let number = history.attempts.fetch_add(1, Ordering::Relaxed);
         let io = (options.dial.0)(endpoint.clone(), number, options.connect_timeout).await?;
@@ -196,6 +230,8 @@ async fn connect(state: Arc<ChannelState>) -> Result<TokioIo<MonitoredIo>, tower
         Ok::<_, tower::BoxError>(io)
     };
     // Limited here too, since a connection reopens itself within a call, which may have no timeout.
-    let io = tokio::time::timeout(options.connect_timeout, opening).await.map_err(|_| TIMED_OUT)??;
+    let io = tokio::time::timeout(options.connect_timeout, opening)
+        .await
+        .map_err(|_| TIMED_OUT)??;
     Ok(TokioIo::new(MonitoredIo::new(io, state)))
 }

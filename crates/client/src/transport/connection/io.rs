@@ -77,9 +77,22 @@ struct Output {
 pub(crate) struct WriteCount(u64);
 
 impl ChannelState {
-    pub(super) fn new(options: DialOptions, endpoint: Endpoint, history: Arc<DialHistory>) -> ChannelState {
+    pub(super) fn new(
+        options: DialOptions,
+        endpoint: Endpoint,
+        history: Arc<DialHistory>,
+    ) -> ChannelState {
         let (refusal, status, output, received, progress) = Default::default();
-        ChannelState { options, endpoint, history, refusal, status, output, received, progress }
+        ChannelState {
+            options,
+            endpoint,
+            history,
+            refusal,
+            status,
+            output,
+            received,
+            progress,
+        }
     }
 
     /// Classifies the status of a call on the channel.
@@ -111,9 +124,10 @@ impl ChannelState {
     /// Replaces a broken connection by the refusal that caused it.
     pub(super) fn explain(&self, fault: Fault) -> Fault {
         match (fault, self.refusal.lock().clone()) {
-            (Fault::Connection { endpoint, .. } | Fault::Unreachable { endpoint, .. }, Some(reason)) => {
-                Fault::Tls { endpoint, reason }
-            }
+            (
+                Fault::Connection { endpoint, .. } | Fault::Unreachable { endpoint, .. },
+                Some(reason),
+            ) => Fault::Tls { endpoint, reason },
             (fault, _) => fault,
         }
     }
@@ -129,7 +143,10 @@ impl ChannelState {
 
     /// Records the result of a read. Timeouts are no sign of life.
     fn received(&self, read: &io::Result<()>) {
-        if read.as_ref().map_or_else(|error| error.kind() == io::ErrorKind::ConnectionReset, |()| true) {
+        if read.as_ref().map_or_else(
+            |error| error.kind() == io::ErrorKind::ConnectionReset,
+            |()| true,
+        ) {
             self.received.record();
         }
     }
@@ -138,8 +155,16 @@ impl ChannelState {
     pub(super) async fn wait_until_open(&self) -> Result<(), Unusable> {
         let mut status = self.status.subscribe();
         // The sender lives as long as `self`.
-        match status.wait_for(|status| status.open > 0 || status.failure.is_some()).await.as_deref() {
-            Ok(IoStatus { open: 0, failure: Some(failure), .. }) => Err(failure.clone()),
+        match status
+            .wait_for(|status| status.open > 0 || status.failure.is_some())
+            .await
+            .as_deref()
+        {
+            Ok(IoStatus {
+                open: 0,
+                failure: Some(failure),
+                ..
+            }) => Err(failure.clone()),
             _ => Ok(()),
         }
     }
@@ -162,11 +187,21 @@ impl MonitoredIo {
     pub(super) fn new(io: Box<dyn Io>, state: Arc<ChannelState>) -> MonitoredIo {
         state.output.lock().streams += 1;
         let preface = Some(ServerPreface::default());
-        MonitoredIo { io, frames: FrameScanner::default(), preface, has_ended: false, state }
+        MonitoredIo {
+            io,
+            frames: FrameScanner::default(),
+            preface,
+            has_ended: false,
+            state,
+        }
     }
 
     /// Reads from the stream, and records a refusal of the client's certificate.
-    fn read(&mut self, context: &mut Context<'_>, buffer: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
+    fn read(
+        &mut self,
+        context: &mut Context<'_>,
+        buffer: &mut ReadBuf<'_>,
+    ) -> Poll<io::Result<()>> {
         let read = ready!(Pin::new(&mut self.io).poll_read(context, buffer));
         #[cfg(feature = "tls")]
         if let Err(error) = &read
@@ -188,7 +223,11 @@ impl MonitoredIo {
     }
 
     /// Reads pending data after a failed write, since an unread alert may contain the reason.
-    fn after_write<T>(&mut self, context: &mut Context<'_>, written: Poll<io::Result<T>>) -> Poll<io::Result<T>> {
+    fn after_write<T>(
+        &mut self,
+        context: &mut Context<'_>,
+        written: Poll<io::Result<T>>,
+    ) -> Poll<io::Result<T>> {
         if matches!(written, Poll::Ready(Err(_))) && self.state.options.has_tls() {
             let _ = self.read(context, &mut ReadBuf::new(&mut [0; 64]));
         }
@@ -198,7 +237,9 @@ impl MonitoredIo {
     /// Inspects the result of a read until the server has proved that it speaks HTTP/2. `bytes` is empty at the end of
     /// the connection.
     fn inspect_preface(&mut self, read: &io::Result<()>, bytes: &[u8]) {
-        let Some(preface) = &mut self.preface else { return };
+        let Some(preface) = &mut self.preface else {
+            return;
+        };
         let decided = match read {
             Err(error) => Some(Err(Unusable::Ended(copied(error)))),
             Ok(()) if bytes.is_empty() => Some(Err(Unusable::Ended(CLOSED.into()))),
@@ -207,17 +248,32 @@ impl MonitoredIo {
         match decided {
             None => {}
             Some(Ok(())) => self.opened(),
-            Some(Err(failure)) => self.state.status.send_modify(|status| status.failure = Some(failure)),
+            Some(Err(failure)) => self
+                .state
+                .status
+                .send_modify(|status| status.failure = Some(failure)),
         }
     }
 
     fn opened(&mut self) {
-        let max_streams = self.preface.take().and_then(|preface| preface.max_streams());
-        self.state.status.send_modify(|status| (status.open, status.max_streams) = (status.open + 1, max_streams));
-        let ChannelState { options, endpoint, history, .. } = &*self.state;
+        let max_streams = self
+            .preface
+            .take()
+            .and_then(|preface| preface.max_streams());
+        self.state.status.send_modify(|status| {
+            (status.open, status.max_streams) = (status.open + 1, max_streams)
+        });
+        let ChannelState {
+            options,
+            endpoint,
+            history,
+            ..
+        } = &*self.state;
         if history.was_open.swap(true, Ordering::Relaxed) {
             options.observer.count(Counter::Reconnects, 1);
-            options.observer.emit(|| ClientEvent::Reconnected { endpoint: endpoint.clone() });
+            options.observer.emit(|| ClientEvent::Reconnected {
+                endpoint: endpoint.clone(),
+            });
         }
     }
 
@@ -272,7 +328,11 @@ impl AsyncRead for MonitoredIo {
 }
 
 impl AsyncWrite for MonitoredIo {
-    fn poll_write(mut self: Pin<&mut Self>, context: &mut Context<'_>, bytes: &[u8]) -> Poll<io::Result<usize>> {
+    fn poll_write(
+        mut self: Pin<&mut Self>,
+        context: &mut Context<'_>,
+        bytes: &[u8],
+    ) -> Poll<io::Result<usize>> {
         self.before_write()?;
         let written = Pin::new(&mut self.io).poll_write(context, bytes);
         self.after_write(context, written)
@@ -305,7 +365,11 @@ impl AsyncWrite for MonitoredIo {
 /// Describes an error that is also passed on to the HTTP/2 library. `io::Error` can't be cloned.
 fn copied(error: &io::Error) -> Reason {
     let similar = || io::Error::new(error.kind(), error.to_string());
-    Reason::of(error.raw_os_error().map_or_else(similar, io::Error::from_raw_os_error))
+    Reason::of(
+        error
+            .raw_os_error()
+            .map_or_else(similar, io::Error::from_raw_os_error),
+    )
 }
 
 debug_fields!(ChannelState { endpoint });

@@ -17,12 +17,19 @@ pub(crate) struct KeepAlive {
 
 impl KeepAlive {
     pub(crate) fn new(interval: Duration, timeout: Duration) -> KeepAlive {
-        KeepAlive { interval, timeout, slower: Arc::default() }
+        KeepAlive {
+            interval,
+            timeout,
+            slower: Arc::default(),
+        }
     }
 
     /// Returns the settings for a new connection.
     pub(super) fn for_connection(&self) -> KeepAlive {
-        KeepAlive { interval: self.slower.lock().unwrap_or(self.interval), ..self.clone() }
+        KeepAlive {
+            interval: self.slower.lock().unwrap_or(self.interval),
+            ..self.clone()
+        }
     }
 
     /// Doubles the interval for new connections, because the server has closed this one for its pings. Connections
@@ -31,7 +38,10 @@ impl KeepAlive {
         let interval = self.interval.saturating_mul(2);
         let mut slower = self.slower.lock();
         if slower.is_none() {
-            tracing::warn!(?interval, "a server requires fewer pings: doubling the interval");
+            tracing::warn!(
+                ?interval,
+                "a server requires fewer pings: doubling the interval"
+            );
         }
         *slower = Some(interval).max(*slower);
     }
@@ -59,19 +69,27 @@ impl FrameScanner {
         let Self { frame, left } = self;
         let mut too_many = false;
         while !bytes.is_empty() {
-            let wanted = if *left == 0 { FRAME_HEADER - frame.len() } else { *left };
+            let wanted = if *left == 0 {
+                FRAME_HEADER - frame.len()
+            } else {
+                *left
+            };
             let (part, rest) = bytes.split_at(bytes.len().min(wanted));
             bytes = rest;
             frame.extend(part.iter().take(MAX_KEPT - frame.len()));
             match frame.len() {
                 ..FRAME_HEADER => break,
-                FRAME_HEADER => *left = u32::from_be_bytes([0, frame[0], frame[1], frame[2]]) as usize,
+                FRAME_HEADER => {
+                    *left = u32::from_be_bytes([0, frame[0], frame[1], frame[2]]) as usize
+                }
                 _ => *left -= part.len(),
             }
             match frame[3] {
                 DATA => progress.record(),
                 GOAWAY if *left == 0 => {
-                    too_many |= frame.windows(TOO_MANY_PINGS.len()).any(|text| text == TOO_MANY_PINGS)
+                    too_many |= frame
+                        .windows(TOO_MANY_PINGS.len())
+                        .any(|text| text == TOO_MANY_PINGS)
                 }
                 _ => {}
             }
@@ -127,8 +145,15 @@ mod tests {
         let mut bytes = [frame(4, b""), data.clone(), frame(6, b"12345678"), wish].concat();
         for size in 1..bytes.len() {
             let mut frames = FrameScanner::default();
-            let found: Vec<_> = bytes.chunks(size).map(|chunk| frames.receive(chunk, &Activity::default())).collect();
-            assert_eq!(found.iter().filter(|found| **found).count(), 1, "in pieces of {size}");
+            let found: Vec<_> = bytes
+                .chunks(size)
+                .map(|chunk| frames.receive(chunk, &Activity::default()))
+                .collect();
+            assert_eq!(
+                found.iter().filter(|found| **found).count(),
+                1,
+                "in pieces of {size}"
+            );
             assert_eq!(found.last(), Some(&true));
         }
         // A GOAWAY for a different reason, and the same text as data.

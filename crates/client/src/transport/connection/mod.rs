@@ -78,7 +78,11 @@ pub(crate) struct Connection {
 
 impl Connection {
     /// Sends a request once.
-    pub(crate) async fn send<Q: Unary>(&self, token: Option<&Token>, request: Q) -> Result<Q::Response, Fault> {
+    pub(crate) async fn send<Q: Unary>(
+        &self,
+        token: Option<&Token>,
+        request: Q,
+    ) -> Result<Q::Response, Fault> {
         let mut head = Request::new(());
         if let Some(token) = token {
             token.sign(&mut head);

@@ -49,7 +49,11 @@ impl ServerPreface {
             [TLS_ALERT | TLS_HANDSHAKE] => None,
             _ if self.0.windows(5).any(|word| word == b"HTTPS") => Some(Err(Unusable::ExpectsTls)),
             _ => {
-                let line = self.0.split(|byte| matches!(byte, b'\r' | b'\n')).next().unwrap_or_default();
+                let line = self
+                    .0
+                    .split(|byte| matches!(byte, b'\r' | b'\n'))
+                    .next()
+                    .unwrap_or_default();
                 let shown = line.get(..SHOWN).unwrap_or(line).escape_ascii().to_string();
                 Some(Err(Unusable::OtherProtocol(shown)))
             }
@@ -58,10 +62,12 @@ impl ServerPreface {
 
     /// Returns the limit for concurrent streams in the SETTINGS frame, if there is one.
     pub(super) fn max_streams(&self) -> Option<u32> {
-        self.settings()?.chunks(6).find_map(|setting| match *setting {
-            [0, MAX_CONCURRENT_STREAMS, a, b, c, d] => Some(u32::from_be_bytes([a, b, c, d])),
-            _ => None,
-        })
+        self.settings()?
+            .chunks(6)
+            .find_map(|setting| match *setting {
+                [0, MAX_CONCURRENT_STREAMS, a, b, c, d] => Some(u32::from_be_bytes([a, b, c, d])),
+                _ => None,
+            })
     }
 
     /// Returns the payload of the SETTINGS frame, if it is complete.
@@ -91,13 +97,25 @@ mod tests {
     fn servers_of_other_protocols_are_identified() {
         let receive = |bytes: &[u8]| ServerPreface::default().receive(bytes);
         let other = |text: &str| Some(Err(Unusable::OtherProtocol(text.to_owned())));
-        assert_eq!(receive(&[TLS_ALERT, 3, 3, 0, 2, 2, 50]), Some(Err(Unusable::ExpectsTls)));
+        assert_eq!(
+            receive(&[TLS_ALERT, 3, 3, 0, 2, 2, 50]),
+            Some(Err(Unusable::ExpectsTls))
+        );
         let asks = b"HTTP/1.1 400 Bad Request\r\n\r\nThe plain HTTP request was sent to HTTPS port";
         assert_eq!(receive(asks), Some(Err(Unusable::ExpectsTls)));
-        assert_eq!(receive(b"HTTP/1.1 400 Bad Request\r\n\r\n"), other("HTTP/1.1 400 Bad Request"));
-        assert_eq!(receive(b"-ERR unknown command\r\n"), other("-ERR unknown command"));
+        assert_eq!(
+            receive(b"HTTP/1.1 400 Bad Request\r\n\r\n"),
+            other("HTTP/1.1 400 Bad Request")
+        );
+        assert_eq!(
+            receive(b"-ERR unknown command\r\n"),
+            other("-ERR unknown command")
+        );
         assert_eq!(receive(&[0xff; 1000]), other(&"\\xff".repeat(SHOWN)));
         // A valid frame, but not the required SETTINGS frame.
-        assert_eq!(receive(&[0, 0, 8, 6, 0, 0, 0, 0, 0]), other("\\x00\\x00\\x08\\x06\\x00\\x00\\x00\\x00\\x00"));
+        assert_eq!(
+            receive(&[0, 0, 8, 6, 0, 0, 0, 0, 0]),
+            other("\\x00\\x00\\x08\\x06\\x00\\x00\\x00\\x00\\x00")
+        );
     }
 }

@@ -19,7 +19,11 @@ const IDLE: Duration = Duration::from_secs(30);
 /// accepts connections but serves nothing.
 ///
 /// All addresses are tried within `timeout`.
-pub(super) async fn connect(mut addresses: Vec<SocketAddr>, number: usize, timeout: Duration) -> io::Result<TcpStream> {
+pub(super) async fn connect(
+    mut addresses: Vec<SocketAddr>,
+    number: usize,
+    timeout: Duration,
+) -> io::Result<TcpStream> {
     let count = addresses.len().max(1);
     addresses.rotate_left(number % count);
     // A name has few addresses, so the cast is lossless.
@@ -28,7 +32,13 @@ pub(super) async fn connect(mut addresses: Vec<SocketAddr>, number: usize, timeo
     stream.set_nodelay(true)?;
     let keep_alive = TcpKeepalive::new().with_time(IDLE);
     // Sets the probe interval only on systems that support it.
-    #[cfg(any(target_os = "linux", target_os = "android", target_os = "freebsd", target_vendor = "apple", windows))]
+    #[cfg(any(
+        target_os = "linux",
+        target_os = "android",
+        target_os = "freebsd",
+        target_vendor = "apple",
+        windows
+    ))]
     let keep_alive = keep_alive.with_interval(IDLE);
     SockRef::from(&stream).set_tcp_keepalive(&keep_alive)?;
     Ok(stream)
@@ -54,7 +64,9 @@ where
         }
     };
     let no_address = || io::Error::new(io::ErrorKind::NotFound, "the host name has no address");
-    race::first_of(addresses, head_start, connect).await.map_err(|failure| failure.unwrap_or_else(no_address))
+    race::first_of(addresses, head_start, connect)
+        .await
+        .map_err(|failure| failure.unwrap_or_else(no_address))
 }
 
 #[cfg(test)]
@@ -99,8 +111,15 @@ mod tests {
         };
         let begun = Instant::now();
         let all = (1..=4).map(address).collect();
-        assert_eq!(first_of(all, HEAD_START, &connect).await.unwrap(), address(3));
-        assert_eq!(begun.elapsed(), HEAD_START, "only the silent address may cause a delay");
+        assert_eq!(
+            first_of(all, HEAD_START, &connect).await.unwrap(),
+            address(3)
+        );
+        assert_eq!(
+            begun.elapsed(),
+            HEAD_START,
+            "only the silent address may cause a delay"
+        );
         assert_eq!(*tried.lock().unwrap(), [1, 2, 3].map(address));
     }
 
@@ -111,15 +130,28 @@ mod tests {
             tokio::time::sleep(HEAD_START * if silent { 1000 } else { 2 }).await;
             Ok(to)
         };
-        assert_eq!(first_of(vec![address(1), address(2)], HEAD_START, connect).await.unwrap(), address(1));
+        assert_eq!(
+            first_of(vec![address(1), address(2)], HEAD_START, connect)
+                .await
+                .unwrap(),
+            address(1)
+        );
     }
 
     #[tokio::test(start_paused = true)]
     async fn if_all_addresses_fail_the_last_error_is_returned() {
         let connect = |_| async { Err::<(), _>(refused()) };
-        let told = async |addresses| first_of(addresses, HEAD_START, connect).await.unwrap_err().to_string();
+        let told = async |addresses| {
+            first_of(addresses, HEAD_START, connect)
+                .await
+                .unwrap_err()
+                .to_string()
+        };
         assert_eq!(told(vec![address(1)]).await, refused().to_string());
-        assert_eq!(told(vec![address(1), address(2)]).await, format!("127.0.0.2:1: {}", refused()));
+        assert_eq!(
+            told(vec![address(1), address(2)]).await,
+            format!("127.0.0.2:1: {}", refused())
+        );
         assert!(told(vec![]).await.contains("no address"));
     }
 
@@ -149,11 +181,18 @@ mod tests {
                     });
                 }
             });
-            Host { address, came, accepting }
+            Host {
+                address,
+                came,
+                accepting,
+            }
         }
 
         async fn came(&mut self) {
-            tokio::time::timeout(Duration::from_secs(60), self.came.recv()).await.expect("a connection").unwrap();
+            tokio::time::timeout(Duration::from_secs(60), self.came.recv())
+                .await
+                .expect("a connection")
+                .unwrap();
         }
 
         /// Closes all connections and accepts no new ones.
@@ -197,15 +236,25 @@ mod tests {
     #[tokio::test]
     async fn idle_connections_use_tcp_keepalive() {
         let host = Host::start().await;
-        let stream = connect(vec![host.address], 0, Duration::from_secs(60)).await.unwrap();
+        let stream = connect(vec![host.address], 0, Duration::from_secs(60))
+            .await
+            .unwrap();
         let socket = SockRef::from(&stream);
         assert!(socket.keepalive().unwrap() && stream.nodelay().unwrap());
         #[cfg(target_os = "linux")]
-        assert_eq!((socket.tcp_keepalive_time().unwrap(), socket.tcp_keepalive_interval().unwrap()), (IDLE, IDLE));
+        assert_eq!(
+            (
+                socket.tcp_keepalive_time().unwrap(),
+                socket.tcp_keepalive_interval().unwrap()
+            ),
+            (IDLE, IDLE)
+        );
     }
 
     async fn open(options: &DialOptions, line: &Arc<DialHistory>) -> Result<Dialed, Fault> {
-        options.open(&Endpoint::parse("db.example:2379").unwrap(), line).await
+        options
+            .open(&Endpoint::parse("db.example:2379").unwrap(), line)
+            .await
     }
 
     #[tokio::test]
@@ -217,20 +266,28 @@ mod tests {
         zone.set(&[&old]);
         let opened = open(&options, &line).await.unwrap();
         old.came().await;
-        assert_eq!(zone.asked.lock().unwrap().pop_front().unwrap(), "db.example:2379");
+        assert_eq!(
+            zone.asked.lock().unwrap().pop_front().unwrap(),
+            "db.example:2379"
+        );
 
         // The member moves to another address. Reopened and new connections must both find it.
         let mut new = Host::start().await;
         zone.set(&[&new]);
         old.stop().await;
-        let mut stub = stentor_proto::etcdserverpb::kv_client::KvClient::new(opened.channel.clone());
+        let mut stub =
+            stentor_proto::etcdserverpb::kv_client::KvClient::new(opened.channel.clone());
         let found = async {
             while new.came.try_recv().is_err() {
                 // The first call after the break fails, which reveals it.
-                stub.compact(stentor_proto::etcdserverpb::CompactionRequest::default()).await.unwrap_err();
+                stub.compact(stentor_proto::etcdserverpb::CompactionRequest::default())
+                    .await
+                    .unwrap_err();
             }
         };
-        tokio::time::timeout(Duration::from_secs(60), found).await.unwrap();
+        tokio::time::timeout(Duration::from_secs(60), found)
+            .await
+            .unwrap();
         open(&options, &line).await.unwrap();
         new.came().await;
 

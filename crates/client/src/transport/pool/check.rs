@@ -37,16 +37,26 @@ impl Pool {
     pub(crate) fn suspect(&self, silent: Option<&Connection>) {
         let suspects = self.health().suspect(Instant::now());
         for index in suspects {
-            self.start_check(index, silent.filter(|it| it.index == index && !it.has_failed()).cloned());
+            self.start_check(
+                index,
+                silent
+                    .filter(|it| it.index == index && !it.has_failed())
+                    .cloned(),
+            );
         }
     }
 
     /// Replaces the task that checks an endpoint. The old one may be waiting for a member that hangs.
     pub(super) fn start_check(&self, index: usize, silent: Option<Connection>) {
-        let Some(endpoint) = self.0.member(index) else { return };
+        let Some(endpoint) = self.0.member(index) else {
+            return;
+        };
         // Locked before the task runs, or it could start its own successor, which this would then cancel.
         let mut check = endpoint.check.lock();
-        let task = self.owner().handle.spawn(run(Arc::downgrade(&self.0), index, silent));
+        let task = self
+            .owner()
+            .handle
+            .spawn(run(Arc::downgrade(&self.0), index, silent));
         *check = Some(AbortOnDropHandle::new(task));
     }
 
@@ -66,7 +76,17 @@ impl Pool {
             return Ok(connection);
         }
         let is_own_cluster = self.identity().is_own_cluster(connection.index);
-        match self.probe(&connection, if is_own_cluster { IDENTIFY_TIME } else { self.max_check_timeout() }).await {
+        match self
+            .probe(
+                &connection,
+                if is_own_cluster {
+                    IDENTIFY_TIME
+                } else {
+                    self.max_check_timeout()
+                },
+            )
+            .await
+        {
             Ok((header, _)) => self.recognize(&connection, header).await?,
             Err(fault @ Fault::DeadlineExceeded) if !is_own_cluster => return Err(fault),
             Err(_) => return Ok(connection),
@@ -80,10 +100,18 @@ impl Pool {
     }
 
     /// Like [`identify`](Self::identify), but moves to another cluster if that is the successor of the client's.
-    async fn recognize(&self, connection: &Connection, header: Option<ResponseHeader>) -> Result<(), Fault> {
+    async fn recognize(
+        &self,
+        connection: &Connection,
+        header: Option<ResponseHeader>,
+    ) -> Result<(), Fault> {
         let identified = self.identify(connection, header);
-        let Err(other @ Fault::OtherCluster { cluster, own, .. }) = &identified else { return identified };
-        let Some(request) = self.identity().succession(*cluster, Instant::now()) else { return identified };
+        let Err(other @ Fault::OtherCluster { cluster, own, .. }) = &identified else {
+            return identified;
+        };
+        let Some(request) = self.identity().succession(*cluster, Instant::now()) else {
+            return identified;
+        };
         let refuse = |why| {
             let remedy = "To use it all the same, restart the program, or see `ClientBuilder::accept_replaced_cluster`";
             Err(Fault::Replaced(format!("{other}. {why}. {remedy}").into()))
@@ -96,14 +124,21 @@ impl Pool {
                 Ok(Ok(response)) if response.descends => {}
                 Ok(Ok(_)) => return refuse("It has no record of being restored from that cluster"),
                 Ok(Err(fault)) if fault.reaction() == Reaction::Fail => {
-                    return refuse("It doesn't tell whether it was restored from that cluster, as only Stentor does");
+                    return refuse(
+                        "It doesn't tell whether it was restored from that cluster, as only Stentor does",
+                    );
                 }
                 _ => return identified,
             }
         }
         if self.identity().adopt(*cluster, Instant::now()) {
             tracing::warn!("cluster {own:x} no longer responds: using cluster {cluster:x} instead");
-            self.0.members.lock().known.values().for_each(|endpoint| endpoint.leave(None));
+            self.0
+                .members
+                .lock()
+                .known
+                .values()
+                .for_each(|endpoint| endpoint.leave(None));
         }
         self.identify(connection, header)
     }
@@ -117,19 +152,23 @@ impl Pool {
         let endpoint = &connection.endpoint;
         let fault = match self.probe(connection, limit).await {
             Ok((header, status)) => {
-                self.recognize(connection, header).await.map_err(|fault| EndpointProblem::of_opening(&fault))?;
+                self.recognize(connection, header)
+                    .await
+                    .map_err(|fault| EndpointProblem::of_opening(&fault))?;
                 return Ok(status);
             }
             Err(Fault::DeadlineExceeded) => {
-                return Err(EndpointProblem::Unreachable(format!("{endpoint} does not respond").into()));
+                return Err(EndpointProblem::Unreachable(
+                    format!("{endpoint} does not respond").into(),
+                ));
             }
             Err(fault) => fault,
         };
         match fault.reaction() {
             Reaction::RetryElsewhere(Some(problem)) => Err(problem),
-            _ if fault.is_of_another_service() => {
-                Err(EndpointProblem::Unfit(format!("{endpoint} does not serve clients of etcd: {fault}").into()))
-            }
+            _ if fault.is_of_another_service() => Err(EndpointProblem::Unfit(
+                format!("{endpoint} does not serve clients of etcd: {fault}").into(),
+            )),
             _ => Ok(None),
         }
     }
@@ -146,7 +185,10 @@ impl Pool {
             let header = match (status, self.login(connection.index)) {
                 // Some releases of etcd tell their status only to the root role.
                 (Err(Fault::Etcd(EtcdError::PermissionDenied)), _) => {
-                    connection.send(token.as_ref(), MemberListRequest::default()).await?.header
+                    connection
+                        .send(token.as_ref(), MemberListRequest::default())
+                        .await?
+                        .header
                 }
                 // The token has expired, or this is another cluster.
                 (Err(Fault::Etcd(EtcdError::InvalidAuthToken)), Some(login)) => {
@@ -157,14 +199,24 @@ impl Pool {
             Ok((header, None))
         };
         // A proxy may pass one request to a member that hangs, and the next to a healthy one.
-        let times = if self.is_behind_proxy() { USUAL_MEMBERS } else { 1 };
-        timeout(limit, staggered(times, limit / 4, attempt)).await.unwrap_or(Err(Fault::DeadlineExceeded))
+        let times = if self.is_behind_proxy() {
+            USUAL_MEMBERS
+        } else {
+            1
+        };
+        timeout(limit, staggered(times, limit / 4, attempt))
+            .await
+            .unwrap_or(Err(Fault::DeadlineExceeded))
     }
 
     /// Returns the request that identifies a member which refuses the token. It is expensive for the member, so it is
     /// only used to tell several endpoints apart, or after another cluster has responded.
     fn login(&self, index: usize) -> Option<AuthenticateRequest> {
-        self.token()?.login.as_deref().filter(|_| self.len() > 1 || !self.identity().is_own_cluster(index)).cloned()
+        self.token()?
+            .login
+            .as_deref()
+            .filter(|_| self.len() > 1 || !self.identity().is_own_cluster(index))
+            .cloned()
     }
 
     /// Checks whether a connection leads to a member that can serve, and returns the finding. `number` counts the checks
@@ -203,11 +255,18 @@ fn fitness(status: Option<StatusResponse>, endpoint: &Endpoint) -> Result<String
         None => Ok(format!("{endpoint} responds")),
         Some(status) if status.is_learner => unfit("is a learner"),
         // Servers without members, such as kine, have no leader either.
-        Some(StatusResponse { leader: 0, header: Some(header), .. }) if header.member_id != 0 => {
-            unfit("responds, but has no leader")
+        Some(StatusResponse {
+            leader: 0,
+            header: Some(header),
+            ..
+        }) if header.member_id != 0 => unfit("responds, but has no leader"),
+        Some(status) if status.errors.is_empty() => {
+            Ok(format!("{endpoint} responds and has a leader"))
         }
-        Some(status) if status.errors.is_empty() => Ok(format!("{endpoint} responds and has a leader")),
-        Some(status) => Ok(format!("{endpoint} responds, but reports: {}", status.errors.join(", "))),
+        Some(status) => Ok(format!(
+            "{endpoint} responds, but reports: {}",
+            status.errors.join(", ")
+        )),
     }
 }
 
@@ -216,9 +275,16 @@ fn fitness(status: Option<StatusResponse>, endpoint: &Endpoint) -> Result<String
 async fn run(pool: Weak<PoolState>, index: usize, mut silent: Option<Connection>) {
     let mut limit = CHECK_TIMEOUT;
     for number in 1.. {
-        let Some(pause) = pool.upgrade().and_then(|pool| pool.health.lock().next_check(index)) else { return };
+        let Some(pause) = pool
+            .upgrade()
+            .and_then(|pool| pool.health.lock().next_check(index))
+        else {
+            return;
+        };
         sleep(pause).await;
-        let Some(pool) = pool.upgrade().map(Pool) else { return };
+        let Some(pool) = pool.upgrade().map(Pool) else {
+            return;
+        };
         pool.0.add_original_endpoints();
         let connection = match silent.take() {
             Some(connection) => Ok(Ok(connection)),
@@ -241,9 +307,18 @@ mod tests {
     #[test]
     fn only_members_need_a_leader() {
         for member_id in [0, 1] {
-            let header = Some(ResponseHeader { member_id, ..Default::default() });
-            let status = StatusResponse { header, ..Default::default() };
-            assert_eq!(fitness(Some(status), &Endpoint::parse("a:1").unwrap()).is_ok(), member_id == 0);
+            let header = Some(ResponseHeader {
+                member_id,
+                ..Default::default()
+            });
+            let status = StatusResponse {
+                header,
+                ..Default::default()
+            };
+            assert_eq!(
+                fitness(Some(status), &Endpoint::parse("a:1").unwrap()).is_ok(),
+                member_id == 0
+            );
         }
     }
 }

@@ -40,13 +40,26 @@ pub(super) struct Slot {
 impl Endpoints {
     /// Creates the set from the program's endpoints.
     pub(super) fn new(original: Vec<Endpoint>) -> Endpoints {
-        let known: BTreeMap<_, _> = original.iter().cloned().map(PooledEndpoint::new).enumerate().collect();
-        Endpoints { next: known.len(), known, original }
+        let known: BTreeMap<_, _> = original
+            .iter()
+            .cloned()
+            .map(PooledEndpoint::new)
+            .enumerate()
+            .collect();
+        Endpoints {
+            next: known.len(),
+            known,
+            original,
+        }
     }
 
     /// Replaces all endpoints. Those with an equal host and port keep their state.
     pub(super) fn set(&mut self, endpoints: Vec<Endpoint>, health: &mut Health) {
-        let named = |member: &PooledEndpoint| endpoints.iter().any(|e| e.authority() == member.endpoint.authority());
+        let named = |member: &PooledEndpoint| {
+            endpoints
+                .iter()
+                .any(|e| e.authority() == member.endpoint.authority())
+        };
         self.known.retain(|&index, member| {
             let stays = named(member);
             if !stays {
@@ -61,7 +74,11 @@ impl Endpoints {
     pub(super) fn add(&mut self, endpoints: Vec<Endpoint>, health: &mut Health) -> bool {
         let before = self.next;
         for endpoint in endpoints {
-            if self.known.values().all(|member| member.endpoint.authority() != endpoint.authority()) {
+            if self
+                .known
+                .values()
+                .all(|member| member.endpoint.authority() != endpoint.authority())
+            {
                 self.known.insert(self.next, PooledEndpoint::new(endpoint));
                 health.add(self.next);
                 self.next += 1;
@@ -73,7 +90,11 @@ impl Endpoints {
 
 impl PooledEndpoint {
     fn new(endpoint: Endpoint) -> Arc<PooledEndpoint> {
-        Arc::new(PooledEndpoint { endpoint, slots: Default::default(), check: Mutex::default() })
+        Arc::new(PooledEndpoint {
+            endpoint,
+            slots: Default::default(),
+            check: Mutex::default(),
+        })
     }
 
     pub(super) fn slot(&self, purpose: Purpose) -> &Slot {
@@ -83,7 +104,12 @@ impl PooledEndpoint {
     /// Discards the connections that may lead to a member; all of them if it is unknown.
     pub(super) fn leave(&self, member: Option<&u64>) {
         for slot in &self.slots {
-            slot.connection.discard(|held| held.member.get().zip(member).is_none_or(|(held, member)| held == member));
+            slot.connection.discard(|held| {
+                held.member
+                    .get()
+                    .zip(member)
+                    .is_none_or(|(held, member)| held == member)
+            });
         }
     }
 }

@@ -91,8 +91,18 @@ impl Health {
     /// Creates the state for endpoints numbered from 0.
     pub(crate) fn new(endpoints: usize, backoff: Backoff, mut random: Random) -> Health {
         // Clients that start together choose different endpoints.
-        let next = if endpoints == 0 { 0 } else { (random.next() % endpoints as u64) as usize };
-        let mut health = Health { members: BTreeMap::new(), backoff, random, next, outcomes: Default::default() };
+        let next = if endpoints == 0 {
+            0
+        } else {
+            (random.next() % endpoints as u64) as usize
+        };
+        let mut health = Health {
+            members: BTreeMap::new(),
+            backoff,
+            random,
+            next,
+            outcomes: Default::default(),
+        };
         (0..endpoints).for_each(|index| health.add(index));
         health
     }
@@ -113,8 +123,14 @@ impl Health {
 
     /// Returns the usable endpoints, best first; equal ones take turns.
     pub(crate) fn candidates<R: Ord>(&mut self, rank: impl Fn(usize) -> R) -> Vec<usize> {
-        let in_turn = self.members.range(self.next..).chain(self.members.range(..self.next));
-        let mut usable: Vec<_> = in_turn.filter(|(_, member)| member.is_usable()).map(|(index, _)| *index).collect();
+        let in_turn = self
+            .members
+            .range(self.next..)
+            .chain(self.members.range(..self.next));
+        let mut usable: Vec<_> = in_turn
+            .filter(|(_, member)| member.is_usable())
+            .map(|(index, _)| *index)
+            .collect();
         usable.sort_by_key(|&index| rank(index));
         if let Some(first) = usable.first() {
             self.next = first + 1;
@@ -124,13 +140,23 @@ impl Health {
 
     /// Returns the usable endpoints.
     pub(crate) fn usable(&self) -> impl Iterator<Item = usize> {
-        self.members.iter().filter(|(_, member)| member.is_usable()).map(|(index, _)| *index)
+        self.members
+            .iter()
+            .filter(|(_, member)| member.is_usable())
+            .map(|(index, _)| *index)
     }
 
     /// Returns whether a problem tells an operator more than the last one. A member that hangs passes its checks and then
     /// refuses again, and an endpoint that was down may come back as another cluster.
-    pub(super) fn is_new_problem(&self, index: usize, problem: &EndpointProblem, now: Instant) -> bool {
-        let Some((last, at)) = self.last_problem(index) else { return true };
+    pub(super) fn is_new_problem(
+        &self,
+        index: usize,
+        problem: &EndpointProblem,
+        now: Instant,
+    ) -> bool {
+        let Some((last, at)) = self.last_problem(index) else {
+            return true;
+        };
         match self.problem(index) {
             Some(_) => last != problem && !matches!(problem, EndpointProblem::Unreachable(_)),
             None => last != problem || now >= *at + HEALTHY_AFTER,
@@ -139,12 +165,18 @@ impl Health {
 
     /// Records a failed call or check. Returns true if the endpoint was in use, and needs a new check.
     pub(crate) fn failed(&mut self, index: usize, problem: EndpointProblem, now: Instant) -> bool {
-        let Some(member) = self.members.get_mut(&index) else { return false };
+        let Some(member) = self.members.get_mut(&index) else {
+            return false;
+        };
         member.last_problem = Some((problem, now));
         if !member.is_usable() {
             return false;
         }
-        if member.healthy_since.take().is_some_and(|since| now >= since + HEALTHY_AFTER) {
+        if member
+            .healthy_since
+            .take()
+            .is_some_and(|since| now >= since + HEALTHY_AFTER)
+        {
             member.pauses.reset();
         }
         member.state = State::Failed { since: now };
@@ -153,7 +185,9 @@ impl Health {
 
     /// Records a successful call or a passed check. Returns true if the endpoint had failed before.
     pub(crate) fn succeeded(&mut self, index: usize, now: Instant) -> bool {
-        let Some(member) = self.members.get_mut(&index) else { return false };
+        let Some(member) = self.members.get_mut(&index) else {
+            return false;
+        };
         member.healthy_since.get_or_insert(now);
         let had_failed = !member.is_usable();
         if had_failed {
@@ -167,7 +201,9 @@ impl Health {
         let mut suspects = Vec::new();
         for (&index, member) in &mut self.members {
             if let State::Usable(check) = &member.state
-                && check.as_ref().is_none_or(|(at, _)| *at + CHECK_INTERVAL <= now)
+                && check
+                    .as_ref()
+                    .is_none_or(|(at, _)| *at + CHECK_INTERVAL <= now)
             {
                 member.state = State::Suspect;
                 suspects.push(index);
@@ -178,7 +214,11 @@ impl Health {
 
     /// Records the end of a check.
     pub(super) fn checked(&mut self, index: usize, finding: Reason, now: Instant) {
-        if let Some(member) = self.members.get_mut(&index).filter(|member| member.is_usable()) {
+        if let Some(member) = self
+            .members
+            .get_mut(&index)
+            .filter(|member| member.is_usable())
+        {
             member.state = State::Usable(Some((now, finding)));
         }
     }
@@ -195,9 +235,16 @@ impl Health {
 
     /// Returns whether a silent call may hedge now.
     pub(crate) fn admits_hedge(&mut self, silence: &Silence, now: Instant) -> bool {
-        let Silence { purpose, since, timeout, hedges, has_failed } = *silence;
+        let Silence {
+            purpose,
+            since,
+            timeout,
+            hedges,
+            has_failed,
+        } = *silence;
         let outcomes = self.outcomes(purpose);
-        let seems_slow = outcomes.slow_until > Some(now) || (hedges >= QUICK_HEDGES && now < since + HEDGE_COOLDOWN);
+        let seems_slow = outcomes.slow_until > Some(now)
+            || (hedges >= QUICK_HEDGES && now < since + HEDGE_COOLDOWN);
         // Leases can't afford the cooldown.
         if now < since + timeout || (seems_slow && !has_failed && purpose != Purpose::Lease) {
             return false;
@@ -214,7 +261,10 @@ impl Health {
 
     /// Records that a hedge succeeded promptly, and before the attempt that it repeated.
     pub(crate) fn was_lost(&mut self, purpose: Purpose, now: Instant) {
-        *self.outcomes(purpose) = HedgeOutcomes { lost: Some(now), ..HedgeOutcomes::default() };
+        *self.outcomes(purpose) = HedgeOutcomes {
+            lost: Some(now),
+            ..HedgeOutcomes::default()
+        };
     }
 
     /// Records that a silent attempt got its response after all.
@@ -233,7 +283,9 @@ impl Health {
 
     /// Returns the failure of an endpoint and when it began.
     pub(crate) fn problem(&self, index: usize) -> Option<(&EndpointProblem, Instant)> {
-        let State::Failed { since } = self.members.get(&index)?.state else { return None };
+        let State::Failed { since } = self.members.get(&index)?.state else {
+            return None;
+        };
         Some((&self.last_problem(index)?.0, since))
     }
 
@@ -241,7 +293,9 @@ impl Health {
     /// sent, only a failure is of interest.
     pub(super) fn finding(&self, index: usize, sent: Option<Instant>) -> Option<Reason> {
         match &self.members.get(&index)?.state {
-            State::Usable(Some((at, finding))) if sent? <= *at + CHECK_INTERVAL => Some(finding.clone()),
+            State::Usable(Some((at, finding))) if sent? <= *at + CHECK_INTERVAL => {
+                Some(finding.clone())
+            }
             State::Suspect => sent.map(|_| "no response".into()),
             _ => Some(self.problem(index)?.0.reason().clone()),
         }
@@ -254,7 +308,10 @@ impl Health {
             EndpointProblem::Replaced(_) => Some(ErrorKind::OtherCluster),
             _ => None,
         };
-        self.members.keys().map(kind).reduce(|all, next| all.filter(|_| all == next))?
+        self.members
+            .keys()
+            .map(kind)
+            .reduce(|all, next| all.filter(|_| all == next))?
     }
 
     /// Returns the last failure and its time.
@@ -284,7 +341,9 @@ mod tests {
     impl Health {
         /// Picks an endpoint other than `avoid`, if possible.
         fn pick(&mut self, avoid: Option<usize>) -> Option<usize> {
-            self.candidates(|index| Some(index) == avoid).first().copied()
+            self.candidates(|index| Some(index) == avoid)
+                .first()
+                .copied()
         }
     }
 
@@ -344,7 +403,10 @@ mod tests {
         health.failed(2, down(), Instant::now());
         health.succeeded(2, Instant::now());
         assert_eq!(health.usable().collect::<Vec<_>>(), [1, 2]);
-        assert_eq!(health.last_problem(2).map(|(problem, _)| problem), Some(&down()));
+        assert_eq!(
+            health.last_problem(2).map(|(problem, _)| problem),
+            Some(&down())
+        );
     }
 
     #[test]
@@ -360,7 +422,10 @@ mod tests {
         // The delays continue at their previous level after an immediate further failure, and don't start again at
         // zero.
         health.failed(0, down(), now);
-        let longest = (0..20).map(|_| health.next_check(0).unwrap()).max().unwrap();
+        let longest = (0..20)
+            .map(|_| health.next_check(0).unwrap())
+            .max()
+            .unwrap();
         assert!(longest > Duration::from_millis(500), "{longest:?}");
         health.succeeded(0, now);
         now += HEALTHY_AFTER;

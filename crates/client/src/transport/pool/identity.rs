@@ -51,7 +51,12 @@ impl Identity {
 
     /// Takes the cluster id of a response, 0 if it has none. Returns the client's own id as the error if that is
     /// another.
-    pub(super) fn responded(&mut self, index: usize, cluster: u64, now: Instant) -> Result<(), u64> {
+    pub(super) fn responded(
+        &mut self,
+        index: usize,
+        cluster: u64,
+        now: Instant,
+    ) -> Result<(), u64> {
         if cluster == 0 {
             return Ok(());
         }
@@ -75,7 +80,10 @@ impl Identity {
     /// that is being replaced still responds.
     pub(super) fn served(&mut self, index: usize) {
         if self.is_own_cluster(index) {
-            self.endpoints.values_mut().filter(|seen| **seen == Seen::Other).for_each(|seen| *seen = Seen::Stray);
+            self.endpoints
+                .values_mut()
+                .filter(|seen| **seen == Seen::Other)
+                .for_each(|seen| *seen = Seen::Stray);
         }
     }
 
@@ -92,7 +100,10 @@ impl Identity {
     pub(super) fn succession(&self, cluster_id: u64, now: Instant) -> Option<DescentRequest> {
         let (since, responses) = self.foreign_responses?;
         let is_gone = responses >= SUCCESSION_RESPONSES && now >= since + SUCCESSION_TIME;
-        is_gone.then(|| DescentRequest { cluster_id, ancestors: self.clusters.clone() })
+        is_gone.then(|| DescentRequest {
+            cluster_id,
+            ancestors: self.clusters.clone(),
+        })
     }
 
     /// Moves to another cluster. Returns false if the client's has responded in the meantime.

@@ -129,7 +129,13 @@ impl Pool {
 
     /// Returns the endpoints with their numbers.
     pub(crate) fn endpoints(&self) -> Vec<(usize, Endpoint)> {
-        self.0.members.lock().known.iter().map(|(index, member)| (*index, member.endpoint.clone())).collect()
+        self.0
+            .members
+            .lock()
+            .known
+            .iter()
+            .map(|(index, member)| (*index, member.endpoint.clone()))
+            .collect()
     }
 
     /// Checks that an endpoint matches the TLS settings.
@@ -172,10 +178,15 @@ impl Pool {
     }
 
     /// Waits for a future, unless every endpoint turns out to lead to a cluster that the client doesn't accept.
-    pub(crate) async fn unless_replaced<T>(&self, future: impl Future<Output = T>) -> Result<T, Fault> {
+    pub(crate) async fn unless_replaced<T>(
+        &self,
+        future: impl Future<Output = T>,
+    ) -> Result<T, Fault> {
         let replaced = async {
             let mut distrust = self.distrust();
-            while distrust.changed().await.is_ok() && self.health().distrust() != Some(ErrorKind::OtherCluster) {}
+            while distrust.changed().await.is_ok()
+                && self.health().distrust() != Some(ErrorKind::OtherCluster)
+            {}
             self.findings(None)
         };
         tokio::select! {
@@ -205,7 +216,10 @@ impl Pool {
             recoveries.mark_unchanged();
             let mut candidates = self.0.candidates(purpose, avoid);
             candidates.sort_by_key(|&index| Some(index) != prefer);
-            if let Some(connection) = candidates.first().and_then(|&index| self.0.open_connection(index, purpose)) {
+            if let Some(connection) = candidates
+                .first()
+                .and_then(|&index| self.0.open_connection(index, purpose))
+            {
                 return connection;
             }
             let opening = first_of(candidates, HEAD_START, |index| self.0.open(index, purpose));
@@ -237,7 +251,10 @@ impl Pool {
     /// Returns a pool with the same options and token for a single endpoint.
     #[cfg(feature = "admin")]
     pub(crate) fn for_endpoint(&self, endpoint: Endpoint, random: Random) -> Pool {
-        let options = PoolOptions { endpoints: vec![endpoint], ..self.0.options.clone() };
+        let options = PoolOptions {
+            endpoints: vec![endpoint],
+            ..self.0.options.clone()
+        };
         Pool::new(options, random)
     }
 
@@ -247,7 +264,10 @@ impl Pool {
         if came_back {
             let endpoint = connection.endpoint.clone();
             tracing::info!(%endpoint, "endpoint recovered");
-            self.0.options.observer.emit(|| ClientEvent::EndpointUp { endpoint });
+            self.0
+                .options
+                .observer
+                .emit(|| ClientEvent::EndpointUp { endpoint });
             self.0.recoveries.send_replace(());
         }
     }
@@ -255,11 +275,15 @@ impl Pool {
     /// Records the failure of a call. A passed deadline says nothing about the member, since it may have been short.
     pub(crate) fn report(&self, connection: &Connection, fault: &Fault) {
         match fault.reaction() {
-            Reaction::RetryElsewhere(Some(problem)) if !matches!(fault, Fault::DeadlineExceeded) => {
+            Reaction::RetryElsewhere(Some(problem))
+                if !matches!(fault, Fault::DeadlineExceeded) =>
+            {
                 self.failed(connection, problem);
             }
             // The connection may have been opened before the first login, when its cluster could not be checked.
-            Reaction::RetryWithNewToken if connection.number == 0 && connection.member.get().is_none() => {
+            Reaction::RetryWithNewToken
+                if connection.number == 0 && connection.member.get().is_none() =>
+            {
                 self.discard(connection);
             }
             _ => {}
@@ -273,7 +297,9 @@ impl Pool {
             // A newer connection is in use, which this failure doesn't affect.
             return;
         }
-        if let (EndpointProblem::Unfit(_), Some(endpoint)) = (&problem, self.0.member(connection.index)) {
+        if let (EndpointProblem::Unfit(_), Some(endpoint)) =
+            (&problem, self.0.member(connection.index))
+        {
             endpoint.leave(connection.member.get());
         }
         self.problem(connection.index, problem);
@@ -281,8 +307,13 @@ impl Pool {
 
     /// Stops using a connection for new calls. Returns false if it has been replaced, or is being replaced.
     pub(crate) fn discard(&self, connection: &Connection) -> bool {
-        let Some(member) = self.0.member(connection.index) else { return false };
-        member.slot(connection.purpose).connection.discard(|held| held.number == connection.number)
+        let Some(member) = self.0.member(connection.index) else {
+            return false;
+        };
+        member
+            .slot(connection.purpose)
+            .connection
+            .discard(|held| held.number == connection.number)
     }
 
     /// Returns whether several members have responded over one connection.
@@ -291,16 +322,36 @@ impl Pool {
     }
 
     /// Records which member has responded, and checks that it belongs to the client's cluster.
-    pub(crate) fn identify(&self, connection: &Connection, header: Option<ResponseHeader>) -> Result<(), Fault> {
+    pub(crate) fn identify(
+        &self,
+        connection: &Connection,
+        header: Option<ResponseHeader>,
+    ) -> Result<(), Fault> {
         let endpoint = &connection.endpoint;
-        let Some(ResponseHeader { cluster_id: cluster, member_id, .. }) = header else { return Ok(()) };
+        let Some(ResponseHeader {
+            cluster_id: cluster,
+            member_id,
+            ..
+        }) = header
+        else {
+            return Ok(());
+        };
         if *connection.member.get_or_init(|| member_id) != member_id {
             self.0.is_behind_proxy.store(true, Ordering::Relaxed);
         }
-        let Err(own) = self.identity().responded(connection.index, cluster, Instant::now()) else { return Ok(()) };
+        let Err(own) = self
+            .identity()
+            .responded(connection.index, cluster, Instant::now())
+        else {
+            return Ok(());
+        };
         // An idle client would otherwise never hear that its cluster is still there.
         self.suspect(None);
-        Err(Fault::OtherCluster { endpoint: endpoint.to_string(), cluster, own })
+        Err(Fault::OtherCluster {
+            endpoint: endpoint.to_string(),
+            cluster,
+            own,
+        })
     }
 
     pub(crate) fn identity(&self) -> MutexGuard<'_, Identity> {
@@ -317,19 +368,29 @@ impl Pool {
     pub(crate) fn findings(&self, sent: Option<Instant>) -> Option<Reason> {
         let finding = |(index, endpoint): (usize, Endpoint)| {
             let finding = self.health().finding(index, sent)?;
-            Some(if finding.as_str().contains(endpoint.as_str()) { finding } else { finding.context(endpoint) })
+            Some(if finding.as_str().contains(endpoint.as_str()) {
+                finding
+            } else {
+                finding.context(endpoint)
+            })
         };
         let mut findings: Vec<_> = self.endpoints().into_iter().filter_map(finding).collect();
         // Reports append the source to the message, so the finding that it belongs to comes last.
         findings.sort_by_key(|finding| finding.source().is_some());
-        let text = findings.iter().map(Reason::as_str).collect::<Vec<_>>().join("; ");
+        let text = findings
+            .iter()
+            .map(Reason::as_str)
+            .collect::<Vec<_>>()
+            .join("; ");
         Some(findings.pop()?.worded(text))
     }
 
     /// Marks an endpoint as unhealthy.
     fn problem(&self, index: usize, problem: EndpointProblem) {
         let reason = problem.text().to_owned();
-        let is_new_problem = self.health().is_new_problem(index, &problem, Instant::now());
+        let is_new_problem = self
+            .health()
+            .is_new_problem(index, &problem, Instant::now());
         let went_down = self.health().failed(index, problem, Instant::now());
         if self.health().distrust().is_some() {
             self.0.distrust.send_replace(());
@@ -341,7 +402,10 @@ impl Pool {
             if is_new_problem {
                 tracing::warn!(%endpoint, reason, "endpoint failed");
             }
-            self.0.options.observer.emit(|| ClientEvent::EndpointDown { endpoint, reason });
+            self.0
+                .options
+                .observer
+                .emit(|| ClientEvent::EndpointDown { endpoint, reason });
         }
         if went_down {
             self.start_check(index, None);
@@ -357,7 +421,12 @@ impl PoolState {
     /// Returns the usable endpoints, best first.
     fn candidates(&self, purpose: Purpose, avoid: Option<usize>) -> Vec<usize> {
         let members = self.members.lock();
-        let is_awaited = |index| members.known.get(&index).is_some_and(|m| m.slot(purpose).connection.is_fetching());
+        let is_awaited = |index| {
+            members
+                .known
+                .get(&index)
+                .is_some_and(|m| m.slot(purpose).connection.is_fetching())
+        };
         self.health.lock().candidates(|index| match Some(index) {
             avoided if avoided == avoid => Rank::Avoided,
             _ if is_awaited(index) => Rank::Awaited,
@@ -367,16 +436,35 @@ impl PoolState {
 
     /// Returns the connection for this purpose, if it is open.
     fn open_connection(&self, index: usize, purpose: Purpose) -> Option<Connection> {
-        self.member(index)?.slot(purpose).connection.value().filter(Connection::is_open)
+        self.member(index)?
+            .slot(purpose)
+            .connection
+            .value()
+            .filter(Connection::is_open)
     }
 
     /// Returns the connection for this purpose, and opens it if necessary.
-    async fn open(self: &Arc<PoolState>, index: usize, purpose: Purpose) -> Result<Connection, Fault> {
+    async fn open(
+        self: &Arc<PoolState>,
+        index: usize,
+        purpose: Purpose,
+    ) -> Result<Connection, Fault> {
         let member = self.member(index).ok_or(Fault::NoEndpoint)?;
         let is_only = self.members.lock().known.len() == 1;
         // An only endpoint gets as many parallel attempts as its members would if each had its own.
-        let dial = || self.dial(&member, index, purpose, if is_only { USUAL_MEMBERS } else { 1 });
-        let fetch = member.slot(purpose).connection.get(Connection::is_open, &self.options.owner.handle, dial);
+        let dial = || {
+            self.dial(
+                &member,
+                index,
+                purpose,
+                if is_only { USUAL_MEMBERS } else { 1 },
+            )
+        };
+        let fetch = member.slot(purpose).connection.get(
+            Connection::is_open,
+            &self.options.owner.handle,
+            dial,
+        );
         // Not held while waiting: if the endpoint is removed, the attempt to connect is cancelled.
         drop(member);
         fetch.wait().await.unwrap_or(Err(Fault::Closed))
@@ -398,7 +486,10 @@ impl PoolState {
         let endpoint = member.endpoint.clone();
         let span = spans::dial(&endpoint);
         let dialling = async move {
-            let dialed = staggered(attempts, dial.connect_timeout / 4, || dial.open(&endpoint, &history)).await;
+            let dialed = staggered(attempts, dial.connect_timeout / 4, || {
+                dial.open(&endpoint, &history)
+            })
+            .await;
             let pool = Pool(pool.upgrade().ok_or(Fault::Closed)?);
             let checked = async {
                 let Dialed { channel, state } = dialed?;
@@ -414,7 +505,9 @@ impl PoolState {
                 })
                 .await
             };
-            checked.await.inspect_err(|fault| pool.problem(index, EndpointProblem::of_opening(fault)))
+            checked
+                .await
+                .inspect_err(|fault| pool.problem(index, EndpointProblem::of_opening(fault)))
         };
         dialling.instrument(span)
     }
@@ -424,7 +517,11 @@ impl PoolState {
     fn add_original_endpoints(&self) {
         let mut members = self.members.lock();
         let mut health = self.health.lock();
-        let is_lost = |index| health.problem(index).is_some_and(|(_, since)| since.elapsed() >= RETRY_ORIGINALS_AFTER);
+        let is_lost = |index| {
+            health
+                .problem(index)
+                .is_some_and(|(_, since)| since.elapsed() >= RETRY_ORIGINALS_AFTER)
+        };
         if members.known.keys().copied().all(is_lost) {
             let original = members.original.clone();
             if members.add(original, &mut health) {
@@ -437,6 +534,8 @@ impl PoolState {
 
 impl fmt::Debug for Pool {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_list().entries(self.endpoints().iter().map(|(_, endpoint)| endpoint)).finish()
+        f.debug_list()
+            .entries(self.endpoints().iter().map(|(_, endpoint)| endpoint))
+            .finish()
     }
 }

@@ -17,9 +17,21 @@ pub(super) async fn commit(client: &Client, sets: Sets) -> Result<CommitResult> 
         return Ok(CommitResult::Done(sets.first.unwrap_or(Revision::ZERO)));
     }
     let keys = sets.keys();
-    let txn = client.txn().when_all(sets.conditions()).then_all(sets.steps()).or_else_all(keys.iter().map(get));
-    let sent = if sets.at_most_once() { txn.send_guarded().await } else { txn.send_once().await };
-    let CompletedTxn { outcome, maybe_applied_before, endpoint } = sent?;
+    let txn = client
+        .txn()
+        .when_all(sets.conditions())
+        .then_all(sets.steps())
+        .or_else_all(keys.iter().map(get));
+    let sent = if sets.at_most_once() {
+        txn.send_guarded().await
+    } else {
+        txn.send_once().await
+    };
+    let CompletedTxn {
+        outcome,
+        maybe_applied_before,
+        endpoint,
+    } = sent?;
     if outcome.succeeded {
         return Ok(CommitResult::Done(outcome.revision));
     }
@@ -28,5 +40,8 @@ pub(super) async fn commit(client: &Client, sets: Sets) -> Result<CommitResult> 
         let text = "the keys that were read were changed, by a commit without a response or by another client";
         return Err(Error::with(ErrorKind::Ambiguous, text).at(&endpoint));
     }
-    Ok(CommitResult::Conflict(Sets::after_conflict(now, outcome.revision)))
+    Ok(CommitResult::Conflict(Sets::after_conflict(
+        now,
+        outcome.revision,
+    )))
 }

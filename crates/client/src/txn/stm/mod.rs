@@ -100,7 +100,12 @@ impl Client {
         R: Future<Output = Result<T>> + Send + 'f,
     {
         let body: Body<'f, T> = Box::new(move |transaction| Box::pin(function(transaction)));
-        Stm { client: self.clone(), body: Mutex::new(body), prefetch: Vec::new(), attempts: ATTEMPTS }
+        Stm {
+            client: self.clone(),
+            body: Mutex::new(body),
+            prefetch: Vec::new(),
+            attempts: ATTEMPTS,
+        }
     }
 }
 
@@ -108,7 +113,8 @@ impl<T> Stm<'_, T> {
     /// Reads these keys in one call before the function runs. They count as read, even if the function doesn't use
     /// them.
     pub fn prefetch<I: IntoIterator<Item: IntoBytes>>(mut self, keys: I) -> Self {
-        self.prefetch.extend(keys.into_iter().map(IntoBytes::into_bytes));
+        self.prefetch
+            .extend(keys.into_iter().map(IntoBytes::into_bytes));
         self
     }
 
@@ -120,7 +126,12 @@ impl<T> Stm<'_, T> {
     }
 
     async fn run(self) -> Result<Committed<T>> {
-        let Stm { client, body, prefetch, attempts } = self;
+        let Stm {
+            client,
+            body,
+            prefetch,
+            attempts,
+        } = self;
         let mut body = body.into_inner();
         let mut pauses = client.core.backoff.start();
         let mut sets = Sets::default();
@@ -134,7 +145,13 @@ impl<T> Stm<'_, T> {
             sets = match ran {
                 _ if ended.overtaken => Sets::default(),
                 Ok(value) => match commit(&client, ended.sets).await? {
-                    CommitResult::Done(revision) => return Ok(Committed { value, revision, attempts: attempt }),
+                    CommitResult::Done(revision) => {
+                        return Ok(Committed {
+                            value,
+                            revision,
+                            attempts: attempt,
+                        });
+                    }
                     CommitResult::Conflict(sets) => sets,
                 },
                 Err(error) => return Err(error),

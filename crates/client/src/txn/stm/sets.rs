@@ -12,7 +12,10 @@ use crate::{Error, KeyValue, LeaseId, Result, Revision};
 pub(super) type Pairs = BTreeMap<Bytes, Option<KeyValue>>;
 
 /// Assigns the results of a transaction that reads each of these keys.
-pub(super) fn pairs_by_key(keys: impl IntoIterator<Item = Bytes>, results: Vec<OpResult>) -> Result<Pairs> {
+pub(super) fn pairs_by_key(
+    keys: impl IntoIterator<Item = Bytes>,
+    results: Vec<OpResult>,
+) -> Result<Pairs> {
     let mut pairs = Pairs::new();
     let mut results = results.into_iter();
     for key in keys {
@@ -28,7 +31,10 @@ pub(super) fn pairs_by_key(keys: impl IntoIterator<Item = Bytes>, results: Vec<O
 /// Pending write to a key.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) enum Write {
-    Put { value: Bytes, lease: Option<LeaseId> },
+    Put {
+        value: Bytes,
+        lease: Option<LeaseId>,
+    },
     Delete,
 }
 
@@ -56,7 +62,11 @@ enum Guard {
 impl Sets {
     /// Creates the sets for a retry that starts with the pairs found by the conflict at `revision`.
     pub(super) fn after_conflict(known: Pairs, revision: Revision) -> Sets {
-        Sets { known, first: Some(revision), ..Sets::default() }
+        Sets {
+            known,
+            first: Some(revision),
+            ..Sets::default()
+        }
     }
 
     /// Returns the keys that must be fetched. Known values count as read from now on.
@@ -76,7 +86,11 @@ impl Sets {
 
     /// Returns all keys of the run in order.
     pub(super) fn keys(&self) -> BTreeSet<Bytes> {
-        self.reads.keys().chain(self.writes.keys()).cloned().collect()
+        self.reads
+            .keys()
+            .chain(self.writes.keys())
+            .cloned()
+            .collect()
     }
 
     pub(super) fn conditions(&self) -> Vec<Compare> {
@@ -92,7 +106,10 @@ impl Sets {
     pub(super) fn steps(&self) -> Vec<Op> {
         let step = |(key, write): (&Bytes, &Write)| match write {
             Write::Put { value, lease: None } => Op::from(put(key, value)),
-            Write::Put { value, lease: Some(lease) } => put(key, value).lease(*lease).into(),
+            Write::Put {
+                value,
+                lease: Some(lease),
+            } => put(key, value).lease(*lease).into(),
             Write::Delete => delete(key).into(),
         };
         self.writes.iter().map(step).collect()
@@ -102,8 +119,7 @@ impl Sets {
     /// own conditions. That holds if it changes an existing key that was read, since no key returns to an earlier
     /// revision. A condition that a key is missing becomes true again when the key is deleted.
     pub(super) fn at_most_once(&self) -> bool {
-        let fails_for_good =
-            |key| matches!(self.guard(key), Some(Guard::Changed(revision)) if revision > Revision::ZERO);
+        let fails_for_good = |key| matches!(self.guard(key), Some(Guard::Changed(revision)) if revision > Revision::ZERO);
         self.writes.keys().any(fails_for_good)
     }
 
@@ -116,7 +132,11 @@ impl Sets {
             let revision = |pair: &KeyValue| pair.mod_revision();
             read.is_some() && read.as_ref().map(revision) != pair(key).map(revision)
         });
-        never_will && self.writes.iter().any(|(key, write)| self.is_untouched(key, write, pair(key)))
+        never_will
+            && self
+                .writes
+                .iter()
+                .any(|(key, write)| self.is_untouched(key, write, pair(key)))
     }
 
     /// Returns whether the current state of the key proves that this write was not applied.
@@ -132,7 +152,8 @@ impl Sets {
                 Write::Put { value, lease } => {
                     let read = self.reads.get(key).and_then(Option::as_ref);
                     let once = read.is_some_and(|read| {
-                        read.create_revision() == now.create_revision() && read.version() + 1 == now.version()
+                        read.create_revision() == now.create_revision()
+                            && read.version() + 1 == now.version()
                     });
                     once && (now.value() != value || now.lease() != *lease)
                 }
@@ -143,7 +164,9 @@ impl Sets {
 
     fn guard(&self, key: &Bytes) -> Option<Guard> {
         match self.reads.get(key) {
-            Some(read) => Some(Guard::Changed(read.as_ref().map_or(Revision::ZERO, KeyValue::mod_revision))),
+            Some(read) => Some(Guard::Changed(
+                read.as_ref().map_or(Revision::ZERO, KeyValue::mod_revision),
+            )),
             None => self.first.map(Guard::NotAfter),
         }
     }
@@ -154,26 +177,48 @@ mod tests {
     use super::*;
     use stentor_proto::mvccpb;
 
-    fn pair(name: &'static str, value: &'static str, created: i64, modified: i64, version: i64) -> Option<KeyValue> {
-        Some(crate::keyspace::Namespace::default().pair(mvccpb::KeyValue {
-            key: Bytes::from_static(name.as_bytes()),
-            value: Bytes::from_static(value.as_bytes()),
-            create_revision: created,
-            mod_revision: modified,
-            version,
-            lease: 0,
-        }))
+    fn pair(
+        name: &'static str,
+        value: &'static str,
+        created: i64,
+        modified: i64,
+        version: i64,
+    ) -> Option<KeyValue> {
+        Some(
+            crate::keyspace::Namespace::default().pair(mvccpb::KeyValue {
+                key: Bytes::from_static(name.as_bytes()),
+                value: Bytes::from_static(value.as_bytes()),
+                create_revision: created,
+                mod_revision: modified,
+                version,
+                lease: 0,
+            }),
+        )
     }
 
     fn sets(reads: &[(&'static str, Option<KeyValue>)], writes: &[(&'static str, Write)]) -> Sets {
-        let mut sets = Sets { first: Revision::new(10), ..Sets::default() };
-        sets.reads.extend(reads.iter().map(|(key, pair)| (Bytes::from_static(key.as_bytes()), pair.clone())));
-        sets.writes.extend(writes.iter().map(|(key, write)| (Bytes::from_static(key.as_bytes()), write.clone())));
+        let mut sets = Sets {
+            first: Revision::new(10),
+            ..Sets::default()
+        };
+        sets.reads.extend(
+            reads
+                .iter()
+                .map(|(key, pair)| (Bytes::from_static(key.as_bytes()), pair.clone())),
+        );
+        sets.writes.extend(
+            writes
+                .iter()
+                .map(|(key, write)| (Bytes::from_static(key.as_bytes()), write.clone())),
+        );
         sets
     }
 
     fn put_of(value: &'static str) -> Write {
-        Write::Put { value: Bytes::from_static(value.as_bytes()), lease: None }
+        Write::Put {
+            value: Bytes::from_static(value.as_bytes()),
+            lease: None,
+        }
     }
 
     #[test]
@@ -192,11 +237,26 @@ mod tests {
         assert!(once(&a, &[("a", put_of("2"))]));
         assert!(once(&a, &[("a", Write::Delete)]));
         assert!(once(&a, &[("a", put_of("2")), ("w", put_of("2"))]));
-        assert!(!once(&a, &[("w", put_of("2"))]), "the condition holds again once the key is deleted");
-        assert!(!once(&a, &[("w", Write::Delete)]), "the condition still holds after the delete");
-        assert!(!once(&[("n", None)], &[("n", Write::Delete)]), "deleting a missing key changes nothing");
-        assert!(!once(&[("n", None)], &[("n", put_of("1"))]), "the created key may be deleted again");
-        assert!(once(&[a[0].clone(), ("n", None)], &[("a", Write::Delete), ("n", put_of("1"))]));
+        assert!(
+            !once(&a, &[("w", put_of("2"))]),
+            "the condition holds again once the key is deleted"
+        );
+        assert!(
+            !once(&a, &[("w", Write::Delete)]),
+            "the condition still holds after the delete"
+        );
+        assert!(
+            !once(&[("n", None)], &[("n", Write::Delete)]),
+            "deleting a missing key changes nothing"
+        );
+        assert!(
+            !once(&[("n", None)], &[("n", put_of("1"))]),
+            "the created key may be deleted again"
+        );
+        assert!(once(
+            &[a[0].clone(), ("n", None)],
+            &[("a", Write::Delete), ("n", put_of("1"))]
+        ));
     }
 
     /// Returns whether one key, read as (created 5, modified 7, version 2), proves that a write of "mine" without a
@@ -212,30 +272,73 @@ mod tests {
             failed(pair("a", "other", 5, 8, 3), put_of("mine")),
             "the only write since the read is another client's"
         );
-        assert!(!failed(pair("a", "mine", 5, 8, 3), put_of("mine")), "either client may have done it");
-        assert!(!failed(pair("a", "other", 5, 9, 4), put_of("mine")), "one of the two writes may be ours");
-        assert!(!failed(pair("a", "other", 8, 8, 1), put_of("mine")), "deleted in between");
+        assert!(
+            !failed(pair("a", "mine", 5, 8, 3), put_of("mine")),
+            "either client may have done it"
+        );
+        assert!(
+            !failed(pair("a", "other", 5, 9, 4), put_of("mine")),
+            "one of the two writes may be ours"
+        );
+        assert!(
+            !failed(pair("a", "other", 8, 8, 1), put_of("mine")),
+            "deleted in between"
+        );
         assert!(!failed(None, put_of("mine")), "deleted since");
-        assert!(failed(pair("a", "other", 5, 8, 3), Write::Delete), "the key was never deleted");
-        assert!(!failed(pair("a", "other", 8, 8, 1), Write::Delete), "created again");
-        assert!(!failed(None, Write::Delete), "either client may have done it");
-        assert!(!failed(pair("a", "old", 5, 7, 2), put_of("mine")), "a delayed request may still be applied");
+        assert!(
+            failed(pair("a", "other", 5, 8, 3), Write::Delete),
+            "the key was never deleted"
+        );
+        assert!(
+            !failed(pair("a", "other", 8, 8, 1), Write::Delete),
+            "created again"
+        );
+        assert!(
+            !failed(None, Write::Delete),
+            "either client may have done it"
+        );
+        assert!(
+            !failed(pair("a", "old", 5, 7, 2), put_of("mine")),
+            "a delayed request may still be applied"
+        );
     }
 
     #[test]
     fn one_untouched_key_proves_that_nothing_was_written() {
-        let reads = [("a", pair("a", "old", 5, 7, 2)), ("b", pair("b", "old", 6, 6, 1))];
+        let reads = [
+            ("a", pair("a", "old", 5, 7, 2)),
+            ("b", pair("b", "old", 6, 6, 1)),
+        ];
         let sets = sets(&reads, &[("b", put_of("mine"))]);
-        let now = |a, b| BTreeMap::from([(Bytes::from_static(b"a"), a), (Bytes::from_static(b"b"), b)]);
-        assert!(sets.is_certainly_not_applied(&now(pair("a", "other", 5, 9, 3), pair("b", "old", 6, 6, 1))));
-        assert!(!sets.is_certainly_not_applied(&now(pair("a", "other", 5, 9, 3), pair("b", "mine", 6, 8, 2))));
+        let now =
+            |a, b| BTreeMap::from([(Bytes::from_static(b"a"), a), (Bytes::from_static(b"b"), b)]);
+        assert!(sets.is_certainly_not_applied(&now(
+            pair("a", "other", 5, 9, 3),
+            pair("b", "old", 6, 6, 1)
+        )));
+        assert!(!sets.is_certainly_not_applied(&now(
+            pair("a", "other", 5, 9, 3),
+            pair("b", "mine", 6, 8, 2)
+        )));
     }
 
     #[test]
     fn created_keys_may_have_been_deleted_again() {
-        let sets = sets(&[("n", None)], &[("n", put_of("mine")), ("w", put_of("mine"))]);
-        let now = [("n", pair("n", "other", 11, 11, 1)), ("w", pair("w", "old", 3, 3, 1))];
-        let now = now.into_iter().map(|(key, pair)| (Bytes::from_static(key.as_bytes()), pair)).collect();
-        assert!(!sets.is_certainly_not_applied(&now), "the condition may hold again before a delayed request arrives");
+        let sets = sets(
+            &[("n", None)],
+            &[("n", put_of("mine")), ("w", put_of("mine"))],
+        );
+        let now = [
+            ("n", pair("n", "other", 11, 11, 1)),
+            ("w", pair("w", "old", 3, 3, 1)),
+        ];
+        let now = now
+            .into_iter()
+            .map(|(key, pair)| (Bytes::from_static(key.as_bytes()), pair))
+            .collect();
+        assert!(
+            !sets.is_certainly_not_applied(&now),
+            "the condition may hold again before a delayed request arrives"
+        );
     }
 }

@@ -29,8 +29,15 @@ pub(super) struct Running {
 
 impl Transaction {
     pub(super) fn new(client: &Client, sets: Sets) -> Transaction {
-        let run = Mutex::new(Some(Running { sets, overtaken: false }));
-        Transaction(Arc::new(Attempt { client: client.clone(), run, fetching: Default::default() }))
+        let run = Mutex::new(Some(Running {
+            sets,
+            overtaken: false,
+        }));
+        Transaction(Arc::new(Attempt {
+            client: client.clone(),
+            run,
+            fetching: Default::default(),
+        }))
     }
 
     /// Returns the value of a key, including the writes of this run, or `None` if the key doesn't exist.
@@ -39,7 +46,12 @@ impl Transaction {
     /// Returns the errors of a read. Return them from the function, which then runs again if that can help.
     pub async fn get(&self, key: impl IntoBytes) -> Result<Option<Bytes>> {
         let key = key.into_bytes();
-        let written = self.0.run.lock().as_ref().and_then(|run| run.sets.writes.get(&key).cloned());
+        let written = self
+            .0
+            .run
+            .lock()
+            .as_ref()
+            .and_then(|run| run.sets.writes.get(&key).cloned());
         match written {
             Some(Write::Put { value, .. }) => Ok(Some(value)),
             Some(Write::Delete) => Ok(None),
@@ -58,17 +70,36 @@ impl Transaction {
         let key = key.into_bytes();
         self.fetch(std::slice::from_ref(&key)).await?;
         let run = self.0.run.lock();
-        run.as_ref().and_then(|run| run.sets.reads.get(&key).cloned()).ok_or_else(ended)
+        run.as_ref()
+            .and_then(|run| run.sets.reads.get(&key).cloned())
+            .ok_or_else(ended)
     }
 
     /// Creates or changes a key when the run is committed. The key is detached from its lease.
     pub fn put(&self, key: impl IntoBytes, value: impl IntoBytes) {
-        self.write(key.into_bytes(), Write::Put { value: value.into_bytes(), lease: None });
+        self.write(
+            key.into_bytes(),
+            Write::Put {
+                value: value.into_bytes(),
+                lease: None,
+            },
+        );
     }
 
     /// Like [`put`](Self::put), and attaches the key to a lease.
-    pub fn put_with_lease(&self, key: impl IntoBytes, value: impl IntoBytes, lease: impl Into<LeaseId>) {
-        self.write(key.into_bytes(), Write::Put { value: value.into_bytes(), lease: Some(lease.into()) });
+    pub fn put_with_lease(
+        &self,
+        key: impl IntoBytes,
+        value: impl IntoBytes,
+        lease: impl Into<LeaseId>,
+    ) {
+        self.write(
+            key.into_bytes(),
+            Write::Put {
+                value: value.into_bytes(),
+                lease: Some(lease.into()),
+            },
+        );
     }
 
     /// Deletes a key when the run is committed.
@@ -103,12 +134,18 @@ impl Transaction {
         let read = |key| get(key).at(at.unwrap_or(Revision::ZERO));
         let response = self.0.client.txn().then_all(missing.iter().map(read)).await;
         let mut run = self.0.run.lock();
-        let Some(run) = run.as_mut() else { return Err(ended()) };
+        let Some(run) = run.as_mut() else {
+            return Err(ended());
+        };
         let outcome = response.inspect_err(|error| {
             run.overtaken |= at.is_some() && error.kind() == ErrorKind::Compacted;
         })?;
-        run.sets.first.get_or_insert(outcome.revision.max(Revision::FIRST));
-        run.sets.reads.extend(pairs_by_key(missing, outcome.results)?);
+        run.sets
+            .first
+            .get_or_insert(outcome.revision.max(Revision::FIRST));
+        run.sets
+            .reads
+            .extend(pairs_by_key(missing, outcome.results)?);
         Ok(())
     }
 

@@ -47,7 +47,12 @@ pub(super) fn ping(cluster: u64) -> WatchCreateRequest {
 
 impl Creates {
     pub(super) fn new(now: Instant) -> Creates {
-        Creates { in_flight: VecDeque::new(), last_heard: now, silent_since: now, first_timeout: None }
+        Creates {
+            in_flight: VecDeque::new(),
+            last_heard: now,
+            silent_since: now,
+            first_timeout: None,
+        }
     }
 
     pub(super) fn is_empty(&self) -> bool {
@@ -86,7 +91,11 @@ impl Creates {
 
     /// Returns when the requests time out, or when a ping is due if there are none.
     pub(super) fn due(&self, timeout: Duration) -> Instant {
-        self.silent_since + self.first_timeout.filter(|_| !self.is_empty()).unwrap_or(timeout)
+        self.silent_since
+            + self
+                .first_timeout
+                .filter(|_| !self.is_empty())
+                .unwrap_or(timeout)
     }
 }
 
@@ -110,18 +119,24 @@ pub(super) fn refusal(response: &WatchResponse) -> Refusal {
     match EtcdError::from_text(text) {
         // etcd 3.4 and 3.5 also send this for an expired token.
         Some(EtcdError::PermissionDenied) => Refusal::Token(error(ErrorKind::PermissionDenied)),
-        Some(EtcdError::InvalidAuthToken | EtcdError::UserEmpty) => Refusal::Token(error(ErrorKind::Unauthenticated)),
+        Some(EtcdError::InvalidAuthToken | EtcdError::UserEmpty) => {
+            Refusal::Token(error(ErrorKind::Unauthenticated))
+        }
         Some(EtcdError::AuthOldRevision) => Refusal::Outdated(error(ErrorKind::Unauthenticated)),
         Some(EtcdError::Compacted) => Refusal::Final(error(ErrorKind::Compacted)),
         _ if text == EMPTY_RANGE => Refusal::Final(error(ErrorKind::InvalidArgument)),
-        _ if text.is_empty() => Refusal::Final(Error::with(ErrorKind::Cancelled, "no reason given")),
+        _ if text.is_empty() => {
+            Refusal::Final(Error::with(ErrorKind::Cancelled, "no reason given"))
+        }
         _ => Refusal::Final(error(ErrorKind::Cancelled)),
     }
 }
 
 /// Removes the prefix that etcd's Go library may add to a message: `rpc error: code = X desc = TEXT`.
 fn without_code(reason: &str) -> &str {
-    let printed = reason.strip_prefix("rpc error: code = ").and_then(|rest| rest.split_once(" desc = "));
+    let printed = reason
+        .strip_prefix("rpc error: code = ")
+        .and_then(|rest| rest.split_once(" desc = "));
     printed.map_or(reason, |(_, text)| text)
 }
 
@@ -134,7 +149,12 @@ mod tests {
 
     fn classify(compact_revision: i64, reason: &str) -> (ErrorKind, bool) {
         let cancel_reason = reason.to_owned();
-        let response = WatchResponse { canceled: true, compact_revision, cancel_reason, ..WatchResponse::default() };
+        let response = WatchResponse {
+            canceled: true,
+            compact_revision,
+            cancel_reason,
+            ..WatchResponse::default()
+        };
         match refusal(&response) {
             Refusal::Final(error) => (error.kind(), false),
             Refusal::Token(error) | Refusal::Outdated(error) => (error.kind(), true),
@@ -145,7 +165,10 @@ mod tests {
     #[test]
     fn errors_that_end_a_watcher_match_the_documentation() {
         assert_eq!(classify(7, ""), (ErrorKind::Compacted, false));
-        assert_eq!(classify(7, "etcdserver: permission denied"), (ErrorKind::Compacted, false));
+        assert_eq!(
+            classify(7, "etcdserver: permission denied"),
+            (ErrorKind::Compacted, false)
+        );
         let compacted = EtcdError::Compacted.text();
         assert_eq!(classify(0, compacted), (ErrorKind::Compacted, false));
         for (error, kind) in [
@@ -154,13 +177,24 @@ mod tests {
             (EtcdError::AuthOldRevision, ErrorKind::Unauthenticated),
             (EtcdError::UserEmpty, ErrorKind::Unauthenticated),
         ] {
-            let printed = format!("rpc error: code = {:?} desc = {}", error.code(), error.text());
+            let printed = format!(
+                "rpc error: code = {:?} desc = {}",
+                error.code(),
+                error.text()
+            );
             assert_eq!(classify(0, error.text()), (kind, true), "{error:?}");
             assert_eq!(classify(0, &printed), (kind, true), "{printed}");
         }
-        assert_eq!(classify(0, EMPTY_RANGE), (ErrorKind::InvalidArgument, false));
+        assert_eq!(
+            classify(0, EMPTY_RANGE),
+            (ErrorKind::InvalidArgument, false)
+        );
         for reason in ["", "etcdserver: duplicate watch ID", "anything"] {
-            assert_eq!(classify(0, reason), (ErrorKind::Cancelled, false), "{reason}");
+            assert_eq!(
+                classify(0, reason),
+                (ErrorKind::Cancelled, false),
+                "{reason}"
+            );
         }
     }
 }

@@ -4,7 +4,9 @@ use std::time::Duration;
 use bytes::Bytes;
 use stentor_proto::bug;
 use stentor_proto::etcdserverpb::watch_request::RequestUnion;
-use stentor_proto::etcdserverpb::{WatchCancelRequest, WatchProgressRequest, WatchRequest, WatchResponse};
+use stentor_proto::etcdserverpb::{
+    WatchCancelRequest, WatchProgressRequest, WatchRequest, WatchResponse,
+};
 use tokio::time::Instant;
 
 use crate::keyspace::revision;
@@ -35,7 +37,12 @@ pub(crate) enum Action {
     },
     /// The server refused this watcher because of its token or user. It has left the group, and after the pause it
     /// needs a stream with a new token.
-    Refused { id: WatcherId, watcher: Box<Watcher>, error: Error, pause: Duration },
+    Refused {
+        id: WatcherId,
+        watcher: Box<Watcher>,
+        error: Error,
+        pause: Duration,
+    },
     /// The start of this watcher is far from the current revision. It has left the group and needs a separate one.
     Distant(WatcherId, Box<Watcher>),
 }
@@ -182,9 +189,11 @@ impl WatcherGroup {
         let stream = match &self.stream {
             StreamState::Idle | StreamState::Opening => None,
             StreamState::Waiting { until } => Some(*until),
-            StreamState::Open(open) => {
-                Some(open.creates.due(self.options.progress.timeout).min(open.progress.wake_at()))
-            }
+            StreamState::Open(open) => Some(
+                open.creates
+                    .due(self.options.progress.timeout)
+                    .min(open.progress.wake_at()),
+            ),
         };
         [stream, self.read_again_at].into_iter().flatten().min()
     }
@@ -209,16 +218,27 @@ impl WatcherGroup {
                     return self.abandon_stream("the server does not respond on this stream", now);
                 }
                 open.creates.sent(None, now);
-                self.actions.push_back(send(RequestUnion::CreateRequest(ping(open.cluster))));
+                self.actions
+                    .push_back(send(RequestUnion::CreateRequest(ping(open.cluster))));
             }
             StreamState::Open(open) if open.progress.wake_at() <= now => {
                 // A member that merely lags has caught up by now. This one may have another history than the member
                 // that was read, and would keep the watchers waiting for ever. The next read shows whether it has.
                 if is_read && open.reached < open.expected {
-                    return self.abandon_stream("the member stays behind a revision that the store had reached", now);
+                    return self.abandon_stream(
+                        "the member stays behind a revision that the store had reached",
+                        now,
+                    );
                 }
-                let served = self.watchers.values().filter(|watcher| matches!(watcher.phase, Phase::Active(_)));
-                open.expected = served.map(Watcher::seen).max().filter(|_| is_read).unwrap_or_default();
+                let served = self
+                    .watchers
+                    .values()
+                    .filter(|watcher| matches!(watcher.phase, Phase::Active(_)));
+                open.expected = served
+                    .map(Watcher::seen)
+                    .max()
+                    .filter(|_| is_read)
+                    .unwrap_or_default();
                 open.progress.asked(now);
                 self.send_progress_request();
             }
@@ -241,7 +261,11 @@ impl WatcherGroup {
 
     /// Replaces a stream that makes no progress.
     fn abandon_stream(&mut self, why: &str, now: Instant) {
-        let last_heard = if let StreamState::Open(open) = &self.stream { open.creates.last_heard } else { now };
+        let last_heard = if let StreamState::Open(open) = &self.stream {
+            open.creates.last_heard
+        } else {
+            now
+        };
         self.counters.silent_streams += 1;
         self.actions.push_back(Action::Close);
         self.broke(Error::with(ErrorKind::Unavailable, why), last_heard, now);
@@ -286,7 +310,8 @@ impl WatcherGroup {
     pub(crate) fn request_progress(&mut self, now: Instant) {
         // Servers ignore the request while a stream has no watcher. Each ignored one would later make a response look
         // older than the watchers, which then can't use it.
-        let is_served = |watcher: &Watcher| matches!(watcher.phase, Phase::Creating | Phase::Active(_));
+        let is_served =
+            |watcher: &Watcher| matches!(watcher.phase, Phase::Creating | Phase::Active(_));
         if let StreamState::Open(open) = &mut self.stream
             && self.watchers.values().any(is_served)
         {
@@ -296,14 +321,17 @@ impl WatcherGroup {
     }
 
     fn send_progress_request(&mut self) {
-        self.actions.push_back(send(RequestUnion::ProgressRequest(WatchProgressRequest {})));
+        self.actions
+            .push_back(send(RequestUnion::ProgressRequest(WatchProgressRequest {})));
         // The notification is ignored unless the version is known.
         self.request_version();
     }
 
     /// Requests the member's version, unless it is known or was requested.
     fn request_version(&mut self) {
-        let StreamState::Open(open) = &mut self.stream else { return };
+        let StreamState::Open(open) = &mut self.stream else {
+            return;
+        };
         if open.version.is_none() && !open.version_requested {
             open.version_requested = true;
             self.actions.push_back(Action::RequestVersion);
@@ -353,7 +381,9 @@ impl WatcherGroup {
     pub(crate) fn broke(&mut self, error: Error, last_heard: Instant, now: Instant) {
         match &self.stream {
             // Opening alone doesn't reset the pauses: a member that ends each stream at once would cause a busy loop.
-            StreamState::Open(open) if now.duration_since(open.since) >= HEALTHY_AFTER => self.pauses.reset(),
+            StreamState::Open(open) if now.duration_since(open.since) >= HEALTHY_AFTER => {
+                self.pauses.reset()
+            }
             _ => {}
         }
         if self.watchers.is_empty() {
@@ -362,7 +392,13 @@ impl WatcherGroup {
         }
         self.counters.breaks += 1;
         self.last_heard = last_heard;
-        self.interrupt_all(&Interruption::Broken { error, since: last_heard.into_std() }, last_heard);
+        self.interrupt_all(
+            &Interruption::Broken {
+                error,
+                since: last_heard.into_std(),
+            },
+            last_heard,
+        );
         let pause = self.pauses.after_failure(&mut self.random);
         self.stream = StreamState::Waiting { until: now + pause };
     }
@@ -378,7 +414,9 @@ impl WatcherGroup {
     /// Removes half of the watchers, for another group. Called while there is no stream.
     pub(crate) fn split(&mut self) -> BTreeMap<WatcherId, Watcher> {
         let middle = self.watchers.keys().nth(self.watchers.len() / 2).copied();
-        middle.map(|id| self.watchers.split_off(&id)).unwrap_or_default()
+        middle
+            .map(|id| self.watchers.split_off(&id))
+            .unwrap_or_default()
     }
 
     /// Replaces a working stream, to move it to another endpoint. Returns false if there is no stream.
@@ -395,17 +433,27 @@ impl WatcherGroup {
     /// Returns whether all watchers are served, except those paused by slow programs.
     pub(crate) fn is_serving(&self) -> bool {
         matches!(self.stream, StreamState::Open(_))
-            && self.watchers.values().all(|watcher| matches!(watcher.phase, Phase::Active(_) | Phase::Paused))
+            && self
+                .watchers
+                .values()
+                .all(|watcher| matches!(watcher.phase, Phase::Active(_) | Phase::Paused))
     }
 
     /// Takes the result of a linearizable read, which found the store at `current`.
     pub(crate) fn read_done(&mut self, number: u64, current: Revision, cluster: u64, now: Instant) {
-        let Some(read) = self.read.take_if(|read| read.number == number) else { return };
+        let Some(read) = self.read.take_if(|read| read.number == number) else {
+            return;
+        };
         self.read_pauses.reset();
         for id in read.watchers {
-            let Some(watcher) = self.watchers.get_mut(&id) else { continue };
+            let Some(watcher) = self.watchers.get_mut(&id) else {
+                continue;
+            };
             // The cluster comes first, since revisions of different clusters can't be compared.
-            match watcher.check_cluster(cluster).and_then(|()| watcher.store_is_at(current)) {
+            match watcher
+                .check_cluster(cluster)
+                .and_then(|()| watcher.store_is_at(current))
+            {
                 Err(error) => self.end(id, error),
                 Ok(()) if watcher.becomes_distant(current) => self.remove_distant(id),
                 Ok(()) => {}
@@ -417,14 +465,17 @@ impl WatcherGroup {
     /// Removes a watcher that needs a separate stream. The server has not created it yet.
     fn remove_distant(&mut self, id: WatcherId) {
         if let Some(watcher) = self.watchers.remove(&id) {
-            self.actions.push_back(Action::Distant(id, Box::new(watcher)));
+            self.actions
+                .push_back(Action::Distant(id, Box::new(watcher)));
             self.close_if_empty();
         }
     }
 
     /// Handles a failed read. A permanent error only affects the watcher that the key belongs to.
     pub(crate) fn read_failed(&mut self, number: u64, error: &Error, now: Instant) {
-        let Some(read) = self.read.take_if(|read| read.number == number) else { return };
+        let Some(read) = self.read.take_if(|read| read.number == number) else {
+            return;
+        };
         if error.is_recoverable() {
             self.read_again_at = Some(now + self.read_pauses.after_failure(&mut self.random));
         } else if let Some(first) = read.watchers.first() {
@@ -456,11 +507,15 @@ impl WatcherGroup {
         }
         // The id -1 stands for all watchers of the stream.
         if response.watch_id == -1 && response.events.is_empty() && !response.canceled {
-            self.watchers.values().for_each(|watcher| watcher.pass_on(&response));
+            self.watchers
+                .values()
+                .for_each(|watcher| watcher.pass_on(&response));
             return self.progress_notified(current, cluster, now);
         }
         // Ignores responses that were sent before the server processed the cancellation of their watcher.
-        let Some(&id) = open.ids.get(&response.watch_id) else { return };
+        let Some(&id) = open.ids.get(&response.watch_id) else {
+            return;
+        };
         let Some(watcher) = self.watchers.get_mut(&id) else {
             bug!("the server delivers events to watcher {id}, which is not part of the group");
             return;
@@ -478,8 +533,14 @@ impl WatcherGroup {
         }
         // Copy first: the cursor filters the copy, and `receive` moves the cursor.
         let copy = watcher.for_program(&response);
-        match watcher.receive(response.events, response.fragment, &mut self.counters.stale_events) {
-            Delivery::Done => copy.into_iter().for_each(|copy| watcher.buffer.response(copy)),
+        match watcher.receive(
+            response.events,
+            response.fragment,
+            &mut self.counters.stale_events,
+        ) {
+            Delivery::Done => copy
+                .into_iter()
+                .for_each(|copy| watcher.buffer.response(copy)),
             Delivery::Overflow => self.pause(id, now),
             Delivery::Invalid(reason) => self.replace_stream(ErrorKind::Protocol, reason, now),
             Delivery::Failed => self.end(id, Error::internal()),
@@ -488,14 +549,22 @@ impl WatcherGroup {
 
     /// Handles a requested progress notification, which is for all watchers of the stream.
     fn progress_notified(&mut self, current: Revision, cluster: u64, now: Instant) {
-        let StreamState::Open(open) = &mut self.stream else { return };
+        let StreamState::Open(open) = &mut self.stream else {
+            return;
+        };
         open.progress.notified(now, &mut self.random);
         // Old versions let the notification overtake events (etcd issue 15220), which the cursor would then skip.
-        let trusted = open.version.is_some_and(ServerVersion::sends_progress_in_order);
+        let trusted = open
+            .version
+            .is_some_and(ServerVersion::sends_progress_in_order);
         self.counters.untrusted_notifications += u64::from(!trusted);
         // etcd may send a progress notification after the response to a later create request. It doesn't cover that
         // watcher.
-        for asked in self.watchers.values().filter_map(|watcher| watcher.requests_if_created_before(current)) {
+        for asked in self
+            .watchers
+            .values()
+            .filter_map(|watcher| watcher.requests_if_created_before(current))
+        {
             open.progress.notified_after(asked);
         }
         let mut replaced = Vec::new();
@@ -504,7 +573,9 @@ impl WatcherGroup {
                 Ok(()) if !watcher.is_covered_by(&open.progress) => {
                     self.counters.early_notifications += u64::from(trusted)
                 }
-                Ok(()) if trusted => self.counters.progress_notifications += u64::from(watcher.progress(current)),
+                Ok(()) if trusted => {
+                    self.counters.progress_notifications += u64::from(watcher.progress(current))
+                }
                 Ok(()) => {}
                 Err(error) => replaced.push((*id, error)),
             }
@@ -516,7 +587,9 @@ impl WatcherGroup {
 
     /// Pauses a watcher with a full buffer until there is room.
     fn pause(&mut self, id: WatcherId, now: Instant) {
-        let Some(watcher) = self.watchers.get_mut(&id) else { return };
+        let Some(watcher) = self.watchers.get_mut(&id) else {
+            return;
+        };
         self.counters.overflows += 1;
         // `interrupt` overwrites the phase, which has the id that the cancellation needs.
         let phase = watcher.phase;
@@ -558,10 +631,25 @@ impl WatcherGroup {
             return self.end(id, error);
         }
         if let Some(mut watcher) = self.watchers.remove(&id) {
-            watcher.interrupt(&Interruption::Broken { error: error.clone(), since: now.into_std() }, now);
-            let pause = if outdated { watcher.outdated() } else { Duration::ZERO };
+            watcher.interrupt(
+                &Interruption::Broken {
+                    error: error.clone(),
+                    since: now.into_std(),
+                },
+                now,
+            );
+            let pause = if outdated {
+                watcher.outdated()
+            } else {
+                Duration::ZERO
+            };
             watcher.refreshed = !outdated;
-            self.actions.push_back(Action::Refused { id, watcher: Box::new(watcher), error, pause });
+            self.actions.push_back(Action::Refused {
+                id,
+                watcher: Box::new(watcher),
+                error,
+                pause,
+            });
             self.close_if_empty();
         }
     }
@@ -582,7 +670,9 @@ impl WatcherGroup {
 
     /// Cancels a watcher on the server. If its creation is still pending, it is cancelled after the response.
     fn cancel_on_server(&mut self, id: WatcherId, phase: Phase) {
-        let StreamState::Open(open) = &mut self.stream else { return };
+        let StreamState::Open(open) = &mut self.stream else {
+            return;
+        };
         if phase == Phase::Creating {
             open.creates.abandon(id);
         }
@@ -628,14 +718,25 @@ impl WatcherGroup {
         }
         if let Some(key) = key {
             self.reads += 1;
-            self.actions.push_back(Action::Read { number: self.reads, key });
-            self.read = Some(Read { number: self.reads, watchers });
+            self.actions.push_back(Action::Read {
+                number: self.reads,
+                key,
+            });
+            self.read = Some(Read {
+                number: self.reads,
+                watchers,
+            });
         }
     }
 
     fn send_creates(&mut self, now: Instant) {
-        let StreamState::Open(open) = &mut self.stream else { return };
-        let queued = self.watchers.iter_mut().filter(|(_, watcher)| watcher.phase == Phase::Queued);
+        let StreamState::Open(open) = &mut self.stream else {
+            return;
+        };
+        let queued = self
+            .watchers
+            .iter_mut()
+            .filter(|(_, watcher)| watcher.phase == Phase::Queued);
         let mut without_cursor = None;
         for (id, watcher) in queued {
             if open.creates.is_full() {
@@ -646,9 +747,13 @@ impl WatcherGroup {
                 break;
             };
             watcher.phase = Phase::Creating;
-            watcher.creation = Creation { requests: open.progress.requests(), revision: None };
+            watcher.creation = Creation {
+                requests: open.progress.requests(),
+                revision: None,
+            };
             open.creates.sent(Some(*id), now);
-            self.actions.push_back(send(RequestUnion::CreateRequest(create)));
+            self.actions
+                .push_back(send(RequestUnion::CreateRequest(create)));
         }
         if let Some(id) = without_cursor {
             // The server would choose the start, and events before that would be lost.
@@ -659,9 +764,15 @@ impl WatcherGroup {
 
     /// Handles the response to a create request. Responses are matched by order, since a refusal has no id.
     fn create_response(&mut self, response: &WatchResponse, now: Instant) {
-        let StreamState::Open(open) = &mut self.stream else { return };
+        let StreamState::Open(open) = &mut self.stream else {
+            return;
+        };
         let Some(slot) = open.creates.acknowledged() else {
-            return self.replace_stream(ErrorKind::Protocol, "a response to a create that was never sent", now);
+            return self.replace_stream(
+                ErrorKind::Protocol,
+                "a response to a create that was never sent",
+                now,
+            );
         };
         let refused = response.canceled || response.compact_revision > 0;
         match slot {
@@ -671,21 +782,31 @@ impl WatcherGroup {
             Some(id) => {
                 if open.ids.contains_key(&response.watch_id) {
                     // Events of two watchers with the same id can't be distinguished.
-                    return self.replace_stream(ErrorKind::Protocol, "two watchers with the same id", now);
+                    return self.replace_stream(
+                        ErrorKind::Protocol,
+                        "two watchers with the same id",
+                        now,
+                    );
                 }
                 self.created(id, response, now);
             }
         }
         // See `NO_WATCHER`. The refusal was handled first, so that the next stream doesn't repeat it.
         if response.canceled && response.watch_id != NO_WATCHER && !self.watchers.is_empty() {
-            return self.replace_stream(ErrorKind::Unavailable, "the server may have silenced a watcher", now);
+            return self.replace_stream(
+                ErrorKind::Unavailable,
+                "the server may have silenced a watcher",
+                now,
+            );
         }
         self.send_creates(now);
     }
 
     /// Records that the server has created a watcher.
     fn created(&mut self, id: WatcherId, response: &WatchResponse, now: Instant) {
-        let StreamState::Open(open) = &mut self.stream else { return };
+        let StreamState::Open(open) = &mut self.stream else {
+            return;
+        };
         let Some(watcher) = self.watchers.get_mut(&id) else {
             bug!("the server has created watcher {id}, which is not part of the group");
             self.actions.push_back(cancel(response.watch_id));
@@ -709,5 +830,7 @@ fn cancel(watch_id: i64) -> Action {
 }
 
 fn send(request: RequestUnion) -> Action {
-    Action::Send(WatchRequest { request_union: Some(request) })
+    Action::Send(WatchRequest {
+        request_union: Some(request),
+    })
 }

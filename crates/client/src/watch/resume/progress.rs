@@ -18,7 +18,10 @@ pub(crate) struct ProgressOptions {
 
 impl Default for ProgressOptions {
     fn default() -> ProgressOptions {
-        ProgressOptions { interval: Duration::from_secs(30), timeout: Duration::from_secs(10) }
+        ProgressOptions {
+            interval: Duration::from_secs(30),
+            timeout: Duration::from_secs(10),
+        }
     }
 }
 
@@ -38,7 +41,13 @@ pub(crate) struct Progress {
 
 impl Progress {
     pub(crate) fn new(options: ProgressOptions, now: Instant, random: &mut Random) -> Progress {
-        Progress { options, due: now + options.pause(random), is_waiting: false, requests: 0, notified: 0 }
+        Progress {
+            options,
+            due: now + options.pause(random),
+            is_waiting: false,
+            requests: 0,
+            notified: 0,
+        }
     }
 
     /// Records the response to a progress request.

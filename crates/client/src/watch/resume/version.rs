@@ -11,7 +11,11 @@ pub(crate) struct ServerVersion {
 impl ServerVersion {
     /// Minimum version of a member that reveals its version only to the root role: 3.6.0, and the 3.4 and 3.5 releases
     /// of the same time.
-    pub(crate) const HIDDEN_FROM_USERS: ServerVersion = ServerVersion { major: 3, minor: 6, patch: 0 };
+    pub(crate) const HIDDEN_FROM_USERS: ServerVersion = ServerVersion {
+        major: 3,
+        minor: 6,
+        patch: 0,
+    };
 
     /// Parses `3.5.8` or `3.6.0-rc.1`. A pre-release counts as the version before it.
     pub(crate) fn parse(text: &str) -> Option<ServerVersion> {
@@ -26,15 +30,34 @@ impl ServerVersion {
         if parts.next().is_some() {
             return None;
         }
-        let version = ServerVersion { major, minor, patch };
-        Some(if before_release { version.before() } else { version })
+        let version = ServerVersion {
+            major,
+            minor,
+            patch,
+        };
+        Some(if before_release {
+            version.before()
+        } else {
+            version
+        })
     }
 
     fn before(self) -> ServerVersion {
         match (self.minor, self.patch) {
-            (_, 1..) => ServerVersion { patch: self.patch - 1, ..self },
-            (1.., 0) => ServerVersion { minor: self.minor - 1, patch: u32::MAX, ..self },
-            (0, 0) => ServerVersion { major: self.major.saturating_sub(1), minor: u32::MAX, patch: u32::MAX },
+            (_, 1..) => ServerVersion {
+                patch: self.patch - 1,
+                ..self
+            },
+            (1.., 0) => ServerVersion {
+                minor: self.minor - 1,
+                patch: u32::MAX,
+                ..self
+            },
+            (0, 0) => ServerVersion {
+                major: self.major.saturating_sub(1),
+                minor: u32::MAX,
+                patch: u32::MAX,
+            },
         }
     }
 
@@ -72,8 +95,14 @@ impl ServerVersion {
 impl fmt::Display for ServerVersion {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match (self.major, self.minor, self.patch) {
-            (major, u32::MAX, u32::MAX) => write!(f, "{}.0.0 before its release", major.saturating_add(1)),
-            (major, minor, u32::MAX) => write!(f, "{major}.{}.0 before its release", minor.saturating_add(1)),
+            (major, u32::MAX, u32::MAX) => {
+                write!(f, "{}.0.0 before its release", major.saturating_add(1))
+            }
+            (major, minor, u32::MAX) => write!(
+                f,
+                "{major}.{}.0 before its release",
+                minor.saturating_add(1)
+            ),
             (major, minor, patch) => write!(f, "{major}.{minor}.{patch}"),
         }
     }
@@ -85,13 +114,32 @@ mod tests {
 
     #[test]
     fn old_servers_are_known_by_their_version() {
-        let trusted = |text| ServerVersion::parse(text).is_some_and(ServerVersion::sends_progress_in_order);
-        for text in ["3.4.25", "3.4.44", "3.5.8", "3.5.31", "3.6.0", "3.7.3", "4.0.0", "3.5.9-rc.1"] {
+        let trusted =
+            |text| ServerVersion::parse(text).is_some_and(ServerVersion::sends_progress_in_order);
+        for text in [
+            "3.4.25",
+            "3.4.44",
+            "3.5.8",
+            "3.5.31",
+            "3.6.0",
+            "3.7.3",
+            "4.0.0",
+            "3.5.9-rc.1",
+        ] {
             assert!(trusted(text), "{text}");
         }
-        for text in
-            ["3.4.24", "3.3.27", "3.5.7", "3.5.8-rc.0", "3.6.0-alpha.0", "2.3.8", "", "3.5", "3.5.x", "not decided"]
-        {
+        for text in [
+            "3.4.24",
+            "3.3.27",
+            "3.5.7",
+            "3.5.8-rc.0",
+            "3.6.0-alpha.0",
+            "2.3.8",
+            "",
+            "3.5",
+            "3.5.x",
+            "not decided",
+        ] {
             assert!(!trusted(text), "{text}");
         }
     }
@@ -106,12 +154,23 @@ mod tests {
 
     #[test]
     fn known_watch_bugs_are_reported_by_version() {
-        let flaw = |text| ServerVersion::parse(text).unwrap().flaw().unwrap_or_default();
+        let flaw = |text| {
+            ServerVersion::parse(text)
+                .unwrap()
+                .flaw()
+                .unwrap_or_default()
+        };
         for text in ["3.3.27", "3.4.24", "3.5.1", "3.5.8-rc.0", "3.6.0-alpha.0"] {
-            assert!(flaw(text).contains("progress") && flaw(text).contains("lost"), "{text}");
+            assert!(
+                flaw(text).contains("progress") && flaw(text).contains("lost"),
+                "{text}"
+            );
         }
         for text in ["3.4.25", "3.4.35", "3.5.8", "3.5.17", "3.5.18-rc.0"] {
-            assert!(!flaw(text).contains("progress") && flaw(text).contains("lost"), "{text}");
+            assert!(
+                !flaw(text).contains("progress") && flaw(text).contains("lost"),
+                "{text}"
+            );
         }
         for text in ["3.4.36", "3.5.18", "3.6.0", "3.7.3", "4.0.0"] {
             assert_eq!(flaw(text), "", "{text}");

@@ -182,7 +182,11 @@ impl Watcher {
         if let Start::After(revision) = spec.start {
             buffer.set_start(revision);
         }
-        let distance = if spec.own_stream { Distance::Alone } else { Distance::Near };
+        let distance = if spec.own_stream {
+            Distance::Alone
+        } else {
+            Distance::Near
+        };
         Watcher {
             span: spans::watch(&spec.range),
             cluster: spec.cluster,
@@ -214,14 +218,21 @@ impl Watcher {
     pub(crate) fn create_request(&self) -> Option<WatchCreateRequest> {
         let start_revision = self.next?.get();
         let (key, range_end) = self.spec.range.covering().to_wire();
-        let filters = [(self.spec.skip_puts, FilterType::Noput), (self.spec.skip_deletes, FilterType::Nodelete)];
+        let filters = [
+            (self.spec.skip_puts, FilterType::Noput),
+            (self.spec.skip_deletes, FilterType::Nodelete),
+        ];
         Some(WatchCreateRequest {
             key,
             range_end,
             start_revision,
             // Unrequested progress notifications are rare, but reliable even on old servers.
             progress_notify: true,
-            filters: filters.into_iter().filter(|(skip, _)| *skip).map(|(_, filter)| filter as i32).collect(),
+            filters: filters
+                .into_iter()
+                .filter(|(skip, _)| *skip)
+                .map(|(_, filter)| filter as i32)
+                .collect(),
             prev_kv: self.spec.prev_kv,
             watch_id: 0,
             fragment: self.spec.fragment,
@@ -241,7 +252,10 @@ impl Watcher {
     /// Takes the result of a linearizable read, which found the store at `current`.
     pub(crate) fn store_is_at(&mut self, current: Revision) -> Result<(), Error> {
         if current < self.seen {
-            let text = format!("the store is at revision {current}, but was at {} before", self.seen);
+            let text = format!(
+                "the store is at revision {current}, but was at {} before",
+                self.seen
+            );
             return Err(Error::history_reset(self.cluster.id(), text));
         }
         // "Now" becomes a revision before the first create request. If the server chose the start and the stream broke
@@ -260,7 +274,10 @@ impl Watcher {
     pub(crate) fn becomes_distant(&mut self, current: Revision) -> bool {
         // A watcher that was served before has the same distance as the others, which were disconnected at the same
         // time.
-        let (Some(next), Distance::Near, None) = (self.next, self.distance, self.interrupted) else { return false };
+        let (Some(next), Distance::Near, None) = (self.next, self.distance, self.interrupted)
+        else {
+            return false;
+        };
         if next > current.next() {
             self.distance = Distance::Ahead;
         } else if current.get() - next.get() >= LONG_HISTORY {
@@ -272,7 +289,8 @@ impl Watcher {
     /// Returns a response without the events that were delivered before, if the program wants it and anything is left.
     pub(crate) fn for_program(&self, response: &WatchResponse) -> Option<WatchResponse> {
         let mut copy = self.spec.responses.then(|| response.clone())?;
-        copy.events.retain(|event| event.kv.as_ref().map(|kv| revision(kv.mod_revision)) >= self.next);
+        copy.events
+            .retain(|event| event.kv.as_ref().map(|kv| revision(kv.mod_revision)) >= self.next);
         (response.events.is_empty() || !copy.events.is_empty()).then_some(copy)
     }
 
@@ -284,7 +302,12 @@ impl Watcher {
     }
 
     /// Takes the events of a response or fragment. Only complete revisions go into the buffer.
-    pub(crate) fn receive(&mut self, events: Vec<mvccpb::Event>, more_follows: bool, stale: &mut u64) -> Delivery {
+    pub(crate) fn receive(
+        &mut self,
+        events: Vec<mvccpb::Event>,
+        more_follows: bool,
+        stale: &mut u64,
+    ) -> Delivery {
         let Some(next) = self.next else {
             bug!("received events of {:?} without a cursor", self.spec.range);
             return Delivery::Failed;
@@ -333,7 +356,8 @@ impl Watcher {
             // Only advances the position, since all events were filtered out.
             self.buffer.progress(last);
         } else {
-            self.buffer.push(Batch::new(complete.events, last), complete.bytes);
+            self.buffer
+                .push(Batch::new(complete.events, last), complete.bytes);
         }
     }
 
@@ -362,7 +386,10 @@ impl Watcher {
     /// `revision` at that time. A progress notification for `revision` then certainly is newer than the watcher.
     pub(crate) fn requests_if_created_before(&self, revision: Revision) -> Option<u64> {
         let is_served = matches!(self.phase, Phase::Active(_));
-        self.creation.revision.filter(|at| is_served && *at < revision).map(|_| self.creation.requests)
+        self.creation
+            .revision
+            .filter(|at| is_served && *at < revision)
+            .map(|_| self.creation.requests)
     }
 
     /// Returns whether the newest progress notification is certainly newer than the watcher, and thus covers it.
@@ -378,13 +405,20 @@ impl Watcher {
 
     /// Records that the server has created the watcher. Returns the duration of the interruption before that, if there
     /// was one.
-    pub(crate) fn created(&mut self, id: i64, endpoint: &Endpoint, now: Instant) -> Option<Duration> {
+    pub(crate) fn created(
+        &mut self,
+        id: i64,
+        endpoint: &Endpoint,
+        now: Instant,
+    ) -> Option<Duration> {
         spans::served(&self.span, id, endpoint, self.next);
         self.phase = Phase::Active(id);
         self.refreshed = false;
         self.outdated = 0;
         self.buffer.created();
-        self.interrupted.take().map(|since| now.duration_since(since))
+        self.interrupted
+            .take()
+            .map(|since| now.duration_since(since))
     }
 
     /// Returns the delay before the watcher is created again after a refusal because of outdated credentials.

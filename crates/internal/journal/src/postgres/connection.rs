@@ -50,7 +50,11 @@ impl Value<'_> {
 }
 
 impl ToSql for Value<'_> {
-    fn to_sql(&self, sql_type: &Type, out: &mut BytesMut) -> Result<IsNull, Box<dyn Error + Sync + Send>> {
+    fn to_sql(
+        &self,
+        sql_type: &Type,
+        out: &mut BytesMut,
+    ) -> Result<IsNull, Box<dyn Error + Sync + Send>> {
         match self {
             Value::Number(number) => number.to_sql(sql_type, out),
             Value::Flag(flag) => flag.to_sql(sql_type, out),
@@ -109,7 +113,11 @@ pub(crate) struct Connection {
 
 impl Connection {
     pub(crate) fn new(login: LoggedIn, address: Address, hints: Arc<Hints>) -> Connection {
-        let LoggedIn { client, wire, is_encrypted } = login;
+        let LoggedIn {
+            client,
+            wire,
+            is_encrypted,
+        } = login;
         let was_wait_cancelled = Arc::new(AtomicBool::new(false));
         let task = tokio::spawn(serve(wire, hints, Arc::clone(&was_wait_cancelled)));
         Connection {
@@ -140,27 +148,51 @@ impl Connection {
 
     /// Runs statements without parameters, in one transaction.
     pub(crate) async fn run_script(&self, sql: &str) -> Result<(), DatabaseError> {
-        self.client.batch_execute(&[MARK, sql].concat()).await.map_err(error::from_statement)
+        self.client
+            .batch_execute(&[MARK, sql].concat())
+            .await
+            .map_err(error::from_statement)
     }
 
     /// Runs a statement in a transaction of its own, and fails if its commit isn't confirmed.
-    pub(crate) async fn query(&mut self, sql: &'static str, values: &[Value<'_>]) -> Result<Vec<Row>, DatabaseError> {
-        if let Some(prepared) = self.prepared.as_mut().filter(|prepared| !prepared.contains_key(sql)) {
+    pub(crate) async fn query(
+        &mut self,
+        sql: &'static str,
+        values: &[Value<'_>],
+    ) -> Result<Vec<Row>, DatabaseError> {
+        if let Some(prepared) = self
+            .prepared
+            .as_mut()
+            .filter(|prepared| !prepared.contains_key(sql))
+        {
             let types: Vec<_> = values.iter().map(Value::sql_type).collect();
-            let statement = self.client.prepare_typed(&[MARK, sql].concat(), &types).await;
+            let statement = self
+                .client
+                .prepare_typed(&[MARK, sql].concat(), &types)
+                .await;
             prepared.insert(sql, statement.map_err(error::from_statement)?);
         }
-        let rows = self.send(sql, values).await.map_err(error::from_statement)?;
+        let rows = self
+            .send(sql, values)
+            .await
+            .map_err(error::from_statement)?;
         // After a cancelled wait for the standby, PostgreSQL reports success although a failover can still undo the
         // commit. Its warning precedes the result on the wire, so the flag is set by now.
         if self.was_wait_cancelled.swap(false, Ordering::SeqCst) {
-            return Err(DatabaseError::new(ErrorKind::Unconfirmed, "its wait for the standby was cancelled"));
+            return Err(DatabaseError::new(
+                ErrorKind::Unconfirmed,
+                "its wait for the standby was cancelled",
+            ));
         }
         Ok(rows)
     }
 
     /// Like [`Connection::query`], for a statement that always returns a row.
-    pub(crate) async fn query_one(&mut self, sql: &'static str, values: &[Value<'_>]) -> Result<Row, DatabaseError> {
+    pub(crate) async fn query_one(
+        &mut self,
+        sql: &'static str,
+        values: &[Value<'_>],
+    ) -> Result<Row, DatabaseError> {
         let row = self.query(sql, values).await?.pop();
         row.ok_or_else(|| DatabaseError::new(ErrorKind::Other, "a statement has returned no row"))
     }
@@ -171,13 +203,29 @@ impl Connection {
         let _ = self.send(sql, values).now_or_never();
     }
 
-    async fn send(&self, sql: &'static str, values: &[Value<'_>]) -> Result<Vec<Row>, tokio_postgres::Error> {
-        if let Some(statement) = self.prepared.as_ref().and_then(|prepared| prepared.get(sql)) {
-            let values: Vec<_> = values.iter().map(|value| value as &(dyn ToSql + Sync)).collect();
+    async fn send(
+        &self,
+        sql: &'static str,
+        values: &[Value<'_>],
+    ) -> Result<Vec<Row>, tokio_postgres::Error> {
+        if let Some(statement) = self
+            .prepared
+            .as_ref()
+            .and_then(|prepared| prepared.get(sql))
+        {
+            let values: Vec<_> = values
+                .iter()
+                .map(|value| value as &(dyn ToSql + Sync))
+                .collect();
             self.client.query(statement, &values).await
         } else {
-            let values: Vec<_> = values.iter().map(|value| (value as &(dyn ToSql + Sync), value.sql_type())).collect();
-            self.client.query_typed(&[MARK, sql].concat(), &values).await
+            let values: Vec<_> = values
+                .iter()
+                .map(|value| (value as &(dyn ToSql + Sync), value.sql_type()))
+                .collect();
+            self.client
+                .query_typed(&[MARK, sql].concat(), &values)
+                .await
         }
     }
 }
@@ -214,5 +262,6 @@ async fn serve(mut wire: Wire, hints: Arc<Hints>, was_wait_cancelled: Arc<Atomic
 /// Recognizes the warning that a wait for the standby was cancelled. It has no code of its own, and its text depends on
 /// the server's language.
 fn is_cancelled_wait(notice: &DbError) -> bool {
-    notice.routine() == Some("SyncRepWaitForLSN") || notice.message().contains("synchronous replication")
+    notice.routine() == Some("SyncRepWaitForLSN")
+        || notice.message().contains("synchronous replication")
 }

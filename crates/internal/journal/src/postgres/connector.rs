@@ -64,25 +64,56 @@ struct Search<'a> {
 
 impl Search<'_> {
     /// Tries the chosen addresses of all hosts at once. The first that works wins.
-    async fn among(&self, is_chosen: &(dyn Fn(&Host, &Address) -> bool + Sync)) -> Result<Connection, ()> {
-        let hosts = self.settings.hosts.iter().map(|host| self.at(host, is_chosen).boxed());
+    async fn among(
+        &self,
+        is_chosen: &(dyn Fn(&Host, &Address) -> bool + Sync),
+    ) -> Result<Connection, ()> {
+        let hosts = self
+            .settings
+            .hosts
+            .iter()
+            .map(|host| self.at(host, is_chosen).boxed());
         select_ok(hosts).await.map(|(found, _)| found)
     }
 
-    async fn at(&self, host: &Host, is_chosen: &(dyn Fn(&Host, &Address) -> bool + Sync)) -> Result<Connection, ()> {
+    async fn at(
+        &self,
+        host: &Host,
+        is_chosen: &(dyn Fn(&Host, &Address) -> bool + Sync),
+    ) -> Result<Connection, ()> {
         let mut attempts = Vec::new();
         for address in self.step(host, look_up(host)).await? {
             if is_chosen(host, &address) {
-                attempts.push(self.step(host, self.connector.open(self.settings, host, address, self.purpose)).boxed());
+                attempts.push(
+                    self.step(
+                        host,
+                        self.connector
+                            .open(self.settings, host, address, self.purpose),
+                    )
+                    .boxed(),
+                );
             }
         }
-        if attempts.is_empty() { Err(()) } else { select_ok(attempts).await.map(|(found, _)| found) }
+        if attempts.is_empty() {
+            Err(())
+        } else {
+            select_ok(attempts).await.map(|(found, _)| found)
+        }
     }
 
     /// Limits the time of a step, and records its error.
-    async fn step<T>(&self, host: &Host, step: impl Future<Output = Result<T, DatabaseError>>) -> Result<T, ()> {
+    async fn step<T>(
+        &self,
+        host: &Host,
+        step: impl Future<Output = Result<T, DatabaseError>>,
+    ) -> Result<T, ()> {
         let limit = self.settings.connect_timeout;
-        let late = |_| Err(DatabaseError::new(ErrorKind::Unreachable, format!("no response within {limit:?}")));
+        let late = |_| {
+            Err(DatabaseError::new(
+                ErrorKind::Unreachable,
+                format!("no response within {limit:?}"),
+            ))
+        };
         timeout(limit, step)
             .await
             .unwrap_or_else(late)
@@ -97,7 +128,10 @@ async fn look_up(host: &Host) -> Result<Vec<Address>, DatabaseError> {
     if let Some(address) = host.address {
         return Ok(vec![Address::Tcp((address, host.port).into())]);
     }
-    let mut found: Vec<_> = tokio::net::lookup_host((&*host.name, host.port)).await.map_err(error::from_io)?.collect();
+    let mut found: Vec<_> = tokio::net::lookup_host((&*host.name, host.port))
+        .await
+        .map_err(error::from_io)?
+        .collect();
     found.sort_unstable();
     found.dedup();
     Ok(found.into_iter().map(Address::Tcp).collect())
@@ -123,7 +157,10 @@ impl Connector {
 
     /// Records that the server has confirmed a commit, so it is the primary.
     pub(crate) fn confirmed(&self) {
-        self.last_used.lock().iter_mut().for_each(|last| last.failures = 0);
+        self.last_used
+            .lock()
+            .iter_mut()
+            .for_each(|last| last.failures = 0);
     }
 
     /// Fails if the server doesn't flush its commits.
@@ -141,13 +178,18 @@ impl Connector {
         let name = std::mem::replace(&mut settings.database, "postgres".to_owned());
         let create = async {
             let mut connection = self.find(&settings, Purpose::Maintenance).await?;
-            Sessions::default().sweep_if_due(&mut connection, &self.tag(Purpose::Maintenance)).await?;
+            Sessions::default()
+                .sweep_if_due(&mut connection, &self.tag(Purpose::Maintenance))
+                .await?;
             schema::create_database(&connection, &name).await
         };
         create.await.map_err(|error| match error.kind {
             ErrorKind::Refused | ErrorKind::Missing => DatabaseError::new(
                 ErrorKind::Refused,
-                format!("there is no database {name}: create it, since this user can't ({})", error.cause),
+                format!(
+                    "there is no database {name}: create it, since this user can't ({})",
+                    error.cause
+                ),
             ),
             _ => error,
         })
@@ -158,7 +200,10 @@ impl Connector {
         let address = &connection.address;
         let mut last = self.last_used.lock();
         if last.as_ref().is_none_or(|last| last.address != *address) {
-            *last = Some(LastUsed { address: address.clone(), failures: 0 });
+            *last = Some(LastUsed {
+                address: address.clone(),
+                failures: 0,
+            });
             drop(last);
             let notifications = connection.is_direct();
             tracing::info!(%address, tls = connection.is_encrypted, notifications, "connected to PostgreSQL");
@@ -167,14 +212,23 @@ impl Connector {
     }
 
     /// Tries the most promising addresses, and also the others unless one of those works soon.
-    async fn find(&self, settings: &Settings, purpose: Purpose) -> Result<Connection, DatabaseError> {
+    async fn find(
+        &self,
+        settings: &Settings,
+        purpose: Purpose,
+    ) -> Result<Connection, DatabaseError> {
         let last = self.last_used.lock().clone();
         let is_first = |host: &Host, address: &Address| match &last {
             Some(last) => (last.address == *address) == (last.failures == 0),
             None => settings.hosts.first() == Some(host),
         };
         let is_second = |host: &Host, address: &Address| !is_first(host, address);
-        let search = Search { connector: self, settings, purpose, errors: Mutex::default() };
+        let search = Search {
+            connector: self,
+            settings,
+            purpose,
+            errors: Mutex::default(),
+        };
         let head_start = HEAD_START * last.as_ref().map_or(1, |last| last.failures.max(1));
         let mut first = search.among(&is_first).boxed();
         let second = search.among(&is_second).boxed();
@@ -194,8 +248,15 @@ impl Connector {
         address: Address,
         purpose: Purpose,
     ) -> Result<Connection, DatabaseError> {
-        let name = settings.application_name.clone().unwrap_or_else(|| format!("stentor {}", self.cluster));
-        let name: String = name.chars().filter(|c| matches!(c, ' '..='~')).take(MAX_NAME_BYTES).collect();
+        let name = settings
+            .application_name
+            .clone()
+            .unwrap_or_else(|| format!("stentor {}", self.cluster));
+        let name: String = name
+            .chars()
+            .filter(|c| matches!(c, ' '..='~'))
+            .take(MAX_NAME_BYTES)
+            .collect();
         let login = login::log_in(settings, host, &address, &(name + &self.tag(purpose))).await?;
         let process = login::announced_process(&login.client).await;
         let mut connection = Connection::new(login, address, self.hints.clone());
@@ -203,7 +264,11 @@ impl Connector {
         let server = connection.query_one(statements::INSPECT, &[]).await?;
         if get(&server, "is_read_only")? {
             let is_standby = get(&server, "is_standby")?;
-            let cause = if is_standby { "it is a standby" } else { "`default_transaction_read_only` is on" };
+            let cause = if is_standby {
+                "it is a standby"
+            } else {
+                "`default_transaction_read_only` is on"
+            };
             return Err(DatabaseError::new(ErrorKind::ReadOnly, cause));
         }
         self.check_fsync(get(&server, "has_fsync")?)?;
@@ -215,8 +280,11 @@ impl Connector {
 
         // The process ids match only without a pooler. Behind one, session settings would leak to other clients.
         if process == Some(get(&server, "process")?) {
-            let listen = (purpose == Purpose::Exchanges).then(|| format!("LISTEN {}", self.hints.channel));
-            connection.run_script(&[statements::SESSION, &listen.unwrap_or_default()].concat()).await?;
+            let listen =
+                (purpose == Purpose::Exchanges).then(|| format!("LISTEN {}", self.hints.channel));
+            connection
+                .run_script(&[statements::SESSION, &listen.unwrap_or_default()].concat())
+                .await?;
             connection.prepare_statements();
         } else if !get::<bool>(&server, "is_read_committed")? {
             let advice = "set `default_transaction_isolation` to 'read committed' for this user";
@@ -231,8 +299,12 @@ impl Connector {
     /// Logs a warning if no standby is synchronous. That isn't an error, since the storage itself may be replicated.
     async fn warn_of_asynchronous_replication(&self, connection: &mut Connection) {
         let row = connection.query_one(statements::IS_ASYNCHRONOUS, &[]).await;
-        let is_asynchronous = row.and_then(|row| get(&row, "is_asynchronous")).unwrap_or(false);
-        let has_warned = self.has_warned_of_replication.swap(is_asynchronous, Ordering::Relaxed);
+        let is_asynchronous = row
+            .and_then(|row| get(&row, "is_asynchronous"))
+            .unwrap_or(false);
+        let has_warned = self
+            .has_warned_of_replication
+            .swap(is_asynchronous, Ordering::Relaxed);
         if is_asynchronous && !has_warned {
             tracing::warn!(
                 "PostgreSQL replicates asynchronously, so a failover can lose acknowledged writes: set its \
@@ -252,7 +324,9 @@ pub(crate) struct Slot {
 
 impl Slot {
     pub(crate) fn is_connected(&self) -> bool {
-        self.idle.as_ref().is_some_and(|connection| !connection.is_closed())
+        self.idle
+            .as_ref()
+            .is_some_and(|connection| !connection.is_closed())
     }
 
     /// Takes the connection out for one call. Cancel safe.
@@ -262,18 +336,32 @@ impl Slot {
         purpose: Purpose,
     ) -> Result<InUse<'a>, DatabaseError> {
         let is_reused = self.is_connected();
-        let connection = match self.idle.take().filter(|connection| !connection.is_closed()) {
+        let connection = match self
+            .idle
+            .take()
+            .filter(|connection| !connection.is_closed())
+        {
             Some(idle) => idle,
             None => {
-                let connect = || AbortOnDropHandle::new(tokio::spawn(Arc::clone(connector).connect(purpose)));
+                let connect =
+                    || AbortOnDropHandle::new(tokio::spawn(Arc::clone(connector).connect(purpose)));
                 let connected = self.connecting.get_or_insert_with(connect).await;
                 self.connecting = None;
                 connected.map_err(|error| DatabaseError::new(ErrorKind::Other, error))??
             }
         };
         // Counts as failed until `finish`: a call that hangs at a deposed primary is dropped, and never gets there.
-        let outcome = Outcome { connector, address: connection.address.clone(), has_failed: true };
-        Ok(InUse { connection, is_reused, slot: self, outcome })
+        let outcome = Outcome {
+            connector,
+            address: connection.address.clone(),
+            has_failed: true,
+        };
+        Ok(InUse {
+            connection,
+            is_reused,
+            slot: self,
+            outcome,
+        })
     }
 }
 
@@ -290,7 +378,12 @@ impl InUse<'_> {
     pub(crate) fn finish<T>(self, result: Result<T, DatabaseError>) -> Result<T, DatabaseError> {
         use ErrorKind::{Full, Incomplete, Missing, NotDurable, Unreachable};
 
-        let InUse { mut connection, is_reused, slot, mut outcome } = self;
+        let InUse {
+            mut connection,
+            is_reused,
+            slot,
+            mut outcome,
+        } = self;
         match result.as_ref().err().map(|error| error.kind) {
             None | Some(Full | NotDurable | Missing | Incomplete) => {
                 outcome.has_failed = false;
@@ -314,7 +407,13 @@ struct Outcome<'a> {
 
 impl Drop for Outcome<'_> {
     fn drop(&mut self) {
-        if let Some(last) = self.connector.last_used.lock().as_mut().filter(|last| last.address == self.address) {
+        if let Some(last) = self
+            .connector
+            .last_used
+            .lock()
+            .as_mut()
+            .filter(|last| last.address == self.address)
+        {
             last.failures = last.failures.saturating_add(self.has_failed.into());
         }
     }

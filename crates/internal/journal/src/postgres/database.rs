@@ -16,7 +16,10 @@ use super::connector::{Connector, Purpose, Slot};
 use super::sessions::Sessions;
 use super::settings::Settings;
 use super::{schema, statements};
-use crate::{Batch, Call, Database, DatabaseError, ErrorKind, Exchange, Head, Heartbeat, Place, Response, Snapshot};
+use crate::{
+    Batch, Call, Database, DatabaseError, ErrorKind, Exchange, Head, Heartbeat, Place, Response,
+    Snapshot,
+};
 
 /// Idle time after which the maintenance connection is closed.
 const IDLE_TIME: Duration = Duration::from_secs(10);
@@ -55,8 +58,15 @@ impl Postgres {
     pub fn new(settings: Settings, cluster: &str) -> Postgres {
         // The name of a channel has at most 63 bytes.
         let hash = digest::digest(&digest::SHA256, cluster.as_bytes());
-        let key = hash.as_ref().iter().take(8).fold(0, |number, byte| number << 8 | u64::from(*byte));
-        let hints = Hints { channel: format!("stentor_{key:016x}"), ..Hints::default() };
+        let key = hash
+            .as_ref()
+            .iter()
+            .take(8)
+            .fold(0, |number, byte| number << 8 | u64::from(*byte));
+        let hints = Hints {
+            channel: format!("stentor_{key:016x}"),
+            ..Hints::default()
+        };
         let connector = Arc::new(Connector::new(settings, cluster, hints));
         Postgres {
             connector,
@@ -70,7 +80,9 @@ impl Postgres {
     /// [`ErrorKind::NotDurable`].
     #[must_use]
     pub fn accept_no_fsync(self, accepts: bool) -> Postgres {
-        self.connector.accepts_no_fsync.store(accepts, Ordering::Relaxed);
+        self.connector
+            .accepts_no_fsync
+            .store(accepts, Ordering::Relaxed);
         self
     }
 
@@ -79,7 +91,12 @@ impl Postgres {
         let cluster = |row: &Row| {
             let rows = number(row, "count")?;
             let bytes = number(row, "bytes")?;
-            Ok(ClusterInfo { name: get(row, "cluster")?, is_lost: get(row, "is_lost")?, rows, bytes })
+            Ok(ClusterInfo {
+                name: get(row, "cluster")?,
+                is_lost: get(row, "is_lost")?,
+                rows,
+                bytes,
+            })
         };
         Box::pin(async move {
             match self.query(statements::CLUSTERS, &[]).await {
@@ -98,7 +115,9 @@ impl Postgres {
     async fn exchange_slot(&self) -> MutexGuard<'_, Slot> {
         let slot = self.exchanges.lock().await;
         if let Ok(mut maintenance) = self.maintenance.try_lock()
-            && maintenance.1.is_some_and(|used| !slot.is_connected() || used.elapsed() > IDLE_TIME)
+            && maintenance
+                .1
+                .is_some_and(|used| !slot.is_connected() || used.elapsed() > IDLE_TIME)
         {
             *maintenance = Default::default();
         }
@@ -106,7 +125,11 @@ impl Postgres {
     }
 
     /// Runs a statement on the maintenance connection.
-    async fn query(&self, sql: &'static str, values: &[Value<'_>]) -> Result<Vec<Row>, DatabaseError> {
+    async fn query(
+        &self,
+        sql: &'static str,
+        values: &[Value<'_>],
+    ) -> Result<Vec<Row>, DatabaseError> {
         let (slot, used) = &mut *self.maintenance.lock().await;
         *used = Some(Instant::now());
         self.query_in(slot, Purpose::Maintenance, sql, values).await
@@ -128,9 +151,15 @@ impl Postgres {
     }
 
     /// Ends abandoned sessions and checks the tables, if either is due. Runs before each call.
-    async fn prepare(&self, connection: &mut Connection, purpose: Purpose) -> Result<(), DatabaseError> {
+    async fn prepare(
+        &self,
+        connection: &mut Connection,
+        purpose: Purpose,
+    ) -> Result<(), DatabaseError> {
         // This comes first, since abandoned sessions may have locked the tables.
-        self.sessions.sweep_if_due(connection, &self.connector.tag(purpose)).await?;
+        self.sessions
+            .sweep_if_due(connection, &self.connector.tag(purpose))
+            .await?;
         if !connection.has_tables {
             schema::check(connection).await?;
             connection.has_tables = true;
@@ -141,8 +170,14 @@ impl Postgres {
     /// Creates the tables, and the database if that is missing too.
     async fn create_tables(&self) -> Result<(), DatabaseError> {
         let (slot, _) = &mut *self.maintenance.lock().await;
-        match slot.take(&self.connector, Purpose::Maintenance).await.and_then(|call| call.finish(Ok(()))) {
-            Err(error) if error.kind == ErrorKind::Missing => self.connector.create_database().await?,
+        match slot
+            .take(&self.connector, Purpose::Maintenance)
+            .await
+            .and_then(|call| call.finish(Ok(())))
+        {
+            Err(error) if error.kind == ErrorKind::Missing => {
+                self.connector.create_database().await?
+            }
             connected => connected?,
         }
         let call = slot.take(&self.connector, Purpose::Maintenance).await?;
@@ -153,10 +188,17 @@ impl Postgres {
     /// Runs a statement that counts its changes, and returns whether there were any. `values` follow the cluster.
     async fn change(&self, sql: &'static str, values: &[Value<'_>]) -> Result<bool, DatabaseError> {
         let values = [&[self.cluster()], values].concat();
-        self.query(sql, &values).await?.first().map_or(Ok(false), |row| Ok(number(row, "changed")? > 0))
+        self.query(sql, &values)
+            .await?
+            .first()
+            .map_or(Ok(false), |row| Ok(number(row, "changed")? > 0))
     }
 
-    async fn exchange_on(&self, connection: &mut Connection, exchange: &Exchange) -> Result<Response, DatabaseError> {
+    async fn exchange_on(
+        &self,
+        connection: &mut Connection,
+        exchange: &Exchange,
+    ) -> Result<Response, DatabaseError> {
         self.prepare(connection, Purpose::Exchanges).await?;
         let append = exchange.append.as_ref();
         let values = [
@@ -175,7 +217,10 @@ impl Postgres {
         self.connector.check_fsync(get(&row, "has_fsync")?)?;
         let head = head(&row)?;
         if !get::<bool>(&row, "is_stored")? {
-            return Err(DatabaseError::new(ErrorKind::Other, "another call has changed the heartbeat of this member"));
+            return Err(DatabaseError::new(
+                ErrorKind::Other,
+                "another call has changed the heartbeat of this member",
+            ));
         }
         // This must follow the check above. A statement that has stored nothing doesn't wait for the standby, so it
         // succeeds on a deposed primary too.
@@ -194,10 +239,16 @@ impl Postgres {
         if response.has_appended && append.is_some_and(|append| append.notifies_peers) {
             let channel = &self.connector.hints.channel;
             let position = head.end.position.to_string();
-            connection.post(statements::NOTIFY, &[Value::Text(channel), Value::Text(&position)]);
+            connection.post(
+                statements::NOTIFY,
+                &[Value::Text(channel), Value::Text(&position)],
+            );
         }
         // The commit has confirmed the rows up to its head. Read them afterwards, while no lock is held.
-        let last = head.end.position.saturating_sub(response.has_appended.into());
+        let last = head
+            .end
+            .position
+            .saturating_sub(response.has_appended.into());
         if last > exchange.after && exchange.max_rows > 0 {
             let values = [
                 self.cluster(),
@@ -206,7 +257,11 @@ impl Postgres {
                 count(exchange.max_rows.into()),
                 count(exchange.max_bytes.into()),
                 Value::Bytes(&head.label),
-                count(head.snapshot.as_ref().map_or(0, |snapshot| snapshot.place.position)),
+                count(
+                    head.snapshot
+                        .as_ref()
+                        .map_or(0, |snapshot| snapshot.place.position),
+                ),
             ];
             for row in connection.query(statements::READ_ROWS, &values).await? {
                 // Another server may lack rows, or have others. That says nothing about the journal.
@@ -230,21 +285,43 @@ impl Database for Postgres {
     fn exchange(&self, exchange: Exchange) -> Call<'_, Response> {
         Box::pin(async move {
             let mut slot = self.exchange_slot().await;
-            self.connector.hints.member.store(exchange.member.cast_signed(), Ordering::Relaxed);
+            self.connector
+                .hints
+                .member
+                .store(exchange.member.cast_signed(), Ordering::Relaxed);
             let mut call = slot.take(&self.connector, Purpose::Exchanges).await?;
             let response = self.exchange_on(&mut call.connection, &exchange).await;
             call.finish(response)
         })
     }
 
-    fn send_and_receive(&self, member: u64, outgoing: BTreeMap<u64, Vec<u8>>) -> Call<'_, Vec<Bytes>> {
+    fn send_and_receive(
+        &self,
+        member: u64,
+        outgoing: BTreeMap<u64, Vec<u8>>,
+    ) -> Call<'_, Vec<Bytes>> {
         Box::pin(async move {
-            let (receivers, messages): (Vec<_>, Vec<_>) =
-                outgoing.into_iter().map(|(to, messages)| (to.cast_signed(), messages)).unzip();
+            let (receivers, messages): (Vec<_>, Vec<_>) = outgoing
+                .into_iter()
+                .map(|(to, messages)| (to.cast_signed(), messages))
+                .unzip();
             let channel = Value::Text(&self.connector.hints.channel);
-            let values = [self.cluster(), id(member), Value::Numbers(&receivers), Value::Blobs(&messages), channel];
+            let values = [
+                self.cluster(),
+                id(member),
+                Value::Numbers(&receivers),
+                Value::Blobs(&messages),
+                channel,
+            ];
             let mut slot = self.exchange_slot().await;
-            let rows = self.query_in(&mut slot, Purpose::Exchanges, statements::SEND_AND_RECEIVE, &values).await?;
+            let rows = self
+                .query_in(
+                    &mut slot,
+                    Purpose::Exchanges,
+                    statements::SEND_AND_RECEIVE,
+                    &values,
+                )
+                .await?;
             rows.iter().map(|row| bytes(row, "data")).collect()
         })
     }
@@ -262,7 +339,11 @@ impl Database for Postgres {
     }
 
     fn forget(&self, member: u64) -> Call<'_, ()> {
-        Box::pin(async move { self.change(statements::FORGET, &[id(member)]).await.map(drop) })
+        Box::pin(async move {
+            self.change(statements::FORGET, &[id(member)])
+                .await
+                .map(drop)
+        })
     }
 
     fn create(&self, label: Bytes) -> Call<'_, ()> {
@@ -284,7 +365,11 @@ impl Database for Postgres {
     }
 
     fn mark_lost(&self, label: Bytes) -> Call<'_, ()> {
-        Box::pin(async move { self.change(statements::MARK_LOST, &[Value::Bytes(&label)]).await.map(drop) })
+        Box::pin(async move {
+            self.change(statements::MARK_LOST, &[Value::Bytes(&label)])
+                .await
+                .map(drop)
+        })
     }
 
     fn reopen(&self, old: Bytes, new: Bytes, batch: Batch) -> Call<'_, bool> {
@@ -297,20 +382,30 @@ impl Database for Postgres {
     }
 
     fn start_snapshot(&self, snapshot: u64) -> Call<'_, ()> {
-        Box::pin(async move { self.change(statements::START_SNAPSHOT, &[id(snapshot)]).await.map(drop) })
+        Box::pin(async move {
+            self.change(statements::START_SNAPSHOT, &[id(snapshot)])
+                .await
+                .map(drop)
+        })
     }
 
     fn write_chunk(&self, snapshot: u64, number: u32, data: Bytes) -> Call<'_, ()> {
         Box::pin(async move {
             let values = [id(snapshot), count(number.into()), Value::Bytes(&data)];
-            self.change(statements::WRITE_CHUNK, &values).await.map(drop)
+            self.change(statements::WRITE_CHUNK, &values)
+                .await
+                .map(drop)
         })
     }
 
     fn read_chunk(&self, snapshot: u64, number: u32) -> Call<'_, Option<Bytes>> {
         Box::pin(async move {
             let values = [self.cluster(), id(snapshot), count(number.into())];
-            self.query(statements::READ_CHUNK, &values).await?.first().map(|row| bytes(row, "data")).transpose()
+            self.query(statements::READ_CHUNK, &values)
+                .await?
+                .first()
+                .map(|row| bytes(row, "data"))
+                .transpose()
         })
     }
 
@@ -329,8 +424,16 @@ impl Database for Postgres {
 
     fn trim(&self, through: u64) -> Call<'_, bool> {
         Box::pin(async move {
-            let values = [self.cluster(), count(through), Value::Number(TRIM_ROWS), Value::Number(TRIM_CHUNKS)];
-            self.query(statements::TRIM, &values).await?.first().map_or(Ok(false), |row| get(row, "has_more"))
+            let values = [
+                self.cluster(),
+                count(through),
+                Value::Number(TRIM_ROWS),
+                Value::Number(TRIM_CHUNKS),
+            ];
+            self.query(statements::TRIM, &values)
+                .await?
+                .first()
+                .map_or(Ok(false), |row| get(row, "has_more"))
         })
     }
 }
@@ -354,29 +457,44 @@ fn bytes(row: &Row, column: &str) -> Result<Bytes, DatabaseError> {
 }
 
 fn place(row: &Row, position: &str, checksum: &str) -> Result<Place, DatabaseError> {
-    Ok(Place { position: number(row, position)?, checksum: number(row, checksum)? })
+    Ok(Place {
+        position: number(row, position)?,
+        checksum: number(row, checksum)?,
+    })
 }
 
 fn head(row: &Row) -> Result<Head, DatabaseError> {
     let Some(is_lost) = get(row, "is_lost")? else {
-        return Err(DatabaseError::new(ErrorKind::Missing, "stentor_heads has no row for it"));
+        return Err(DatabaseError::new(
+            ErrorKind::Missing,
+            "stentor_heads has no row for it",
+        ));
     };
     let snapshot = match get::<Option<i64>>(row, "snapshot_id")? {
         Some(id) => Some(Snapshot {
             id: id.cast_unsigned(),
             place: place(row, "snapshot_position", "snapshot_checksum")?,
-            chunks: number(row, "snapshot_chunks")?.try_into().unwrap_or(u32::MAX),
+            chunks: number(row, "snapshot_chunks")?
+                .try_into()
+                .unwrap_or(u32::MAX),
             summary: bytes(row, "snapshot_summary")?,
         }),
         None => None,
     };
-    Ok(Head { label: bytes(row, "label")?, end: place(row, "position", "checksum")?, is_lost, snapshot })
+    Ok(Head {
+        label: bytes(row, "label")?,
+        end: place(row, "position", "checksum")?,
+        is_lost,
+        snapshot,
+    })
 }
 
 fn heartbeats(row: &Row) -> Result<Vec<Heartbeat>, DatabaseError> {
     let members = get::<Option<Vec<i64>>>(row, "members")?.unwrap_or_default();
     let statuses = get::<Option<Vec<&[u8]>>>(row, "statuses")?.unwrap_or_default();
-    let heartbeat =
-        |(member, status)| Heartbeat { member: i64::cast_unsigned(member), status: Bytes::copy_from_slice(status) };
+    let heartbeat = |(member, status)| Heartbeat {
+        member: i64::cast_unsigned(member),
+        status: Bytes::copy_from_slice(status),
+    };
     Ok(members.into_iter().zip(statuses).map(heartbeat).collect())
 }

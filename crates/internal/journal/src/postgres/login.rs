@@ -33,10 +33,15 @@ pub(crate) async fn log_in(
 ) -> Result<LoggedIn, DatabaseError> {
     let (password, tls) = read_files(settings.clone(), host.clone()).await?;
     let mut config = Config::new();
-    config.user(&settings.user).dbname(&settings.database).channel_binding(settings.channel_binding);
+    config
+        .user(&settings.user)
+        .dbname(&settings.database)
+        .channel_binding(settings.channel_binding);
     config.application_name(application);
     // These settings make tokio-postgres skip its own negotiation of TLS.
-    config.ssl_mode(ClientSslMode::Require).ssl_negotiation(SslNegotiation::Direct);
+    config
+        .ssl_mode(ClientSslMode::Require)
+        .ssl_negotiation(SslNegotiation::Direct);
     if let Some(password) = password {
         config.password(password);
     }
@@ -44,8 +49,16 @@ pub(crate) async fn log_in(
         config.options(&settings.options);
     }
     let mode = settings.tls.mode;
-    let mut attempt = Attempt { config, host, address, is_tls_required: mode >= SslMode::Require, has_used_tls: false };
-    let first = attempt.run(tls.clone().filter(|_| mode != SslMode::Allow)).await;
+    let mut attempt = Attempt {
+        config,
+        host,
+        address,
+        is_tls_required: mode >= SslMode::Require,
+        has_used_tls: false,
+    };
+    let first = attempt
+        .run(tls.clone().filter(|_| mode != SslMode::Allow))
+        .await;
     let Err(refusal) = first else { return first };
     // The server (28000) or a pooler (08P01) may require TLS, or forbid it.
     let may_depend_on_tls = match error::sqlstate(&refusal) {
@@ -59,7 +72,10 @@ pub(crate) async fn log_in(
     };
     let other_kind = if second.is_some() { "with" } else { "without" };
     attempt.run(second).await.map_err(|error| {
-        DatabaseError::new(error.kind, format!("{}, and {other_kind} TLS: {}", refusal.cause, error.cause))
+        DatabaseError::new(
+            error.kind,
+            format!("{}, and {other_kind} TLS: {}", refusal.cause, error.cause),
+        )
     })
 }
 
@@ -67,8 +83,15 @@ async fn read_files(
     settings: Settings,
     host: Host,
 ) -> Result<(Option<String>, Option<Arc<ClientConfig>>), DatabaseError> {
-    let read = move || Ok((settings.password(&host)?, tls::configure(&settings.tls, &host)?));
-    let files = tokio::task::spawn_blocking(read).await.map_err(|error| DatabaseError::new(ErrorKind::Other, error))?;
+    let read = move || {
+        Ok((
+            settings.password(&host)?,
+            tls::configure(&settings.tls, &host)?,
+        ))
+    };
+    let files = tokio::task::spawn_blocking(read)
+        .await
+        .map_err(|error| DatabaseError::new(ErrorKind::Other, error))?;
     files.map_err(|error: super::SettingsError| DatabaseError::new(ErrorKind::Refused, error))
 }
 
@@ -85,23 +108,41 @@ impl Attempt<'_> {
         let mut socket = Socket::open(self.address).await.map_err(error::from_io)?;
         self.has_used_tls = false;
         if let Some(tls) = tls {
-            socket.write_all(&SSL_REQUEST).await.map_err(error::from_io)?;
+            socket
+                .write_all(&SSL_REQUEST)
+                .await
+                .map_err(error::from_io)?;
             // Exactly one byte, so that nothing that was sent before the handshake passes as encrypted.
             match socket.read_u8().await.map_err(error::from_io)? {
                 b'S' => {
                     self.has_used_tls = true;
-                    socket = tls::encrypt(socket, tls, &self.host.name).await.map_err(error::from_io)?;
+                    socket = tls::encrypt(socket, tls, &self.host.name)
+                        .await
+                        .map_err(error::from_io)?;
                 }
                 b'N' if !self.is_tls_required => {}
                 b'N' => {
-                    return Err(DatabaseError::new(ErrorKind::Refused, "`sslmode` requires TLS, which is off there"));
+                    return Err(DatabaseError::new(
+                        ErrorKind::Refused,
+                        "`sslmode` requires TLS, which is off there",
+                    ));
                 }
-                _ => return Err(DatabaseError::new(ErrorKind::Unreachable, "it doesn't respond like PostgreSQL")),
+                _ => {
+                    return Err(DatabaseError::new(
+                        ErrorKind::Unreachable,
+                        "it doesn't respond like PostgreSQL",
+                    ));
+                }
             }
         }
         let connected = self.config.connect_raw(socket, NoHandshake).await;
-        let (client, wire) = connected.map_err(|error| error::from_client(error, ErrorKind::Refused))?;
-        Ok(LoggedIn { client, wire, is_encrypted: self.has_used_tls })
+        let (client, wire) =
+            connected.map_err(|error| error::from_client(error, ErrorKind::Refused))?;
+        Ok(LoggedIn {
+            client,
+            wire,
+            is_encrypted: self.has_used_tls,
+        })
     }
 }
 
@@ -109,7 +150,11 @@ impl Attempt<'_> {
 pub(crate) async fn announced_process(client: &Client) -> Option<i32> {
     // tokio-postgres reveals it only in the message `CancelRequest`: length, code, process id and key.
     let (writer, mut reader) = tokio::io::duplex(512);
-    client.cancel_token().cancel_query_raw(Socket::plain(Box::new(writer)), NoHandshake).await.ok()?;
+    client
+        .cancel_token()
+        .cancel_query_raw(Socket::plain(Box::new(writer)), NoHandshake)
+        .await
+        .ok()?;
     reader.read_u64().await.ok()?;
     reader.read_i32().await.ok()
 }

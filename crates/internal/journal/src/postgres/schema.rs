@@ -87,32 +87,64 @@ pub(crate) async fn create(connection: &Connection) -> Result<(), DatabaseError>
 }
 
 /// Creates a database, through a connection to another one.
-pub(crate) async fn create_database(connection: &Connection, name: &str) -> Result<(), DatabaseError> {
-    unless_duplicate(connection.run_script(&format!(r#"CREATE DATABASE "{}""#, name.replace('"', r#""""#))).await)
+pub(crate) async fn create_database(
+    connection: &Connection,
+    name: &str,
+) -> Result<(), DatabaseError> {
+    unless_duplicate(
+        connection
+            .run_script(&format!(
+                r#"CREATE DATABASE "{}""#,
+                name.replace('"', r#""""#)
+            ))
+            .await,
+    )
 }
 
 /// Ignores the error if a concurrent command has created the same object.
 fn unless_duplicate(created: Result<(), DatabaseError>) -> Result<(), DatabaseError> {
     match created {
-        Err(error) if matches!(error::sqlstate(&error), Some("23505" | "42P04" | "42P07" | "42710")) => Ok(()),
+        Err(error)
+            if matches!(
+                error::sqlstate(&error),
+                Some("23505" | "42P04" | "42P07" | "42710")
+            ) =>
+        {
+            Ok(())
+        }
         created => created,
     }
 }
 
 /// Fails unless the tables are complete, survive a crash, and have our version.
 pub(crate) async fn check(connection: &mut Connection) -> Result<(), DatabaseError> {
-    let incomplete = |what| Err(DatabaseError::new(ErrorKind::Incomplete, format!("{what}, as during a restore")));
+    let incomplete = |what| {
+        Err(DatabaseError::new(
+            ErrorKind::Incomplete,
+            format!("{what}, as during a restore"),
+        ))
+    };
     let catalog = connection.query_one(CATALOG, &[]).await?;
     if get(&catalog, "is_missing")? {
-        return Err(DatabaseError::new(ErrorKind::Missing, "Stentor's tables don't exist"));
+        return Err(DatabaseError::new(
+            ErrorKind::Missing,
+            "Stentor's tables don't exist",
+        ));
     }
     // The version comes first: another one may have other tables, which would look like an unfinished restore.
     if get(&catalog, "has_version")? {
-        match get(&connection.query_one("SELECT max(version) FROM stentor_version", &[]).await?, "max")? {
+        match get(
+            &connection
+                .query_one("SELECT max(version) FROM stentor_version", &[])
+                .await?,
+            "max",
+        )? {
             None => return incomplete("stentor_version is empty"),
             Some(VERSION) => {}
             Some(version) => {
-                let advice = format!("its tables have version {version}, and this release of Stentor needs {VERSION}");
+                let advice = format!(
+                    "its tables have version {version}, and this release of Stentor needs {VERSION}"
+                );
                 return Err(DatabaseError::new(ErrorKind::Refused, advice));
             }
         }

@@ -64,8 +64,15 @@ pub(crate) struct Sessions {
 impl Sessions {
     /// Ends abandoned sessions if a sweep is due. `tag` is in the `application_name` of this connection and of its
     /// predecessors. Fails only if the connection fails.
-    pub(crate) async fn sweep_if_due(&self, connection: &mut Connection, tag: &str) -> Result<(), DatabaseError> {
-        if connection.swept_at.is_some_and(|at| at.elapsed() < INTERVAL) {
+    pub(crate) async fn sweep_if_due(
+        &self,
+        connection: &mut Connection,
+        tag: &str,
+    ) -> Result<(), DatabaseError> {
+        if connection
+            .swept_at
+            .is_some_and(|at| at.elapsed() < INTERVAL)
+        {
             return Ok(());
         }
         connection.swept_at = Some(Instant::now());
@@ -81,13 +88,25 @@ impl Sessions {
 
     async fn sweep(&self, connection: &mut Connection, tag: &str) -> Result<(), DatabaseError> {
         let previous = Value::Number(self.next_xid.load(Ordering::Relaxed));
-        let values = [Value::Text(tag), Value::Flag(connection.is_direct()), Value::Text(MARK), previous];
+        let values = [
+            Value::Text(tag),
+            Value::Flag(connection.is_direct()),
+            Value::Text(MARK),
+            previous,
+        ];
         for row in connection.query(SWEEP, &values).await? {
-            self.next_xid.store(get(&row, "next_xid")?, Ordering::Relaxed);
+            self.next_xid
+                .store(get(&row, "next_xid")?, Ordering::Relaxed);
             self.report(get(&row, "holder")?);
-            let Some(process) = get::<Option<i32>>(&row, "pid")? else { continue };
+            let Some(process) = get::<Option<i32>>(&row, "pid")? else {
+                continue;
+            };
             // Pgpool-II may take the end of a session for a failure of the server, unless it sees the id as a constant.
-            let end = if connection.is_direct() || get(&row, "awaits_client")? { "terminate" } else { "cancel" };
+            let end = if connection.is_direct() || get(&row, "awaits_client")? {
+                "terminate"
+            } else {
+                "cancel"
+            };
             let sql = format!(
                 "SELECT set_config('role', 'none', true), set_config('client_min_messages', 'error', true),
                     pg_{end}_backend({process})"
@@ -95,7 +114,10 @@ impl Sessions {
             connection.run_script(&sql).await?;
             if !get::<bool>(&row, "is_own")? {
                 let session: &str = get(&row, "name")?;
-                warn!(session, "ended a session of PostgreSQL whose member was cut off or has given up");
+                warn!(
+                    session,
+                    "ended a session of PostgreSQL whose member was cut off or has given up"
+                );
             }
         }
         Ok(())

@@ -56,7 +56,13 @@ const WITHOUT_EFFECT: &[&str] = &[
 ];
 
 /// Variables that are refused, since ignoring them would connect to another server, or less safely.
-const UNSUPPORTED_VARIABLES: &[&str] = &["PGSERVICE", "PGREQUIREAUTH", "PGREQUIREPEER", "PGREQUIRESSL", "PGSSLCRLDIR"];
+const UNSUPPORTED_VARIABLES: &[&str] = &[
+    "PGSERVICE",
+    "PGREQUIREAUTH",
+    "PGREQUIREPEER",
+    "PGREQUIRESSL",
+    "PGSSLCRLDIR",
+];
 
 /// Directory of the server's socket in the packages of Debian and Red Hat.
 const DEFAULT_HOST: &str = "/var/run/postgresql";
@@ -163,14 +169,21 @@ impl Settings {
     ///
     /// # Errors
     /// The text is invalid, or asks for something that isn't supported.
-    pub fn parse(text: &str, environment: &dyn Fn(&str) -> Option<String>) -> Result<Settings, SettingsError> {
+    pub fn parse(
+        text: &str,
+        environment: &dyn Fn(&str) -> Option<String>,
+    ) -> Result<Settings, SettingsError> {
         let values = Values::collect(text, environment)?;
         values.choose("target_session_attrs", &["any", "read-write", "primary"])?;
         values.choose("sslnegotiation", &["postgres"])?;
         values.choose("gssencmode", &["disable", "prefer"])?;
         let user = values.text("user").or_else(|| whoami::username().ok());
-        let user = user.ok_or_else(|| invalid("user", "given, since the user of this process has no name"))?;
-        let seconds = values.text("connect_timeout").map(|seconds| seconds.parse::<i32>()).transpose();
+        let user = user
+            .ok_or_else(|| invalid("user", "given, since the user of this process has no name"))?;
+        let seconds = values
+            .text("connect_timeout")
+            .map(|seconds| seconds.parse::<i32>())
+            .transpose();
         let seconds = seconds.map_err(|_| invalid("connect_timeout", "a number of seconds"))?;
         Ok(Settings {
             hosts: values.hosts()?,
@@ -178,14 +191,18 @@ impl Settings {
             user,
             password: values.text("password"),
             password_file: values.file("passfile", ".pgpass"),
-            options: (values.text("options").unwrap_or_default() + &values.server_settings).trim_start().to_owned(),
+            options: (values.text("options").unwrap_or_default() + &values.server_settings)
+                .trim_start()
+                .to_owned(),
             application_name: values.text("application_name"),
             // In libpq, zero means no limit. The other hosts would never be tried.
             connect_timeout: match seconds {
                 Some(seconds @ 1..) => Duration::from_secs(seconds.unsigned_abs().into()),
                 _ => DEFAULT_CONNECT_TIMEOUT,
             },
-            channel_binding: match values.choose("channel_binding", &["disable", "prefer", "require"])? {
+            channel_binding: match values
+                .choose("channel_binding", &["disable", "prefer", "require"])?
+            {
                 Some("disable") => ChannelBinding::Disable,
                 Some("require") => ChannelBinding::Require,
                 _ => ChannelBinding::Prefer,
@@ -217,17 +234,36 @@ impl Settings {
         if self.password.is_some() {
             return Ok(self.password.clone());
         }
-        let Some(file) = self.password_file.read()? else { return Ok(None) };
-        let name = if host.name == DEFAULT_HOST { "localhost" } else { &host.name };
+        let Some(file) = self.password_file.read()? else {
+            return Ok(None);
+        };
+        let name = if host.name == DEFAULT_HOST {
+            "localhost"
+        } else {
+            &host.name
+        };
         let wanted = [name, &host.port.to_string(), &self.database, &self.user];
-        Ok(syntax::find_password(&String::from_utf8_lossy(&file), wanted))
+        Ok(syntax::find_password(
+            &String::from_utf8_lossy(&file),
+            wanted,
+        ))
     }
 }
 
 impl fmt::Display for Settings {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let hosts: Vec<_> = self.hosts.iter().map(|host| host.to_string().replace('/', "%2F")).collect();
-        write!(f, "postgres://{}@{}/{}", self.user, hosts.join(","), self.database)
+        let hosts: Vec<_> = self
+            .hosts
+            .iter()
+            .map(|host| host.to_string().replace('/', "%2F"))
+            .collect();
+        write!(
+            f,
+            "postgres://{}@{}/{}",
+            self.user,
+            hosts.join(","),
+            self.database
+        )
     }
 }
 
@@ -248,30 +284,52 @@ impl Host {
 impl fmt::Display for Host {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let Host { name, port, .. } = self;
-        if name.contains(':') { write!(f, "[{name}]:{port}") } else { write!(f, "{name}:{port}") }
+        if name.contains(':') {
+            write!(f, "[{name}]:{port}")
+        } else {
+            write!(f, "{name}:{port}")
+        }
     }
 }
 
 impl File {
     /// Returns the contents, or `None` if this is a default file that isn't there.
     pub(crate) fn read(&self) -> Result<Option<Vec<u8>>, SettingsError> {
-        let Some(path) = &self.path else { return Ok(None) };
-        let absent = [ErrorKind::NotFound, ErrorKind::NotADirectory, ErrorKind::PermissionDenied];
+        let Some(path) = &self.path else {
+            return Ok(None);
+        };
+        let absent = [
+            ErrorKind::NotFound,
+            ErrorKind::NotADirectory,
+            ErrorKind::PermissionDenied,
+        ];
         match std::fs::read(path) {
             // The home directory of a service is often missing or inaccessible. A file that exists but can't be read is
             // an error.
-            Err(error) if self.is_default && absent.contains(&error.kind()) && !path.exists() => Ok(None),
+            Err(error) if self.is_default && absent.contains(&error.kind()) && !path.exists() => {
+                Ok(None)
+            }
             read => read.map(Some).map_err(|error| self.unusable(error)),
         }
     }
 
-    pub(crate) fn unusable(&self, cause: impl Into<Box<dyn std::error::Error + Send + Sync>>) -> SettingsError {
-        SettingsError::File { keyword: self.keyword, path: self.path.clone().unwrap_or_default(), cause: cause.into() }
+    pub(crate) fn unusable(
+        &self,
+        cause: impl Into<Box<dyn std::error::Error + Send + Sync>>,
+    ) -> SettingsError {
+        SettingsError::File {
+            keyword: self.keyword,
+            path: self.path.clone().unwrap_or_default(),
+            cause: cause.into(),
+        }
     }
 }
 
 pub(crate) fn invalid(keyword: &'static str, expected: &str) -> SettingsError {
-    SettingsError::Value { keyword, expected: expected.to_owned() }
+    SettingsError::Value {
+        keyword,
+        expected: expected.to_owned(),
+    }
 }
 
 /// Returns whether a wrong separator has made a password part of a value, as in `host=a;password=b` or
@@ -286,13 +344,18 @@ fn may_hold_password(value: &str) -> bool {
 fn is_server_setting(keyword: &str, may_be_secret: bool) -> bool {
     let keyword = keyword.to_ascii_lowercase();
     let is_common = ["search_path", "timezone", "datestyle", "role", "jit"].contains(&&*keyword);
-    let is_about_security = ["ssl", "gss", "auth", "scram", "pass", "bind"].iter().any(|part| keyword.contains(part));
-    is_common || keyword.ends_with("_timeout") || (keyword.contains(['_', '.']) && !is_about_security && !may_be_secret)
+    let is_about_security = ["ssl", "gss", "auth", "scram", "pass", "bind"]
+        .iter()
+        .any(|part| keyword.contains(part));
+    is_common
+        || keyword.ends_with("_timeout")
+        || (keyword.contains(['_', '.']) && !is_about_security && !may_be_secret)
 }
 
 /// Escapes a word of the keyword `options`.
 fn escape(word: &str) -> String {
-    word.replace('\\', r"\\").replace(|c: char| c.is_ascii_whitespace(), r"\ ")
+    word.replace('\\', r"\\")
+        .replace(|c: char| c.is_ascii_whitespace(), r"\ ")
 }
 
 /// The value of each keyword, from the text or else from the environment.
@@ -304,10 +367,18 @@ struct Values {
 }
 
 impl Values {
-    fn collect(text: &str, environment: &dyn Fn(&str) -> Option<String>) -> Result<Values, SettingsError> {
+    fn collect(
+        text: &str,
+        environment: &dyn Fn(&str) -> Option<String>,
+    ) -> Result<Values, SettingsError> {
         let variable = |name: &str| environment(name).filter(|value| !value.is_empty());
-        if let Some(name) = UNSUPPORTED_VARIABLES.iter().find(|name| variable(name).is_some()) {
-            return Err(SettingsError::Unsupported(format!("the environment variable {name}")));
+        if let Some(name) = UNSUPPORTED_VARIABLES
+            .iter()
+            .find(|name| variable(name).is_some())
+        {
+            return Err(SettingsError::Unsupported(format!(
+                "the environment variable {name}"
+            )));
         }
         let mut by_keyword = BTreeMap::new();
         let mut server_settings = String::new();
@@ -316,42 +387,92 @@ impl Values {
                 by_keyword.insert(*keyword, value);
             }
         }
-        for syntax::Parameter { keyword, value, may_be_secret } in syntax::split(text)? {
-            match KEYWORDS.iter().map(|(known, _)| *known).find(|known| *known == keyword) {
-                Some(keyword) if value.contains('\0') => return Err(invalid(keyword, "free of zero bytes")),
+        for syntax::Parameter {
+            keyword,
+            value,
+            may_be_secret,
+        } in syntax::split(text)?
+        {
+            match KEYWORDS
+                .iter()
+                .map(|(known, _)| *known)
+                .find(|known| *known == keyword)
+            {
+                Some(keyword) if value.contains('\0') => {
+                    return Err(invalid(keyword, "free of zero bytes"));
+                }
                 // These are shown in logs.
                 Some(keyword @ ("host" | "user" | "dbname")) if may_hold_password(&value) => {
-                    return Err(invalid(keyword, "a name; check the separators between the keywords"));
+                    return Err(invalid(
+                        keyword,
+                        "a name; check the separators between the keywords",
+                    ));
                 }
                 Some("user") if value.contains(':') => {
-                    return Err(invalid("user", "a name without a colon; don't escape the one before the password"));
+                    return Err(invalid(
+                        "user",
+                        "a name without a colon; don't escape the one before the password",
+                    ));
                 }
                 Some(keyword) => drop(by_keyword.insert(keyword, value)),
                 None if WITHOUT_EFFECT.contains(&&*keyword) => {}
-                None if is_server_setting(&keyword, may_be_secret) && !may_hold_password(&value) => {
+                None if is_server_setting(&keyword, may_be_secret)
+                    && !may_hold_password(&value) =>
+                {
                     server_settings.extend([" -c ", &escape(&keyword), "=", &escape(&value)]);
                 }
-                None if may_be_secret => return Err(SettingsError::Unsupported("a keyword after the password".into())),
-                None => return Err(SettingsError::Unsupported(format!("the keyword `{keyword}`"))),
+                None if may_be_secret => {
+                    return Err(SettingsError::Unsupported(
+                        "a keyword after the password".into(),
+                    ));
+                }
+                None => {
+                    return Err(SettingsError::Unsupported(format!(
+                        "the keyword `{keyword}`"
+                    )));
+                }
             }
         }
-        Ok(Values { by_keyword, server_settings, home: variable("HOME").map(PathBuf::from) })
+        Ok(Values {
+            by_keyword,
+            server_settings,
+            home: variable("HOME").map(PathBuf::from),
+        })
     }
 
     fn text(&self, keyword: &str) -> Option<String> {
-        self.by_keyword.get(keyword).filter(|value| !value.is_empty()).cloned()
+        self.by_keyword
+            .get(keyword)
+            .filter(|value| !value.is_empty())
+            .cloned()
     }
 
-    fn choose(&self, keyword: &'static str, choices: &[&'static str]) -> Result<Option<&'static str>, SettingsError> {
-        let Some(value) = self.text(keyword) else { return Ok(None) };
+    fn choose(
+        &self,
+        keyword: &'static str,
+        choices: &[&'static str],
+    ) -> Result<Option<&'static str>, SettingsError> {
+        let Some(value) = self.text(keyword) else {
+            return Ok(None);
+        };
         let choice = choices.iter().find(|choice| **choice == value);
-        choice.map(|choice| Some(*choice)).ok_or_else(|| invalid(keyword, &choices.join(" or ")))
+        choice
+            .map(|choice| Some(*choice))
+            .ok_or_else(|| invalid(keyword, &choices.join(" or ")))
     }
 
     fn file(&self, keyword: &'static str, in_home: &str) -> File {
         match self.text(keyword) {
-            Some(path) => File { keyword, path: Some(path.into()), is_default: false },
-            None => File { keyword, path: self.home.as_ref().map(|home| home.join(in_home)), is_default: true },
+            Some(path) => File {
+                keyword,
+                path: Some(path.into()),
+                is_default: false,
+            },
+            None => File {
+                keyword,
+                path: self.home.as_ref().map(|home| home.join(in_home)),
+                is_default: true,
+            },
         }
     }
 
@@ -360,7 +481,8 @@ impl Values {
             Some(list) if !list.is_empty() => list.split(',').map(str::trim).collect(),
             _ => Vec::new(),
         };
-        let (names, addresses, ports): (Vec<&str>, _, _) = (list("host"), list("hostaddr"), list("port"));
+        let (names, addresses, ports): (Vec<&str>, _, _) =
+            (list("host"), list("hostaddr"), list("port"));
         if !names.is_empty() && !addresses.is_empty() && names.len() != addresses.len() {
             return Err(invalid("hostaddr", "one address for each host"));
         }
@@ -370,13 +492,22 @@ impl Values {
         }
         let mut hosts = Vec::new();
         for n in 0..count {
-            let [name, address, port] = [names.get(n), addresses.get(n), ports.get(n).or(ports.first())]
-                .map(|item| item.copied().filter(|item| !item.is_empty()));
+            let [name, address, port] = [
+                names.get(n),
+                addresses.get(n),
+                ports.get(n).or(ports.first()),
+            ]
+            .map(|item| item.copied().filter(|item| !item.is_empty()));
             let name = name.or(address).unwrap_or(DEFAULT_HOST);
-            let port = port.map_or(Some(DEFAULT_PORT), |port| port.parse().ok()).filter(|port| *port != 0);
+            let port = port
+                .map_or(Some(DEFAULT_PORT), |port| port.parse().ok())
+                .filter(|port| *port != 0);
             hosts.push(Host {
                 name: name.to_owned(),
-                address: address.map(str::parse).transpose().map_err(|_| invalid("hostaddr", "an IP address"))?,
+                address: address
+                    .map(str::parse)
+                    .transpose()
+                    .map_err(|_| invalid("hostaddr", "an IP address"))?,
                 port: port.ok_or_else(|| invalid("port", "a number from 1 to 65535"))?,
             });
         }
@@ -384,20 +515,34 @@ impl Values {
     }
 
     fn tls(&self) -> Result<TlsSettings, SettingsError> {
-        let trusts_system = self.text("sslrootcert").is_some_and(|file| file == "system");
-        let modes = ["disable", "allow", "prefer", "require", "verify-ca", "verify-full"];
+        let trusts_system = self
+            .text("sslrootcert")
+            .is_some_and(|file| file == "system");
+        let modes = [
+            "disable",
+            "allow",
+            "prefer",
+            "require",
+            "verify-ca",
+            "verify-full",
+        ];
         let mode = match self.choose("sslmode", &modes)? {
             Some("verify-full") => SslMode::VerifyFull,
             None if trusts_system => SslMode::VerifyFull,
             // Anybody can get a certificate from a public authority.
-            _ if trusts_system => return Err(invalid("sslmode", "verify-full with sslrootcert=system")),
+            _ if trusts_system => {
+                return Err(invalid("sslmode", "verify-full with sslrootcert=system"));
+            }
             Some("disable") => SslMode::Disable,
             Some("allow") => SslMode::Allow,
             Some("require") => SslMode::Require,
             Some("verify-ca") => SslMode::VerifyCa,
             _ => SslMode::Prefer,
         };
-        let oldest = self.choose("ssl_min_protocol_version", &["TLSv1", "TLSv1.1", "TLSv1.2", "TLSv1.3"])?;
+        let oldest = self.choose(
+            "ssl_min_protocol_version",
+            &["TLSv1", "TLSv1.1", "TLSv1.2", "TLSv1.3"],
+        )?;
         Ok(TlsSettings {
             mode,
             authorities: (!trusts_system).then(|| self.file("sslrootcert", ".postgresql/root.crt")),

@@ -40,7 +40,10 @@ pub(crate) struct Socket {
 
 impl Socket {
     pub(crate) fn plain(stream: Box<dyn Stream>) -> Socket {
-        Socket { stream, certificate_hash: None }
+        Socket {
+            stream,
+            certificate_hash: None,
+        }
     }
 
     pub(crate) async fn open(address: &Address) -> io::Result<Socket> {
@@ -70,18 +73,28 @@ impl TlsConnect<Socket> for NoHandshake {
 
 impl TlsStream for Socket {
     fn channel_binding(&self) -> ChannelBinding {
-        self.certificate_hash.clone().map_or_else(ChannelBinding::none, ChannelBinding::tls_server_end_point)
+        self.certificate_hash
+            .clone()
+            .map_or_else(ChannelBinding::none, ChannelBinding::tls_server_end_point)
     }
 }
 
 impl AsyncRead for Socket {
-    fn poll_read(mut self: Pin<&mut Self>, cx: &mut Context<'_>, buffer: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
+    fn poll_read(
+        mut self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+        buffer: &mut ReadBuf<'_>,
+    ) -> Poll<io::Result<()>> {
         Pin::new(&mut self.stream).poll_read(cx, buffer)
     }
 }
 
 impl AsyncWrite for Socket {
-    fn poll_write(mut self: Pin<&mut Self>, cx: &mut Context<'_>, bytes: &[u8]) -> Poll<io::Result<usize>> {
+    fn poll_write(
+        mut self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+        bytes: &[u8],
+    ) -> Poll<io::Result<usize>> {
         Pin::new(&mut self.stream).poll_write(cx, bytes)
     }
 

@@ -137,7 +137,8 @@ pub(crate) const SEND_AND_RECEIVE: &str = "
 
 /// Parameters, without the cluster: channel and position. A commit that notifies holds a server-wide lock, so this is
 /// separate from the append, whose commit is slow.
-pub(crate) const NOTIFY: &str = "SELECT set_config('lock_timeout', '100ms', true), pg_notify($1, $2)";
+pub(crate) const NOTIFY: &str =
+    "SELECT set_config('lock_timeout', '100ms', true), pg_notify($1, $2)";
 
 /// Parameter: member. Also deletes messages that arrived while their receivers were being removed.
 pub(crate) const FORGET: &str = changing!(
@@ -191,8 +192,9 @@ pub(crate) const REOPEN: &str = changing!(
 );
 
 /// Parameter: id.
-pub(crate) const START_SNAPSHOT: &str =
-    changing!("changed AS (UPDATE stentor_heads SET draft = $2 FROM settings WHERE cluster = $1 RETURNING 1)");
+pub(crate) const START_SNAPSHOT: &str = changing!(
+    "changed AS (UPDATE stentor_heads SET draft = $2 FROM settings WHERE cluster = $1 RETURNING 1)"
+);
 
 /// Parameters: id, number, data.
 pub(crate) const WRITE_CHUNK: &str = changing!(

@@ -17,7 +17,10 @@ use super::settings::{File, Host, SettingsError, SslMode, TlsSettings, invalid};
 use super::socket::Socket;
 
 /// Reads the files of the settings. Returns `None` if connections to this host aren't encrypted. Blocks on the disk.
-pub(crate) fn configure(settings: &TlsSettings, host: &Host) -> Result<Option<Arc<ClientConfig>>, SettingsError> {
+pub(crate) fn configure(
+    settings: &TlsSettings,
+    host: &Host,
+) -> Result<Option<Arc<ClientConfig>>, SettingsError> {
     if settings.mode == SslMode::Disable || host.socket().is_some() {
         return Ok(None);
     }
@@ -25,12 +28,21 @@ pub(crate) fn configure(settings: &TlsSettings, host: &Host) -> Result<Option<Ar
     let verifier = server_verifier(trust(settings)?, LibpqPolicy(settings.mode), &provider);
     let verifier = verifier.map_err(|error| settings.revoked.unusable(error))?;
     let identity = identity(settings, &provider)?;
-    let versions = if settings.needs_tls13 { &[&rustls::version::TLS13][..] } else { rustls::ALL_VERSIONS };
+    let versions = if settings.needs_tls13 {
+        &[&rustls::version::TLS13][..]
+    } else {
+        rustls::ALL_VERSIONS
+    };
     let builder = ClientConfig::builder_with_provider(provider).with_protocol_versions(versions);
-    let builder = builder.map_err(|_| invalid("ssl_min_protocol_version", "a version that rustls supports"))?;
-    let builder = builder.dangerous().with_custom_certificate_verifier(verifier);
+    let builder = builder
+        .map_err(|_| invalid("ssl_min_protocol_version", "a version that rustls supports"))?;
+    let builder = builder
+        .dangerous()
+        .with_custom_certificate_verifier(verifier);
     let mut config = match identity {
-        Some(identity) => builder.with_client_cert_resolver(Arc::new(SingleCertAndKey::from(identity))),
+        Some(identity) => {
+            builder.with_client_cert_resolver(Arc::new(SingleCertAndKey::from(identity)))
+        }
         None => builder.with_no_client_auth(),
     };
     config.enable_sni = settings.sends_name;
@@ -40,7 +52,9 @@ pub(crate) fn configure(settings: &TlsSettings, host: &Host) -> Result<Option<Ar
 
 /// Returns the items of a PEM file, or nothing if it is a default file that isn't there.
 fn read_pem<T: PemObject>(file: &File) -> Result<Vec<T>, SettingsError> {
-    let Some(pem) = file.read()? else { return Ok(Vec::new()) };
+    let Some(pem) = file.read()? else {
+        return Ok(Vec::new());
+    };
     // The parser's errors quote lines of the file, which may be a key.
     match T::pem_slice_iter(&pem).collect::<Result<Vec<_>, _>>() {
         Ok(items) if !items.is_empty() => Ok(items),
@@ -49,14 +63,20 @@ fn read_pem<T: PemObject>(file: &File) -> Result<Vec<T>, SettingsError> {
 }
 
 /// Returns the client's certificate, if it has one.
-fn identity(settings: &TlsSettings, provider: &CryptoProvider) -> Result<Option<CertifiedKey>, SettingsError> {
+fn identity(
+    settings: &TlsSettings,
+    provider: &CryptoProvider,
+) -> Result<Option<CertifiedKey>, SettingsError> {
     let chain = read_pem(&settings.certificate)?;
     if chain.is_empty() {
         return Ok(None);
     }
     let key: Option<PrivateKeyDer<'_>> = read_pem(&settings.key)?.pop();
     let key = key.ok_or_else(|| invalid("sslkey", "the file with the key of `sslcert`"))?;
-    let key = provider.key_provider.load_private_key(key).map_err(|error| settings.key.unusable(error))?;
+    let key = provider
+        .key_provider
+        .load_private_key(key)
+        .map_err(|error| settings.key.unusable(error))?;
     let identity = CertifiedKey::new(chain, key);
     // Other errors mean that rustls can't parse the certificate, which the server may accept all the same.
     if identity.keys_match() == Err(InconsistentKeys::KeyMismatch.into()) {
@@ -77,9 +97,16 @@ fn trust(settings: &TlsSettings) -> Result<Option<Trust>, SettingsError> {
     let mut roots = RootCertStore::empty();
     roots.add_parsable_certificates(certificates.iter().cloned());
     if roots.is_empty() {
-        return Err(invalid("sslrootcert", "a file with the server's authority, or `system` if that trusts any"));
+        return Err(invalid(
+            "sslrootcert",
+            "a file with the server's authority, or `system` if that trusts any",
+        ));
     }
-    Ok(Some(Trust { roots, certificates, crls: read_pem(&settings.revoked)? }))
+    Ok(Some(Trust {
+        roots,
+        certificates,
+        crls: read_pem(&settings.revoked)?,
+    }))
 }
 
 /// The rules in which libpq differs from etcd.
@@ -89,12 +116,20 @@ struct LibpqPolicy(SslMode);
 impl Policy for LibpqPolicy {
     /// Trusts a listed certificate only if it is self-signed. `openssl req -x509` makes such certificates, which webpki
     /// refuses since they are authorities.
-    fn check_chain(&self, certificate: &CertificateDer<'_>, chain: Chain) -> Result<(), rustls::Error> {
+    fn check_chain(
+        &self,
+        certificate: &CertificateDer<'_>,
+        chain: Chain,
+    ) -> Result<(), rustls::Error> {
         let parsed = parse(certificate)?;
         if !chain.is_listed || parsed.issuer().as_raw() != parsed.subject().as_raw() {
             return chain.verified;
         }
-        if parsed.validity().is_valid() { Ok(()) } else { Err(CertificateError::Expired.into()) }
+        if parsed.validity().is_valid() {
+            Ok(())
+        } else {
+            Err(CertificateError::Expired.into())
+        }
     }
 
     /// Only `verify-full` checks the name, and it also accepts a common name.
@@ -108,17 +143,26 @@ impl Policy for LibpqPolicy {
         &self,
         certificate: &'a CertificateDer<'_>,
     ) -> Result<Option<SubjectPublicKeyInfoDer<'a>>, CertificateError> {
-        Ok(Some(parse(certificate)?.tbs_certificate.subject_pki.raw.into()))
+        Ok(Some(
+            parse(certificate)?.tbs_certificate.subject_pki.raw.into(),
+        ))
     }
 }
 
 fn parse<'a>(certificate: &'a CertificateDer<'_>) -> Result<X509Certificate<'a>, CertificateError> {
-    x509_parser::parse_x509_certificate(certificate).map(|(_, parsed)| parsed).or(Err(CertificateError::BadEncoding))
+    x509_parser::parse_x509_certificate(certificate)
+        .map(|(_, parsed)| parsed)
+        .or(Err(CertificateError::BadEncoding))
 }
 
 /// Returns whether a certificate has no alternative names, and a common name that matches `host`.
 fn has_only_common_name(certificate: &X509Certificate<'_>, host: &str) -> bool {
-    let Some(Ok(name)) = certificate.subject().iter_common_name().next().map(|name| name.as_str()) else {
+    let Some(Ok(name)) = certificate
+        .subject()
+        .iter_common_name()
+        .next()
+        .map(|name| name.as_str())
+    else {
         return false;
     };
     let matches = match (name.strip_prefix("*."), host.split_once('.')) {
@@ -131,7 +175,12 @@ fn has_only_common_name(certificate: &X509Certificate<'_>, host: &str) -> bool {
 /// Returns the hash by which SCRAM proves that both sides see the same certificate (RFC 5929).
 fn end_point_hash(certificate: &CertificateDer<'_>) -> Option<Vec<u8>> {
     // The hash of the certificate's signature by RSA or ECDSA, but at least SHA-256.
-    let algorithm = match &*parse(certificate).ok()?.signature_algorithm.algorithm.to_id_string() {
+    let algorithm = match &*parse(certificate)
+        .ok()?
+        .signature_algorithm
+        .algorithm
+        .to_id_string()
+    {
         "1.2.840.113549.1.1.5" | "1.2.840.113549.1.1.11" | "1.2.840.10045.4.3.2" => &digest::SHA256,
         "1.2.840.113549.1.1.12" | "1.2.840.10045.4.3.3" => &digest::SHA384,
         "1.2.840.113549.1.1.13" | "1.2.840.10045.4.3.4" => &digest::SHA512,
@@ -141,9 +190,22 @@ fn end_point_hash(certificate: &CertificateDer<'_>) -> Option<Vec<u8>> {
 }
 
 /// Performs the handshake, after the server has agreed to it.
-pub(crate) async fn encrypt(plain: Socket, config: Arc<ClientConfig>, host: &str) -> io::Result<Socket> {
+pub(crate) async fn encrypt(
+    plain: Socket,
+    config: Arc<ClientConfig>,
+    host: &str,
+) -> io::Result<Socket> {
     let name = ServerName::try_from(host.to_owned()).map_err(io::Error::other)?;
-    let stream = tokio_rustls::TlsConnector::from(config).connect(name, plain.stream).await?;
-    let certificate_hash = stream.get_ref().1.peer_certificates().and_then(|chain| end_point_hash(chain.first()?));
-    Ok(Socket { stream: Box::new(stream), certificate_hash })
+    let stream = tokio_rustls::TlsConnector::from(config)
+        .connect(name, plain.stream)
+        .await?;
+    let certificate_hash = stream
+        .get_ref()
+        .1
+        .peer_certificates()
+        .and_then(|chain| end_point_hash(chain.first()?));
+    Ok(Socket {
+        stream: Box::new(stream),
+        certificate_hash,
+    })
 }

@@ -66,7 +66,13 @@ pub struct Cursor {
 
 impl Default for Cursor {
     fn default() -> Cursor {
-        Cursor { place: Place::default(), observable: Place::default(), term: 1, leader: None, bytes: 0 }
+        Cursor {
+            place: Place::default(),
+            observable: Place::default(),
+            term: 1,
+            leader: None,
+            bytes: 0,
+        }
     }
 }
 
@@ -249,7 +255,10 @@ impl Protocol {
             true => self.lost_contact_in != self.cursor.term,
             false => self.peers.is_active(*leader),
         };
-        self.cursor.leader.filter(works).filter(|_| self.has_caught_up && self.contact_deadline.is_some())
+        self.cursor
+            .leader
+            .filter(works)
+            .filter(|_| self.has_caught_up && self.contact_deadline.is_some())
     }
 
     /// Returns the other members by id.
@@ -275,7 +284,10 @@ impl Protocol {
     /// Transfers the leadership, if this member has it.
     pub fn transfer_leadership(&mut self, to: u64) {
         if self.cursor.leader == Some(self.options.member) {
-            self.transfer = Some(Claim { term: self.cursor.term + 1, leader: Some(to) });
+            self.transfer = Some(Claim {
+                term: self.cursor.term + 1,
+                leader: Some(to),
+            });
         }
     }
 
@@ -292,8 +304,9 @@ impl Protocol {
 
     /// Returns true if all of this member's entries and claims were appended and returned for applying.
     pub fn is_idle(&self) -> bool {
-        let is_settled =
-            self.in_flight.is_none() && self.in_doubt.is_none() && self.appended <= self.cursor.place.position;
+        let is_settled = self.in_flight.is_none()
+            && self.in_doubt.is_none()
+            && self.appended <= self.cursor.place.position;
         is_settled && !self.has_batch()
     }
 
@@ -320,7 +333,10 @@ impl Protocol {
 
     /// Continues after a snapshot that the caller has loaded. No exchange may be in flight.
     pub fn skip_to(&mut self, cursor: Cursor) {
-        debug_assert!(self.in_flight.is_none(), "the response would be compared with the wrong place");
+        debug_assert!(
+            self.in_flight.is_none(),
+            "the response would be compared with the wrong place"
+        );
         // The batch may be among the skipped rows.
         self.in_doubt = None;
         self.cursor = cursor;
@@ -353,7 +369,9 @@ impl Protocol {
         if let Some(retry) = self.retry {
             return retry.at;
         }
-        let Some(heartbeat_at) = self.peers.listed_at.map(|at| at + self.interval()) else { return Duration::ZERO };
+        let Some(heartbeat_at) = self.peers.listed_at.map(|at| at + self.interval()) else {
+            return Duration::ZERO;
+        };
         let is_trusted = self.peers.trusted_server().is_some();
         let must_read = self.end.max(self.hinted) > self.cursor.place.position
             || (has_reads && is_trusted)
@@ -361,7 +379,8 @@ impl Protocol {
         if must_read && self.reads_rows() {
             Duration::ZERO
         } else if self.may_append() && self.has_batch() {
-            self.append_retry.map_or(Duration::ZERO, |retry| retry.at.min(heartbeat_at))
+            self.append_retry
+                .map_or(Duration::ZERO, |retry| retry.at.min(heartbeat_at))
         } else if self.expects_rows || !is_trusted {
             heartbeat_at.min(self.last_began + self.options.heartbeat_interval)
         } else {
@@ -383,7 +402,11 @@ impl Protocol {
     fn interval(&self) -> Duration {
         let timeout = self.options.election_timeout;
         let is_announced = u128::from(self.status.timeout_ms) > timeout.as_millis();
-        if self.peers.is_empty() && is_announced { timeout } else { timeout / HEARTBEATS_PER_TIMEOUT }
+        if self.peers.is_empty() && is_announced {
+            timeout
+        } else {
+            timeout / HEARTBEATS_PER_TIMEOUT
+        }
     }
 
     fn reads_rows(&self) -> bool {
@@ -393,7 +416,10 @@ impl Protocol {
     fn may_append(&self) -> bool {
         // A member appends only after rows that it has verified. On a new server, its own check isn't enough: if it
         // lagged, it would reuse the revisions of lost rows that a peer has already served.
-        self.is_verified && self.reads_rows() && self.in_doubt.is_none() && self.peers.trusted_server().is_some()
+        self.is_verified
+            && self.reads_rows()
+            && self.in_doubt.is_none()
+            && self.peers.trusted_server().is_some()
     }
 
     /// Returns the claim for the next batch, if there is one to make.
@@ -409,43 +435,82 @@ impl Protocol {
             Some(leader) if leader == own => {
                 let must_end = self.is_leaving || self.lost_contact_in == self.cursor.term;
                 let transfer = self.transfer.filter(|claim| claim.term == term);
-                transfer.or(must_end.then_some(Claim { term, leader: candidate }))
+                transfer.or(must_end.then_some(Claim {
+                    term,
+                    leader: candidate,
+                }))
             }
             Some(leader) if self.peers.is_active(leader) => None,
-            _ => candidate.map(|_| Claim { term, leader: candidate }),
+            _ => candidate.map(|_| Claim {
+                term,
+                leader: candidate,
+            }),
         }
     }
 
     /// Begins an exchange. The other members receive `payload` as [`Peer::payload`].
     pub fn begin(&mut self, now: Duration, payload: Bytes) -> Exchange {
         self.tick(now);
-        let Options { member, election_timeout, .. } = self.options;
+        let Options {
+            member,
+            election_timeout,
+            ..
+        } = self.options;
         // Even an exchange that only reads writes a new sequence number. Its confirmed commit proves that what it read
         // is durable, and that the server isn't a deposed primary.
         self.sequence += 1;
         let server = self.peers.trusted_server();
         let appends = self.may_append() && self.append_retry.is_none_or(|retry| retry.at <= now);
-        let (append, batch) = server.filter(|_| appends).and_then(|server| self.batch(server)).unzip();
-        let is_heartbeat_due =
-            self.peers.listed_at.is_none_or(|at| now >= at + election_timeout / HEARTBEATS_PER_TIMEOUT);
+        let (append, batch) = server
+            .filter(|_| appends)
+            .and_then(|server| self.batch(server))
+            .unzip();
+        let is_heartbeat_due = self
+            .peers
+            .listed_at
+            .is_none_or(|at| now >= at + election_timeout / HEARTBEATS_PER_TIMEOUT);
         let reads_rows = self.reads_rows() || self.has_diverged;
-        let after = if self.has_diverged { self.cursor.observable } else { self.cursor.place };
+        let after = if self.has_diverged {
+            self.cursor.observable
+        } else {
+            self.cursor.place
+        };
         let lists_members = is_heartbeat_due || server.is_none();
-        self.in_flight = Some(InFlight { began: now, reads_rows, lists_members, batch });
+        self.in_flight = Some(InFlight {
+            began: now,
+            reads_rows,
+            lists_members,
+            batch,
+        });
         self.last_began = now;
         self.hinted = 0;
-        self.contact_deadline = self.contact_deadline.map(|at| at.min(now + election_timeout));
-        let timeout = if self.peers.is_empty() { 2 * election_timeout } else { election_timeout };
+        self.contact_deadline = self
+            .contact_deadline
+            .map(|at| at.min(now + election_timeout));
+        let timeout = if self.peers.is_empty() {
+            2 * election_timeout
+        } else {
+            election_timeout
+        };
         self.status.timeout_ms = timeout.as_millis() as u64;
         Exchange {
             member,
             sequence: self.sequence,
-            status: MemberStatus { payload, ..self.status.clone() }.encode_to_vec().into(),
+            status: MemberStatus {
+                payload,
+                ..self.status.clone()
+            }
+            .encode_to_vec()
+            .into(),
             append,
             after: after.position,
             max_rows: if reads_rows { MAX_ROWS } else { 0 },
             // The failure may have been a timeout on a slow network.
-            max_bytes: if self.retry.is_some() { MAX_READ_BYTES / 16 } else { MAX_READ_BYTES },
+            max_bytes: if self.retry.is_some() {
+                MAX_READ_BYTES / 16
+            } else {
+                MAX_READ_BYTES
+            },
             lists_members,
         }
     }
@@ -457,18 +522,41 @@ impl Protocol {
             return None;
         }
         let is_bookkeeping = entries.iter().all(self.options.is_bookkeeping);
-        let content = Content { author: self.options.member, sequence: self.sequence, claim, entries, is_bookkeeping };
+        let content = Content {
+            author: self.options.member,
+            sequence: self.sequence,
+            claim,
+            entries,
+            is_bookkeeping,
+        };
         let batch = content.to_batch();
-        let own = OwnBatch { content, digest: batch.digest, bytes: batch.data.len() };
-        Some((Append { server, batch, notifies_peers: !self.peers.is_empty() }, own))
+        let own = OwnBatch {
+            content,
+            digest: batch.digest,
+            bytes: batch.data.len(),
+        };
+        Some((
+            Append {
+                server,
+                batch,
+                notifies_peers: !self.peers.is_empty(),
+            },
+            own,
+        ))
     }
 
     /// Ends the exchange after it has failed or timed out.
     pub fn fail(&mut self, now: Duration) {
         self.tick(now);
-        if let Some(InFlight { batch: Some(own), .. }) = self.in_flight.take() {
+        if let Some(InFlight {
+            batch: Some(own), ..
+        }) = self.in_flight.take()
+        {
             // The batch may have been appended, or still be on its way. Sending it again now could apply it twice.
-            self.in_doubt = Some(InDoubt { own, resolution: Resolution::Open });
+            self.in_doubt = Some(InDoubt {
+                own,
+                resolution: Resolution::Open,
+            });
             self.append_retry = Some(self.back_off(self.append_retry, now));
         }
         self.retry = Some(self.back_off(self.retry, now));
@@ -477,9 +565,14 @@ impl Protocol {
 
     fn back_off(&self, last: Option<Retry>, now: Duration) -> Retry {
         // The first failure is often just a connection that the other side has closed.
-        let pause = last.map_or(Duration::ZERO, |last| (2 * last.pause).max(self.options.heartbeat_interval));
+        let pause = last.map_or(Duration::ZERO, |last| {
+            (2 * last.pause).max(self.options.heartbeat_interval)
+        });
         let pause = pause.min(self.options.election_timeout / 2);
-        Retry { at: now + pause, pause }
+        Retry {
+            at: now + pause,
+            pause,
+        }
     }
 
     /// Ends the exchange with its response.
@@ -490,7 +583,9 @@ impl Protocol {
         // Check for lost contact before this response extends the deadline. Otherwise a leader would keep its term
         // after an outage, and expire the leases that clients couldn't renew.
         self.tick(now);
-        let Some(in_flight) = self.in_flight.take() else { return Ok(Ready::default()) };
+        let Some(in_flight) = self.in_flight.take() else {
+            return Ok(Ready::default());
+        };
         // Verify before using any part of the response: it may come from another journal, or from one that has lost
         // rows.
         let start = self.cursor.place;
@@ -499,12 +594,19 @@ impl Protocol {
             _ if self.has_diverged => return self.diverge(now, &response),
             verified => verified?,
         };
-        let Response { server, head, has_appended, rows, heartbeats } = response;
+        let Response {
+            server,
+            head,
+            has_appended,
+            rows,
+            heartbeats,
+        } = response;
         self.retry = None;
         self.end = head.end.position;
         self.snapshot = head.snapshot;
         // A database that was restored from a backup may have an older snapshot, and then has the rows after it.
-        self.needs_snapshot &= (start.position == 0 && self.snapshot.is_some()) || self.has_snapshot_ahead();
+        self.needs_snapshot &=
+            (start.position == 0 && self.snapshot.is_some()) || self.has_snapshot_ahead();
         // Record the server before the heartbeats and the read position. Otherwise the first response of a new server
         // would release linearizable reads before any peer has verified it.
         self.peers.record_server(server);
@@ -512,7 +614,11 @@ impl Protocol {
             self.peers.listed(heartbeats, in_flight.began..now);
         }
         let read_position = self.peers.trusted_server().map(|_| self.end);
-        let mut ready = Ready { read_position, has_listed: in_flight.lists_members, ..Ready::default() };
+        let mut ready = Ready {
+            read_position,
+            has_listed: in_flight.lists_members,
+            ..Ready::default()
+        };
         for row in &rows {
             if follows(self.cursor.place, row) != Some(true) {
                 break;
@@ -563,15 +669,25 @@ impl Protocol {
     /// Decides whether a journal that lacks the cursor's place has lost anything that clients could observe. Returns an
     /// empty result if that takes another exchange, which reads the row after the last observable one.
     fn diverge(&mut self, now: Duration, response: &Response) -> Result<Ready, Fault> {
-        let Cursor { place, observable, .. } = self.cursor;
+        let Cursor {
+            place, observable, ..
+        } = self.cursor;
         if verify(self.label, observable, response)? {
             return Err(Fault::Diverged);
         }
-        self.misses = if self.has_diverged { self.misses + 1 } else { 0 };
+        self.misses = if self.has_diverged {
+            self.misses + 1
+        } else {
+            0
+        };
         if self.misses >= MAX_MISSES {
             // That row is trimmed or damaged, so nothing proves that the journal is complete.
             let label = Label::from_bytes(&response.head.label)?;
-            return Err(Fault::Lost { label, known: place.position, end: response.head.end.position });
+            return Err(Fault::Lost {
+                label,
+                known: place.position,
+                end: response.head.end.position,
+            });
         }
         self.has_diverged = true;
         self.needs_snapshot = false;
@@ -582,12 +698,21 @@ impl Protocol {
 
     /// Moves the cursor past the next row.
     fn commit(&mut self, place: Place, content: Content, bytes: usize, ready: &mut Ready) {
-        let Content { author, sequence, claim, entries, is_bookkeeping } = content;
+        let Content {
+            author,
+            sequence,
+            claim,
+            entries,
+            is_bookkeeping,
+        } = content;
         let own = self.options.member;
-        self.in_doubt.take_if(|in_doubt| author == own && sequence == in_doubt.own.content.sequence);
+        self.in_doubt
+            .take_if(|in_doubt| author == own && sequence == in_doubt.own.content.sequence);
         ready.has_listed |= self.peers.mentioned(author);
         // The order of the rows decides the election: of several claims for a term, all members accept only the first.
-        if let Some(Claim { term, leader }) = claim.filter(|claim| claim.term == self.cursor.term + 1) {
+        if let Some(Claim { term, leader }) =
+            claim.filter(|claim| claim.term == self.cursor.term + 1)
+        {
             self.cursor.term = term;
             self.cursor.leader = leader;
             ready.has_listed |= leader.is_some_and(|leader| self.peers.mentioned(leader));
@@ -595,13 +720,19 @@ impl Protocol {
         if !is_bookkeeping {
             self.cursor.observable = place;
         }
-        (self.cursor.place, self.cursor.bytes) = (place, self.cursor.bytes + bytes as u64 + ROW_OVERHEAD);
-        ready.rows.push(Committed { cursor: self.cursor, entries });
+        (self.cursor.place, self.cursor.bytes) =
+            (place, self.cursor.bytes + bytes as u64 + ROW_OVERHEAD);
+        ready.rows.push(Committed {
+            cursor: self.cursor,
+            entries,
+        });
     }
 
     /// Requeues the batch of a failed exchange once it is known not to be in the journal. Called after each response.
     fn resolve_in_doubt(&mut self) {
-        let Some(in_doubt) = &mut self.in_doubt else { return };
+        let Some(in_doubt) = &mut self.in_doubt else {
+            return;
+        };
         // The first response only proves that the batch can't be appended any more. Its head may be older than the
         // batch, so only the second one says how far to read.
         in_doubt.resolution = match in_doubt.resolution {
@@ -624,10 +755,16 @@ impl Protocol {
             return Ok(());
         }
         self.needs_snapshot = self.has_snapshot_ahead();
-        if self.needs_snapshot { Ok(()) } else { Err(Fault::DamagedRow { position }) }
+        if self.needs_snapshot {
+            Ok(())
+        } else {
+            Err(Fault::DamagedRow { position })
+        }
     }
 
     fn has_snapshot_ahead(&self) -> bool {
-        self.snapshot.as_ref().is_some_and(|snapshot| snapshot.place.position > self.cursor.place.position)
+        self.snapshot
+            .as_ref()
+            .is_some_and(|snapshot| snapshot.place.position > self.cursor.place.position)
     }
 }

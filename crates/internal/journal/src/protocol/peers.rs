@@ -68,7 +68,14 @@ pub(super) struct Peers {
 
 impl Peers {
     pub(super) fn new(own: u64, election_timeout: Duration) -> Peers {
-        Peers { own, election_timeout, by_id: BTreeMap::new(), listed_at: None, server: None, verification: None }
+        Peers {
+            own,
+            election_timeout,
+            by_id: BTreeMap::new(),
+            listed_at: None,
+            server: None,
+            verification: None,
+        }
     }
 
     pub(super) fn is_empty(&self) -> bool {
@@ -82,10 +89,16 @@ impl Peers {
 
     pub(super) fn record_server(&mut self, server: u64) {
         if self.server.replace(server) != Some(server) {
-            let mut remembered =
-                self.verification.take().map(|verification| verification.remembered).unwrap_or_default();
+            let mut remembered = self
+                .verification
+                .take()
+                .map(|verification| verification.remembered)
+                .unwrap_or_default();
             remembered.extend(self.by_id.keys().filter(|id| self.is_active(**id)));
-            self.verification = Some(Verification { remembered, waited: Duration::ZERO });
+            self.verification = Some(Verification {
+                remembered,
+                waited: Duration::ZERO,
+            });
         }
     }
 
@@ -101,27 +114,48 @@ impl Peers {
 
     /// Records the heartbeats that an exchange has read during `time`.
     pub(super) fn listed(&mut self, heartbeats: Vec<Heartbeat>, time: Range<Duration>) {
-        let elapsed = self.listed_at.replace(time.start).map_or(Duration::ZERO, |last| time.start.saturating_sub(last));
+        let elapsed = self
+            .listed_at
+            .replace(time.start)
+            .map_or(Duration::ZERO, |last| time.start.saturating_sub(last));
         let step = elapsed.min(self.election_timeout / 3);
         let mut before = std::mem::take(&mut self.by_id);
-        for Heartbeat { member, status } in heartbeats.into_iter().filter(|heartbeat| heartbeat.member != self.own) {
+        for Heartbeat { member, status } in heartbeats
+            .into_iter()
+            .filter(|heartbeat| heartbeat.member != self.own)
+        {
             let mut observed = before.remove(&member).unwrap_or_default();
             // A peer whose status can't be decoded becomes inactive.
-            observed.update(MemberStatus::decode(status).unwrap_or_default(), &time, step);
+            observed.update(
+                MemberStatus::decode(status).unwrap_or_default(),
+                &time,
+                step,
+            );
             self.by_id.insert(member, observed);
         }
-        let Some(verification) = &mut self.verification else { return };
+        let Some(verification) = &mut self.verification else {
+            return;
+        };
         verification.waited += step;
-        let is_behind = |peer: &Observed| peer.status.verified_server.is_some_and(|server| Some(server) != self.server);
+        let is_behind = |peer: &Observed| {
+            peer.status
+                .verified_server
+                .is_some_and(|server| Some(server) != self.server)
+        };
         let is_complete = !self.by_id.values().any(is_behind)
-            && verification.remembered.iter().all(|member| self.by_id.contains_key(member));
+            && verification
+                .remembered
+                .iter()
+                .all(|member| self.by_id.contains_key(member));
         if is_complete || verification.waited >= self.election_timeout * VERIFICATION_TIMEOUTS {
             self.verification = None;
         }
     }
 
     pub(super) fn is_active(&self, id: u64) -> bool {
-        self.by_id.get(&id).is_some_and(|peer| peer.silence < self.timeout_of(peer))
+        self.by_id
+            .get(&id)
+            .is_some_and(|peer| peer.silence < self.timeout_of(peer))
     }
 
     fn timeout_of(&self, peer: &Observed) -> Duration {
@@ -131,18 +165,28 @@ impl Peers {
     pub(super) fn describe(&self, has_contact: bool) -> BTreeMap<u64, Peer> {
         let describe = |id, peer: &Observed| Peer {
             is_active: has_contact && self.is_active(id),
-            is_gone: peer.silence >= self.timeout_of(peer).saturating_add(self.election_timeout * GONE_AFTER_TIMEOUTS),
+            is_gone: peer.silence
+                >= self
+                    .timeout_of(peer)
+                    .saturating_add(self.election_timeout * GONE_AFTER_TIMEOUTS),
             declines_leadership: peer.status.declines_leadership,
             payload: peer.status.payload.clone(),
             written: peer.written.clone(),
         };
-        self.by_id.iter().map(|(id, peer)| (*id, describe(*id, peer))).collect()
+        self.by_id
+            .iter()
+            .map(|(id, peer)| (*id, describe(*id, peer)))
+            .collect()
     }
 }
 
 impl Observed {
     fn update(&mut self, status: MemberStatus, time: &Range<Duration>, step: Duration) {
-        match self.sightings.back_mut().filter(|(beats, _)| *beats == status.beats) {
+        match self
+            .sightings
+            .back_mut()
+            .filter(|(beats, _)| *beats == status.beats)
+        {
             Some((_, at)) => (*at, self.silence) = (time.start, self.silence + step),
             None => {
                 self.silence = Duration::ZERO;
@@ -155,7 +199,10 @@ impl Observed {
         if status != self.status {
             // A peer creates status N only after status N - 1 was stored. So an exchange that still returned N - 2
             // began before N was created.
-            let earlier = self.sightings.iter().rfind(|(beats, _)| beats.saturating_add(2) <= status.beats);
+            let earlier = self
+                .sightings
+                .iter()
+                .rfind(|(beats, _)| beats.saturating_add(2) <= status.beats);
             self.written = earlier.map(|(_, at)| *at..time.end);
             self.status = status;
         }

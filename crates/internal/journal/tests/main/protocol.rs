@@ -4,11 +4,18 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use stentor_harness::database::Tables;
-use stentor_journal::{Cursor, Exchange, Fault, Label, Options, Peer, Protocol, Ready, Response, Snapshot};
+use stentor_journal::{
+    Cursor, Exchange, Fault, Label, Options, Peer, Protocol, Ready, Response, Snapshot,
+};
 
 const TIMEOUT: Duration = Duration::from_secs(1);
 const STEP: Duration = Duration::from_millis(50);
-const LABEL: Label = Label { cluster_id: 9, generation: 5, is_restored: false, reopening: 0 };
+const LABEL: Label = Label {
+    cluster_id: 9,
+    generation: 5,
+    is_restored: false,
+    reopening: 0,
+};
 
 struct Member {
     protocol: Protocol,
@@ -28,20 +35,37 @@ struct World {
 impl World {
     /// Returns a settled cluster that member 0 leads in term 2.
     fn new(members: usize) -> World {
-        let mut world = World { tables: Tables::default(), server: 1, now: Duration::ZERO, members: Vec::new() };
+        let mut world = World {
+            tables: Tables::default(),
+            server: 1,
+            now: Duration::ZERO,
+            members: Vec::new(),
+        };
         world.tables.create(LABEL.to_bytes());
         let all: Vec<_> = (0..members).map(|_| world.add()).collect();
         world.run(&all, TIMEOUT);
-        assert!(all.iter().all(|member| world.leadership(*member) == (2, Some(0))));
+        assert!(
+            all.iter()
+                .all(|member| world.leadership(*member) == (2, Some(0)))
+        );
         world
     }
 
     fn add(&mut self) -> usize {
         let member = self.members.len() as u64;
         let is_bookkeeping = |entry: &Bytes| entry == "bookkeeping";
-        let options = Options { member, election_timeout: TIMEOUT, heartbeat_interval: 2 * STEP, is_bookkeeping };
+        let options = Options {
+            member,
+            election_timeout: TIMEOUT,
+            heartbeat_interval: 2 * STEP,
+            is_bookkeeping,
+        };
         let protocol = Protocol::new(options, LABEL, Cursor::default());
-        self.members.push(Member { protocol, applied: Vec::new(), fault: None });
+        self.members.push(Member {
+            protocol,
+            applied: Vec::new(),
+            fault: None,
+        });
         self.members.len() - 1
     }
 
@@ -55,22 +79,35 @@ impl World {
     }
 
     fn applied(&self, member: usize) -> Vec<Bytes> {
-        self.members[member].applied.iter().map(|(_, entry)| entry.clone()).collect()
+        self.members[member]
+            .applied
+            .iter()
+            .map(|(_, entry)| entry.clone())
+            .collect()
     }
 
     fn begin(&mut self, member: usize) -> Exchange {
         let payload = format!("{}", self.now.as_millis());
-        self.members[member].protocol.begin(self.now, payload.into())
+        self.members[member]
+            .protocol
+            .begin(self.now, payload.into())
     }
 
     fn finish(&mut self, member: usize, response: Response) -> Ready {
         let member = &mut self.members[member];
-        let ready = member.protocol.finish(self.now, response).unwrap_or_else(|fault| {
-            member.fault = Some(fault);
-            Ready::default()
-        });
+        let ready = member
+            .protocol
+            .finish(self.now, response)
+            .unwrap_or_else(|fault| {
+                member.fault = Some(fault);
+                Ready::default()
+            });
         for row in &ready.rows {
-            member.applied.extend(row.entries.iter().map(|entry| (row.cursor.term, entry.clone())));
+            member.applied.extend(
+                row.entries
+                    .iter()
+                    .map(|entry| (row.cursor.term, entry.clone())),
+            );
         }
         ready
     }
@@ -100,7 +137,9 @@ impl World {
         let mut exchanges = 0;
         while self.now < until {
             for &member in members {
-                while self.members[member].fault.is_none() && self.members[member].protocol.due_at(false) <= self.now {
+                while self.members[member].fault.is_none()
+                    && self.members[member].protocol.due_at(false) <= self.now
+                {
                     self.exchange(member);
                     exchanges += 1;
                     assert!(exchanges < 10_000, "member {member} never rests");
@@ -128,7 +167,10 @@ fn an_idle_cluster_adds_no_rows_and_makes_few_exchanges() {
     for (members, expected) in [(&[0][..], 10), (&[0, 1][..], 80)] {
         let mut world = World::new(members.len());
         assert_eq!(world.run(members, 10 * TIMEOUT), expected);
-        assert_eq!((world.tables.rows.len(), world.leadership(0)), (1, (2, Some(0))));
+        assert_eq!(
+            (world.tables.rows.len(), world.leadership(0)),
+            (1, (2, Some(0)))
+        );
     }
 }
 
@@ -191,7 +233,10 @@ fn a_row_after_missed_rows_is_read_later() {
     let mut world = World::new(2);
     world.write(0, "a");
     world.protocol(1).propose("b".into());
-    let exchange = Exchange { max_rows: 0, ..world.begin(1) };
+    let exchange = Exchange {
+        max_rows: 0,
+        ..world.begin(1)
+    };
     let response = world.tables.exchange(1, exchange).unwrap();
     assert!(world.finish(1, response).rows.is_empty() && !world.protocol(1).is_idle());
     world.run(&[1], STEP);
@@ -204,12 +249,18 @@ fn a_silent_leader_is_replaced_and_its_entries_get_the_new_term() {
     world.run(&[1, 2], TIMEOUT * 3 / 4);
     assert_eq!(world.leadership(1), (2, Some(0)));
     world.run(&[1, 2], TIMEOUT);
-    assert_eq!([1, 2].map(|member| world.leadership(member)), [(3, Some(1)); 2]);
+    assert_eq!(
+        [1, 2].map(|member| world.leadership(member)),
+        [(3, Some(1)); 2]
+    );
     assert!(!world.protocol(1).peers()[&0].is_gone);
     world.run(&[1, 2], 4 * TIMEOUT);
     assert!(world.protocol(1).peers()[&0].is_gone);
     world.write(0, "revoke");
-    assert_eq!((world.members[0].applied[0].0, world.leadership(0)), (3, (3, Some(1))));
+    assert_eq!(
+        (world.members[0].applied[0].0, world.leadership(0)),
+        (3, (3, Some(1)))
+    );
 }
 
 #[test]
@@ -222,7 +273,10 @@ fn an_outage_ends_the_term_but_makes_nobody_look_dead() {
     world.exchange(1);
     assert!(world.protocol(1).peers()[&0].is_active);
     world.write(0, "revoke");
-    assert_eq!((world.members[0].applied[0].0, world.leadership(0)), (3, (3, Some(0))));
+    assert_eq!(
+        (world.members[0].applied[0].0, world.leadership(0)),
+        (3, (3, Some(0)))
+    );
 }
 
 #[test]
@@ -281,10 +335,20 @@ fn a_paused_member_reads_nothing_and_loses_its_leadership() {
     world.protocol(0).set_paused(true);
     world.write(1, "a");
     world.run(&[0, 1], 2 * TIMEOUT);
-    assert_eq!((world.applied(0).len(), world.leadership(0), world.leadership(1)), (0, (2, None), (3, Some(1))));
+    assert_eq!(
+        (
+            world.applied(0).len(),
+            world.leadership(0),
+            world.leadership(1)
+        ),
+        (0, (2, None), (3, Some(1)))
+    );
     world.protocol(0).set_paused(false);
     world.run(&[0, 1], STEP);
-    assert_eq!((world.applied(0).len(), world.leadership(0)), (1, (3, Some(1))));
+    assert_eq!(
+        (world.applied(0).len(), world.leadership(0)),
+        (1, (3, Some(1)))
+    );
 }
 
 #[test]
@@ -294,10 +358,17 @@ fn the_time_of_a_payload_is_bounded() {
     world.run(&[0, 1], TIMEOUT);
     for _ in 0..20 {
         world.run(&[0, 1], STEP);
-        let Peer { payload, written, .. } = world.protocol(0).peers()[&1].clone();
-        let (written, at) =
-            (written.unwrap(), Duration::from_millis(str::from_utf8(&payload).unwrap().parse().unwrap()));
-        assert!(written.start <= at && at <= written.end && written.end - written.start <= TIMEOUT / 2, "{written:?}");
+        let Peer {
+            payload, written, ..
+        } = world.protocol(0).peers()[&1].clone();
+        let (written, at) = (
+            written.unwrap(),
+            Duration::from_millis(str::from_utf8(&payload).unwrap().parse().unwrap()),
+        );
+        assert!(
+            written.start <= at && at <= written.end && written.end - written.start <= TIMEOUT / 2,
+            "{written:?}"
+        );
     }
 }
 
@@ -308,7 +379,10 @@ fn nobody_appends_or_reads_on_a_new_server_before_all_have_verified_it() {
         world.server = 2;
         world.write(0, "a");
         world.run(&[0], TIMEOUT);
-        assert_eq!((world.applied(0).len(), world.exchange(0).read_position), (0, None));
+        assert_eq!(
+            (world.applied(0).len(), world.exchange(0).read_position),
+            (0, None)
+        );
         world.run(running, wait);
         assert_eq!(world.applied(0), ["a"]);
         assert!(world.exchange(0).read_position.is_some());
@@ -327,7 +401,14 @@ fn members_that_a_restored_backup_does_not_know_are_awaited() {
     world.run(&[0], TIMEOUT);
     assert!(world.applied(0).is_empty());
     world.exchange(newcomer);
-    assert_eq!(world.members[newcomer].fault, Some(Fault::Lost { label: LABEL, known: 2, end: 1 }));
+    assert_eq!(
+        world.members[newcomer].fault,
+        Some(Fault::Lost {
+            label: LABEL,
+            known: 2,
+            end: 1
+        })
+    );
     world.tables.mark_lost(&LABEL.to_bytes());
     world.exchange(0);
     assert_eq!(world.members[0].fault, Some(Fault::MarkedLost));
@@ -342,14 +423,27 @@ fn a_member_neither_applies_nor_appends_after_a_loss() {
         world.tables = backup;
         (0..rows).for_each(|_| world.write(0, "other"));
         world.write(1, "more");
-        assert_eq!(world.members[1].fault, Some(Fault::Lost { label: LABEL, known: 2, end: 1 + rows }));
-        assert_eq!((world.applied(1).len(), world.tables.rows.len() as u64), (1, 1 + rows));
+        assert_eq!(
+            world.members[1].fault,
+            Some(Fault::Lost {
+                label: LABEL,
+                known: 2,
+                end: 1 + rows
+            })
+        );
+        assert_eq!(
+            (world.applied(1).len(), world.tables.rows.len() as u64),
+            (1, 1 + rows)
+        );
     }
 }
 
 #[test]
 fn missing_bookkeeping_is_no_loss_but_hides_none() {
-    for (missing, rows) in ["bookkeeping", "lost"].into_iter().flat_map(|it| (0..4).map(move |rows| (it, rows))) {
+    for (missing, rows) in ["bookkeeping", "lost"]
+        .into_iter()
+        .flat_map(|it| (0..4).map(move |rows| (it, rows)))
+    {
         let mut world = World::new(2);
         world.write(1, "kept");
         let backup = world.tables.clone();
@@ -359,9 +453,23 @@ fn missing_bookkeeping_is_no_loss_but_hides_none() {
         (0..rows).for_each(|_| world.write(0, "other"));
         world.write(1, "more");
         world.run(&[1], TIMEOUT);
-        let lost = Fault::Lost { label: LABEL, known: 3, end: 2 + rows };
-        assert_eq!(world.members[1].fault, Some(if missing == "lost" { lost } else { Fault::Diverged }));
-        assert_eq!((world.applied(1).len(), world.tables.rows.len() as u64), (3, 2 + rows));
+        let lost = Fault::Lost {
+            label: LABEL,
+            known: 3,
+            end: 2 + rows,
+        };
+        assert_eq!(
+            world.members[1].fault,
+            Some(if missing == "lost" {
+                lost
+            } else {
+                Fault::Diverged
+            })
+        );
+        assert_eq!(
+            (world.applied(1).len(), world.tables.rows.len() as u64),
+            (3, 2 + rows)
+        );
     }
 }
 
@@ -376,16 +484,36 @@ fn missing_bookkeeping_counts_as_a_loss_if_the_proof_is_trimmed() {
     world.tables = backup;
     world.tables.rows.retain(|position, _| *position > 3);
     world.run(&[0], 5 * TIMEOUT);
-    assert_eq!(world.members[0].fault, Some(Fault::Lost { label: LABEL, known: 5, end: 4 }));
+    assert_eq!(
+        world.members[0].fault,
+        Some(Fault::Lost {
+            label: LABEL,
+            known: 5,
+            end: 4
+        })
+    );
 }
 
 #[test]
 fn another_label_stops_a_member() {
-    let [earlier, later] = [4, 6].map(|generation| Label { generation, ..LABEL });
-    let foreign = Label { cluster_id: 1, ..LABEL };
+    let [earlier, later] = [4, 6].map(|generation| Label {
+        generation,
+        ..LABEL
+    });
+    let foreign = Label {
+        cluster_id: 1,
+        ..LABEL
+    };
     for (label, fault) in [
         (Bytes::from_static(b"\xff"), Fault::DamagedHead),
-        (earlier.to_bytes(), Fault::Lost { label: earlier, known: 0, end: 1 }),
+        (
+            earlier.to_bytes(),
+            Fault::Lost {
+                label: earlier,
+                known: 0,
+                end: 1,
+            },
+        ),
         (later.to_bytes(), Fault::Replaced(later)),
         (foreign.to_bytes(), Fault::Replaced(foreign)),
     ] {
@@ -408,7 +536,10 @@ fn no_damaged_row_is_applied() {
             world.tables.rows.get_mut(&2).unwrap().data = damaged.into();
             let reader = world.add();
             world.run(&[reader], STEP);
-            assert_eq!(world.members[reader].fault, Some(Fault::DamagedRow { position: 2 }));
+            assert_eq!(
+                world.members[reader].fault,
+                Some(Fault::DamagedRow { position: 2 })
+            );
             assert!(world.applied(reader).is_empty());
         }
     }
@@ -422,14 +553,22 @@ fn a_member_behind_the_trimmed_rows_continues_after_the_snapshot() {
     let cursor = world.protocol(0).cursor();
     world.write(0, "c");
     world.tables.draft = Some(7);
-    assert!(world.tables.publish_snapshot(Snapshot { id: 7, place: cursor.place, chunks: 0, summary: Bytes::new() }));
+    assert!(world.tables.publish_snapshot(Snapshot {
+        id: 7,
+        place: cursor.place,
+        chunks: 0,
+        summary: Bytes::new()
+    }));
     world.tables.trim(u64::MAX);
     world.run(&[1], TIMEOUT / 2);
     assert!(world.protocol(1).needs_snapshot() && !world.protocol(1).takes_entries());
     world.protocol(1).skip_to(cursor);
     world.run(&[1], STEP);
     assert_eq!(world.applied(1), ["c"]);
-    assert_eq!(world.members[1].protocol.cursor(), world.members[0].protocol.cursor());
+    assert_eq!(
+        world.members[1].protocol.cursor(),
+        world.members[0].protocol.cursor()
+    );
 }
 
 #[test]
@@ -439,13 +578,20 @@ fn a_claim_that_is_lost_before_anyone_has_read_it_is_repeated() {
     let backup = world.tables.clone();
     world.write(1, "a");
     // Only the member with the claim remains, and it hasn't read the row before its own.
-    let exchange = Exchange { max_rows: 0, ..world.begin(0) };
+    let exchange = Exchange {
+        max_rows: 0,
+        ..world.begin(0)
+    };
     let response = world.tables.exchange(world.server, exchange).unwrap();
     assert!(response.has_appended);
     world.finish(0, response);
     (world.tables, world.server) = (backup, 2);
     world.run(&[0], 10 * TIMEOUT);
-    assert!(matches!(world.leadership(0), (3.., Some(0))), "{:?}", world.leadership(0));
+    assert!(
+        matches!(world.leadership(0), (3.., Some(0))),
+        "{:?}",
+        world.leadership(0)
+    );
 }
 
 #[test]

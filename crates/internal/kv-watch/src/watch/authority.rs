@@ -27,30 +27,49 @@ pub struct ClientAuthority {
 impl ClientAuthority {
     /// Creates the authority for the watchers of `caller`.
     pub fn new(local: Arc<LocalState>, caller: Caller) -> ClientAuthority {
-        ClientAuthority { local, caller, source: None, audit: None }
+        ClientAuthority {
+            local,
+            caller,
+            source: None,
+            audit: None,
+        }
     }
 
     /// Creates the authority for the watchers of a call.
     pub(super) fn of_call(local: Arc<LocalState>, call: &http::Extensions) -> ClientAuthority {
-        ClientAuthority { local, caller: crate::caller(call), source: call.get().cloned(), audit: call.get().cloned() }
+        ClientAuthority {
+            local,
+            caller: crate::caller(call),
+            source: call.get().cloned(),
+            audit: call.get().cloned(),
+        }
     }
 
     fn decide(&self, range: &KeyInterval) -> Result<(), EtcdError> {
         match &self.source {
             Some(source) => source.check(range),
-            None => self.local.view().authorize(&self.caller, &Request::Watch(range)),
+            None => self
+                .local
+                .view()
+                .authorize(&self.caller, &Request::Watch(range)),
         }
     }
 }
 
 impl Authority for ClientAuthority {
     fn version(&self) -> u64 {
-        self.source.as_ref().map_or_else(|| self.local.store.access_revision(&self.caller), |source| source.version())
+        self.source.as_ref().map_or_else(
+            || self.local.store.access_revision(&self.caller),
+            |source| source.version(),
+        )
     }
 
     fn check(&self, range: &KeyInterval) -> Result<(), EtcdError> {
         // As in etcd, watchers outlive their token, but an expired one creates no further watchers.
-        let result = self.local.ensure_unexpired(&self.caller).and_then(|()| self.decide(range));
+        let result = self
+            .local
+            .ensure_unexpired(&self.caller)
+            .and_then(|()| self.decide(range));
         if let Some(audit) = &self.audit {
             audit.checked(range, &result);
         }
@@ -58,6 +77,10 @@ impl Authority for ClientAuthority {
     }
 
     fn check_again(&self, range: &KeyInterval) -> Result<(), EtcdError> {
-        self.decide(range).inspect_err(|refusal| self.audit.iter().for_each(|log| log.checked(range, &Err(*refusal))))
+        self.decide(range).inspect_err(|refusal| {
+            self.audit
+                .iter()
+                .for_each(|log| log.checked(range, &Err(*refusal)))
+        })
     }
 }

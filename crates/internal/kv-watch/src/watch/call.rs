@@ -80,7 +80,11 @@ impl Call {
         self.lag.polled(&self.stream, &self.service);
         let frame = self.poll_stream(cx);
         if frame.is_ready() {
-            let rest = if self.is_idle && self.packer.is_empty() { Rest::Nothing } else { Rest::More };
+            let rest = if self.is_idle && self.packer.is_empty() {
+                Rest::Nothing
+            } else {
+                Rest::More
+            };
             self.lag.sending(rest, &self.stream, &self.service);
         } else if self.is_idle {
             self.lag.idle();
@@ -91,12 +95,17 @@ impl Call {
     fn poll_stream(&mut self, cx: &mut Context<'_>) -> Poll<Result<Bytes, Status>> {
         let mut quick_reads = 0;
         if self.leader_timeout == LeaderTimeout::Failover {
-            self.outage = self.outage.take().or_else(|| self.service.local.next_leader());
-            self.outage.take_if(|outage| outage.as_mut().poll(cx).is_ready());
+            self.outage = self
+                .outage
+                .take()
+                .or_else(|| self.service.local.next_leader());
+            self.outage
+                .take_if(|outage| outage.as_mut().poll(cx).is_ready());
         }
         loop {
             // A postponed read has priority over further requests, since their responses could postpone it forever.
-            let took_all_requests = !std::mem::take(&mut self.is_read_postponed) && self.take_requests(cx)?;
+            let took_all_requests =
+                !std::mem::take(&mut self.is_read_postponed) && self.take_requests(cx)?;
             self.begin_stop();
             // The call does no other work while history is being read.
             ready!(self.poll_read(cx))?;
@@ -107,7 +116,11 @@ impl Call {
             if self.is_time_up() {
                 return Poll::Ready(self.packer.take().ok_or_else(stopped));
             }
-            let next = if self.packer.is_full() { FillOutcome::Full } else { self.stream.fill(&mut self.packer) };
+            let next = if self.packer.is_full() {
+                FillOutcome::Full
+            } else {
+                self.stream.fill(&mut self.packer)
+            };
             self.is_idle = matches!(next, FillOutcome::Idle);
             match next {
                 // While the call drains, reads that would take long are left to the client, which resumes. The rest of
@@ -134,7 +147,9 @@ impl Call {
                     self.stream.forget_read();
                     self.is_read_postponed = true;
                 }
-                FillOutcome::Broken(error) => return Poll::Ready(self.packer.take().ok_or_else(|| broken(error))),
+                FillOutcome::Broken(error) => {
+                    return Poll::Ready(self.packer.take().ok_or_else(|| broken(error)));
+                }
                 FillOutcome::More if self.packer.is_empty() => {
                     cx.waker().wake_by_ref();
                     return Poll::Pending;
@@ -163,7 +178,8 @@ impl Call {
     /// Returns whether the server is stopping and the time of the stream is over. An incomplete response is still
     /// completed if the client accepts it.
     fn is_time_up(&self) -> bool {
-        self.drain_until.is_some_and(|until| Instant::now() >= until && self.stream.is_between_responses())
+        self.drain_until
+            .is_some_and(|until| Instant::now() >= until && self.stream.is_between_responses())
     }
 
     /// Passes received requests to the stream, as many as it accepts. Returns true if there are no more.
@@ -172,7 +188,9 @@ impl Call {
             return Ok(true);
         }
         while self.stream.accepts_requests() {
-            let Poll::Ready(Some(request)) = self.requests.poll_next(cx)? else { return Ok(true) };
+            let Poll::Ready(Some(request)) = self.requests.poll_next(cx)? else {
+                return Ok(true);
+            };
             self.is_idle = false;
             self.stream.request(request);
         }
@@ -183,7 +201,9 @@ impl Call {
         self.service.history_reads.inc();
         let readers = self.service.readers.clone();
         let workers = self.service.local.environment.workers;
-        self.reading = Some(Box::pin(async move { readers.run(workers, move || read.run()).await }));
+        self.reading = Some(Box::pin(async move {
+            readers.run(workers, move || read.run()).await
+        }));
     }
 
     /// Ends the call if the read has found damage. The stream would cancel the watchers for good, although their client
@@ -217,7 +237,9 @@ impl Call {
             return false;
         }
         let service = &self.service;
-        let tick = self.tick.get_or_insert_with(|| Box::pin(sleep(service.tick_period())));
+        let tick = self
+            .tick
+            .get_or_insert_with(|| Box::pin(sleep(service.tick_period())));
         if tick.as_mut().poll(cx).is_pending() {
             return false;
         }
@@ -250,9 +272,14 @@ impl http_body::Body for ResponseStream {
     type Data = Bytes;
     type Error = h2::Error;
 
-    fn poll_frame(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<Result<Frame<Bytes>, h2::Error>>> {
+    fn poll_frame(
+        self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+    ) -> Poll<Option<Result<Frame<Bytes>, h2::Error>>> {
         let this = self.get_mut();
-        let Some(call) = &mut this.0 else { return Poll::Ready(None) };
+        let Some(call) = &mut this.0 else {
+            return Poll::Ready(None);
+        };
         match call.poll_frame(cx) {
             Poll::Pending => {
                 this.1.set(call.reading.is_none());

@@ -21,14 +21,30 @@ pub struct StreamLabel {
 impl StreamLabel {
     /// Creates the label from a request's connection information.
     pub fn of<T>(request: &Request<T>, opened_unix_ms: u64) -> StreamLabel {
-        let peer = request.extensions().get::<ClientId>().map(|client| client.peer());
-        let user_agent = request.headers().get(http::header::USER_AGENT).map_or(&[][..], |value| value.as_bytes());
-        StreamLabel { opened_unix_ms, peer, user_agent: printable(user_agent) }
+        let peer = request
+            .extensions()
+            .get::<ClientId>()
+            .map(|client| client.peer());
+        let user_agent = request
+            .headers()
+            .get(http::header::USER_AGENT)
+            .map_or(&[][..], |value| value.as_bytes());
+        StreamLabel {
+            opened_unix_ms,
+            peer,
+            user_agent: printable(user_agent),
+        }
     }
 
     /// Formats the time, address and user agent, separated by `|`.
     pub fn text(&self) -> Arc<str> {
-        format!("{}|{}|{}", self.opened_unix_ms, self.peer_text(), self.user_agent).into()
+        format!(
+            "{}|{}|{}",
+            self.opened_unix_ms,
+            self.peer_text(),
+            self.user_agent
+        )
+        .into()
     }
 
     /// Parses the result of [`StreamLabel::text`]. Invalid parts get their default values.
@@ -67,8 +83,13 @@ mod tests {
 
     fn request(user_agent: &[u8]) -> Request<()> {
         let mut request = Request::new(());
-        request.headers_mut().insert(http::header::USER_AGENT, http::HeaderValue::from_bytes(user_agent).unwrap());
-        request.extensions_mut().insert(ClientId::new("[::1]:4711".parse().unwrap(), 1));
+        request.headers_mut().insert(
+            http::header::USER_AGENT,
+            http::HeaderValue::from_bytes(user_agent).unwrap(),
+        );
+        request
+            .extensions_mut()
+            .insert(ClientId::new("[::1]:4711".parse().unwrap(), 1));
         request
     }
 
@@ -83,7 +104,13 @@ mod tests {
     #[test]
     fn missing_label_fields_stay_empty() {
         let label = StreamLabel::of(&Request::new(()), 3);
-        assert_eq!(label, StreamLabel { opened_unix_ms: 3, ..StreamLabel::default() });
+        assert_eq!(
+            label,
+            StreamLabel {
+                opened_unix_ms: 3,
+                ..StreamLabel::default()
+            }
+        );
         assert_eq!(StreamLabel::parse(&label.text()), label);
         assert_eq!(StreamLabel::parse("anything"), StreamLabel::default());
     }
@@ -91,7 +118,11 @@ mod tests {
     #[test]
     fn user_agents_are_truncated_and_printable() {
         let long = StreamLabel::of(&request(&[b'\xc3'; 4096]), 0).user_agent;
-        assert!(long.len() <= USER_AGENT_BYTES && long.len() > USER_AGENT_BYTES - 4, "{}", long.len());
+        assert!(
+            long.len() <= USER_AGENT_BYTES && long.len() > USER_AGENT_BYTES - 4,
+            "{}",
+            long.len()
+        );
         assert_eq!(StreamLabel::of(&request(b"a\tb"), 0).user_agent, "a?b");
     }
 }

@@ -78,9 +78,11 @@ impl Lag {
     pub(super) fn sending(&mut self, rest: Rest, stream: &WatchStream, service: &WatchService) {
         let now = Instant::now();
         let queued = now - mem::replace(&mut self.sent, now);
-        let has_missed_turns = WorkAccount::was_blocked_since(mem::replace(&mut self.round, WorkAccount::round()));
+        let has_missed_turns =
+            WorkAccount::was_blocked_since(mem::replace(&mut self.round, WorkAccount::round()));
         self.is_sending = true;
-        let is_only_frame = mem::replace(&mut self.rest, rest) == Rest::Nothing && rest == Rest::Nothing;
+        let is_only_frame =
+            mem::replace(&mut self.rest, rest) == Rest::Nothing && rest == Rest::Nothing;
         // A stream with a single frame isn't late. Keep measuring it if its turns are far apart, since it soon may be.
         if is_only_frame && (has_missed_turns || queued < TICK) {
             self.blocked = Duration::ZERO;
@@ -101,13 +103,18 @@ impl Lag {
             let delivery = Delivery {
                 elapsed: now - mem::replace(&mut busy.begun, now),
                 blocked: mem::take(&mut self.blocked),
-                queued: if is_only_frame { Duration::ZERO } else { queued },
+                queued: if is_only_frame {
+                    Duration::ZERO
+                } else {
+                    queued
+                },
                 events: events - mem::replace(&mut busy.events, events),
                 cursor: stream.live_cursor(),
                 tip,
             };
             // The interval adds its own part of the pauses.
-            busy.lateness.excuse(WorkAccount::paused().saturating_sub(delivery.blocked));
+            busy.lateness
+                .excuse(WorkAccount::paused().saturating_sub(delivery.blocked));
             let price = busy.lateness.observe(delivery);
             busy.report(price, stream, service);
         }
@@ -128,11 +135,25 @@ impl Busy {
     fn report(&mut self, price: Option<Backlog>, stream: &WatchStream, service: &WatchService) {
         let Some(price) = price else { return };
         // Counting visits every watcher, which is too slow for each tick.
-        self.fan_out.take_if(|(counted, _)| counted.elapsed() > FADE);
+        self.fan_out
+            .take_if(|(counted, _)| counted.elapsed() > FADE);
         let (_, fan_out) = self.fan_out.get_or_insert_with(|| {
             let parts = stream.fan_out(MAX_BACKLOG_BYTES).into_iter();
-            (Instant::now(), parts.map(|(from, of)| FanOut { from, puts: of.puts, deletes: of.deletes }).collect())
+            (
+                Instant::now(),
+                parts
+                    .map(|(from, of)| FanOut {
+                        from,
+                        puts: of.puts,
+                        deletes: of.deletes,
+                    })
+                    .collect(),
+            )
         });
-        service.local.backpressure.report(Backlog { stream: Some(stream.id()), fan_out: fan_out.clone(), ..price });
+        service.local.backpressure.report(Backlog {
+            stream: Some(stream.id()),
+            fan_out: fan_out.clone(),
+            ..price
+        });
     }
 }

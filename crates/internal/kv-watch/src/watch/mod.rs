@@ -53,7 +53,9 @@ pub struct WatchSettings {
 
 /// Wakes the streams that have new events, until `stop` is cancelled. Run it in the runtime that serves them.
 pub fn wake_streams(hub: Arc<Hub>, stop: CancellationToken) -> BoxFuture<'static, ()> {
-    stop.run_until_cancelled_owned(hub.wake_streams()).map(drop).boxed()
+    stop.run_until_cancelled_owned(hub.wake_streams())
+        .map(drop)
+        .boxed()
 }
 
 /// gRPC service `Watch`.
@@ -89,7 +91,9 @@ impl WatchService {
             local: node.local.clone(),
             integrity: node.integrity.clone(),
             hub,
-            readers: FairThreads::new(READERS_PER_CORE * available_parallelism().map_or(1, usize::from)),
+            readers: FairThreads::new(
+                READERS_PER_CORE * available_parallelism().map_or(1, usize::from),
+            ),
             history_reads,
             options,
             progress_interval: settings.progress_interval,
@@ -100,13 +104,19 @@ impl WatchService {
     /// Returns the route of the method.
     pub fn routes(self) -> Router {
         let service = Arc::new(self);
-        Router::new().route("/etcdserverpb.Watch/Watch", post(async move |request| service.serve(request)))
+        Router::new().route(
+            "/etcdserverpb.Watch/Watch",
+            post(async move |request| service.serve(request)),
+        )
     }
 
     /// Serves a call. The headers are sent immediately, since clients wait for them.
     fn serve(self: Arc<Self>, request: Request<Body>) -> Response<Body> {
         let idle = Idle::default();
-        let mut response = respond(self.open(request).map(|call| ResponseStream::of(call, idle.clone())));
+        let mut response = respond(
+            self.open(request)
+                .map(|call| ResponseStream::of(call, idle.clone())),
+        );
         response.extensions_mut().insert(idle);
         response
     }
@@ -114,7 +124,9 @@ impl WatchService {
     /// Returns the interval of progress notifications for a stream. It includes a jitter of up to a tenth, so that
     /// streams that were opened together spread out.
     fn tick_period(&self) -> Duration {
-        let tenth = u64::try_from(self.progress_interval.as_nanos() / 10).unwrap_or(u64::MAX).max(1);
+        let tenth = u64::try_from(self.progress_interval.as_nanos() / 10)
+            .unwrap_or(u64::MAX)
+            .max(1);
         self.progress_interval + Duration::from_nanos((self.local.environment.random)() % tenth)
     }
 
@@ -126,10 +138,15 @@ impl WatchService {
         let now = (self.local.environment.wall_unix_ms)();
         let label = StreamLabel::of(&request, now).text();
         let source = request.extensions().get::<Arc<dyn Source>>().cloned();
-        let options =
-            StreamOptions { label: Some(label), authority: Arc::new(authority), source, ..self.options.clone() };
+        let options = StreamOptions {
+            label: Some(label),
+            authority: Arc::new(authority),
+            source,
+            ..self.options.clone()
+        };
         let stream = WatchStream::open(&self.hub, options);
-        let leader_timeout = LeaderTimeout::of(&self.local, request.uri().path(), request.headers());
+        let leader_timeout =
+            LeaderTimeout::of(&self.local, request.uri().path(), request.headers());
         let requests = Requests::new(request.into_body());
         Ok(Call::new(self, stream, requests, leader_timeout))
     }

@@ -36,7 +36,11 @@ impl Packer {
         if self.bytes.is_empty() {
             return None;
         }
-        let frame = if self.is_full() { self.bytes.split_to(FRAME_BYTES) } else { std::mem::take(&mut self.bytes) };
+        let frame = if self.is_full() {
+            self.bytes.split_to(FRAME_BYTES)
+        } else {
+            std::mem::take(&mut self.bytes)
+        };
         if self.bytes.is_empty() {
             self.bytes = BytesMut::new();
         }
@@ -49,20 +53,29 @@ impl Packer {
         if self.bytes.capacity() < self.bytes.len() + len.min(self.room()) {
             // A frame keeps its whole buffer until it is sent, but the memory budget counts only its length.
             let alike = (2 * self.last).clamp(SMALL_BYTES, FRAME_BYTES + OVERHANG_BYTES);
-            self.bytes.reserve(alike.saturating_sub(self.bytes.len()).max(len.min(self.room())));
+            self.bytes.reserve(
+                alike
+                    .saturating_sub(self.bytes.len())
+                    .max(len.min(self.room())),
+            );
         }
     }
 }
 
 impl Outbox for Packer {
     fn room(&self) -> usize {
-        if self.is_full() { 0 } else { FRAME_BYTES + OVERHANG_BYTES - self.bytes.len() }
+        if self.is_full() {
+            0
+        } else {
+            FRAME_BYTES + OVERHANG_BYTES - self.bytes.len()
+        }
     }
 
     fn begin(&mut self, len: usize) {
         self.reserve(PREFIX_BYTES + len);
         // A stream cancels a watcher rather than send it a response above 4 GiB.
-        self.bytes.extend_from_slice(&Prefix::encode(u32::try_from(len).unwrap_or(u32::MAX)));
+        self.bytes
+            .extend_from_slice(&Prefix::encode(u32::try_from(len).unwrap_or(u32::MAX)));
     }
 
     fn put(&mut self, bytes: &[u8]) {

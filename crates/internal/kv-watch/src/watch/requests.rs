@@ -20,15 +20,23 @@ pub(super) struct Requests {
 
 impl Requests {
     pub(super) fn new(body: Body) -> Requests {
-        Requests { body: body.into_data_stream().fuse(), rest: Bytes::new() }
+        Requests {
+            body: body.into_data_stream().fuse(),
+            rest: Bytes::new(),
+        }
     }
 
     /// Returns the next request, or `None` after the client has half-closed the stream.
-    pub(super) fn poll_next(&mut self, cx: &mut Context<'_>) -> Poll<Option<Result<WatchRequest, Status>>> {
+    pub(super) fn poll_next(
+        &mut self,
+        cx: &mut Context<'_>,
+    ) -> Poll<Option<Result<WatchRequest, Status>>> {
         if self.rest.is_empty() {
             // An empty slice would still keep the received buffer in memory.
             self.rest = Bytes::new();
-            let Some(data) = ready!(self.body.poll_next_unpin(cx)) else { return Poll::Ready(None) };
+            let Some(data) = ready!(self.body.poll_next_unpin(cx)) else {
+                return Poll::Ready(None);
+            };
             self.rest = data.map_err(|error| interrupted(error.into()))?;
         }
         Poll::Ready(Some(take_message(&mut self.rest)))
@@ -43,10 +51,16 @@ mod tests {
 
     #[tokio::test]
     async fn requests_that_arrive_together_are_decoded_one_by_one() {
-        let [empty, progress, invalid] = [&[0, 0, 0, 0, 0][..], &[0, 0, 0, 0, 2, 26, 0], &[0, 0, 0, 0, 1, 0xff]];
+        let [empty, progress, invalid] = [
+            &[0, 0, 0, 0, 0][..],
+            &[0, 0, 0, 0, 2, 26, 0],
+            &[0, 0, 0, 0, 1, 0xff],
+        ];
         let mut requests = Requests::new([empty, progress, invalid].concat().into());
         let read: Vec<_> = stream::poll_fn(|cx| requests.poll_next(cx)).collect().await;
-        let [Ok(empty), Ok(progress), Err(invalid)] = &read[..] else { panic!("{read:?}") };
+        let [Ok(empty), Ok(progress), Err(invalid)] = &read[..] else {
+            panic!("{read:?}")
+        };
         assert!(empty.request_union.is_none() && progress.request_union.is_some());
         assert!(invalid.message().contains("can't be read"));
     }

@@ -33,12 +33,22 @@ impl ReadAdmission {
         let medium = FairThreads::new(2 * cores);
         // Writes, leases and smaller reads need the processor too.
         let large = FairThreads::new(cores.div_ceil(2));
-        ReadAdmission { workers, budget_bytes, used: Arc::default(), medium, large }
+        ReadAdmission {
+            workers,
+            budget_bytes,
+            used: Arc::default(),
+            medium,
+            large,
+        }
     }
 
     /// Returns an empty share of the memory.
     pub fn share(&self) -> Share {
-        Share { budget_bytes: self.budget_bytes, used: self.used.clone(), bytes: 0 }
+        Share {
+            budget_bytes: self.budget_bytes,
+            used: self.used.clone(),
+            bytes: 0,
+        }
     }
 
     /// Returns the sum of all shares.
@@ -60,7 +70,11 @@ impl ReadAdmission {
         bytes: u64,
         read: impl FnOnce() -> T + Send + 'static,
     ) -> Result<T, EtcdError> {
-        let threads = if bytes < MEDIUM_BYTES { &self.medium } else { &self.large };
+        let threads = if bytes < MEDIUM_BYTES {
+            &self.medium
+        } else {
+            &self.large
+        };
         threads.run_with_cost(self.workers, bytes, read).await
     }
 }

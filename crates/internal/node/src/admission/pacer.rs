@@ -19,7 +19,10 @@ pub(crate) struct Pacer {
 
 impl Pacer {
     pub(crate) fn new() -> Pacer {
-        Pacer { queue: FairSemaphore::new(BURST.as_nanos() as usize), end: Mutex::new(Instant::now()) }
+        Pacer {
+            queue: FairSemaphore::new(BURST.as_nanos() as usize),
+            end: Mutex::new(Instant::now()),
+        }
     }
 
     /// Waits until the earlier spans are nearly over, and takes the next one. Cancel safe.
@@ -61,7 +64,11 @@ mod tests {
             assert!(begun.elapsed() <= 100 * SPAN + 2 * BURST);
         });
         tokio::join!(join_all((0..1_000).map(|_| pacer.take(SPAN))), other);
-        assert!(begun.elapsed().abs_diff(1_000 * SPAN) <= 3 * BURST, "{:?}", begun.elapsed());
+        assert!(
+            begun.elapsed().abs_diff(1_000 * SPAN) <= 3 * BURST,
+            "{:?}",
+            begun.elapsed()
+        );
     }
 
     #[tokio::test(start_paused = true)]

@@ -63,7 +63,8 @@ impl Quota {
 
     /// Returns the number of bytes that are left if `used` are used; without a quota, the largest number.
     pub(crate) fn left(self, used: u64) -> u64 {
-        self.limit().map_or(u64::MAX, |limit| limit.saturating_sub(used))
+        self.limit()
+            .map_or(u64::MAX, |limit| limit.saturating_sub(used))
     }
 
     /// Returns whether a write fits in addition to the used bytes.
@@ -77,14 +78,18 @@ impl Quota {
     /// Returns whether a write that exceeds the quota is small enough for the head room. The caller must check that it
     /// only overwrites existing keys.
     pub(crate) fn fits_head_room(self, growth: Growth<'_>, used: u64) -> bool {
-        let Some(limit) = self.limit() else { return true };
+        let Some(limit) = self.limit() else {
+            return true;
+        };
         growth.all_puts(&is_small_put)
-            && used.saturating_add(growth.cost().unwrap_or(0)) < limit.saturating_add(limit / HEAD_ROOM_SHARE)
+            && used.saturating_add(growth.cost().unwrap_or(0))
+                < limit.saturating_add(limit / HEAD_ROOM_SHARE)
     }
 
     /// Returns whether so much space is free that an alarm can be disarmed.
     pub(crate) fn is_well_above(self, used: u64) -> bool {
-        self.limit().is_none_or(|limit| used <= limit / 100 * WELL_BELOW_PERCENT)
+        self.limit()
+            .is_none_or(|limit| used <= limit / 100 * WELL_BELOW_PERCENT)
     }
 }
 
@@ -110,12 +115,25 @@ mod tests {
     use super::*;
 
     fn put(bytes: usize) -> PutRequest {
-        PutRequest { key: "k".into(), value: vec![0; bytes].into(), ..Default::default() }
+        PutRequest {
+            key: "k".into(),
+            value: vec![0; bytes].into(),
+            ..Default::default()
+        }
     }
 
     fn txn(success: Vec<Request>, failure: Vec<Request>) -> TxnRequest {
-        let ops = |requests: Vec<Request>| requests.into_iter().map(|r| RequestOp { request: Some(r) }).collect();
-        TxnRequest { compare: vec![], success: ops(success), failure: ops(failure) }
+        let ops = |requests: Vec<Request>| {
+            requests
+                .into_iter()
+                .map(|r| RequestOp { request: Some(r) })
+                .collect()
+        };
+        TxnRequest {
+            compare: vec![],
+            success: ops(success),
+            failure: ops(failure),
+        }
     }
 
     /// etcd 22139: etcd doesn't count puts in nested transactions.
@@ -127,7 +145,10 @@ mod tests {
         assert!(!quota.fits(Growth::Txn(&outer), 0));
         assert!(quota.fits(Growth::Put(&put(9_000)), 0));
         assert!(!quota.fits(Growth::Put(&put(9_000)), 1_000));
-        let both = txn(vec![Request::RequestPut(put(5_000))], vec![Request::RequestPut(put(5_000))]);
+        let both = txn(
+            vec![Request::RequestPut(put(5_000))],
+            vec![Request::RequestPut(put(5_000))],
+        );
         assert!(quota.fits(Growth::Txn(&both), 0));
     }
 
@@ -135,7 +156,10 @@ mod tests {
     fn writes_that_free_space_are_always_allowed() {
         let quota = Quota::Bytes(1);
         assert!(quota.fits(Growth::Txn(&txn(vec![], vec![])), 100));
-        let delete = txn(vec![Request::RequestDeleteRange(Default::default())], vec![]);
+        let delete = txn(
+            vec![Request::RequestDeleteRange(Default::default())],
+            vec![],
+        );
         assert!(quota.fits(Growth::Txn(&delete), 100));
         assert!(!quota.fits(Growth::Lease, 100));
         assert!(Quota::Unlimited.fits(Growth::Put(&put(1 << 20)), u64::MAX));
@@ -146,8 +170,14 @@ mod tests {
         let quota = Quota::Bytes(16_000);
         assert!(quota.fits_head_room(Growth::Put(&put(100)), 16_000));
         assert!(!quota.fits_head_room(Growth::Put(&put(2_000)), 16_000));
-        let keeps_value = PutRequest { ignore_value: true, ..put(0) };
-        assert!(!quota.fits_head_room(Growth::Put(&keeps_value), 16_000), "the kept value may have any size");
+        let keeps_value = PutRequest {
+            ignore_value: true,
+            ..put(0)
+        };
+        assert!(
+            !quota.fits_head_room(Growth::Put(&keeps_value), 16_000),
+            "the kept value may have any size"
+        );
         assert!(!quota.fits_head_room(Growth::Put(&put(100)), 17_000));
         assert!(quota.is_well_above(12_000) && !quota.is_well_above(13_000));
     }

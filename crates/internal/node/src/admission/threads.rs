@@ -40,7 +40,8 @@ impl FairThreads {
     ) -> Result<T, EtcdError> {
         let (result, has_result) = oneshot::channel();
         // The caller may be gone.
-        self.run_boxed(workers, cost, Box::new(move || drop(result.send(call())))).await?;
+        self.run_boxed(workers, cost, Box::new(move || drop(result.send(call()))))
+            .await?;
         has_result.await.map_err(|_| EtcdError::Stopped)
     }
 
@@ -58,7 +59,8 @@ impl FairThreads {
             workers.blocking(call).await.map_err(|_| EtcdError::Stopped)
         };
         // A stream is polled only while its client reads. Without a task, a client could keep a permit by not reading.
-        let task = AbortOnDropHandle::new(tokio::spawn(WorkAccount::scope(WorkAccount::client(), run)));
+        let task =
+            AbortOnDropHandle::new(tokio::spawn(WorkAccount::scope(WorkAccount::client(), run)));
         Box::pin(async { task.await.unwrap_or(Err(EtcdError::Stopped)) })
     }
 
@@ -95,7 +97,12 @@ mod tests {
     async fn a_turn_lasts_until_the_call_ends() {
         let threads = FairThreads::new(1);
         let inside = threads.clone();
-        assert_eq!(threads.run(Workers::Threads, move || inside.running()).await, Ok(1));
+        assert_eq!(
+            threads
+                .run(Workers::Threads, move || inside.running())
+                .await,
+            Ok(1)
+        );
         assert_eq!(threads.running(), 0);
     }
 }

@@ -60,12 +60,18 @@ pub(crate) struct InlineTurns(FairSemaphore);
 
 impl InlineTurns {
     pub(crate) fn new() -> InlineTurns {
-        InlineTurns(FairSemaphore::new(2 * std::thread::available_parallelism().map_or(1, usize::from)))
+        InlineTurns(FairSemaphore::new(
+            2 * std::thread::available_parallelism().map_or(1, usize::from),
+        ))
     }
 
     /// See [`Reads::inline`](crate::Reads::inline).
     pub(crate) async fn run<T>(&self, call: impl FnOnce() -> T) -> T {
-        let turn = if needs_turn() { Some(Box::pin(self.turn()).await) } else { None };
+        let turn = if needs_turn() {
+            Some(Box::pin(self.turn()).await)
+        } else {
+            None
+        };
         let (result, work) = work::measure(|| work::within(INLINE_WORK, call));
         match turn {
             Some(turn) => turn.charge(work),
@@ -90,9 +96,9 @@ pub(crate) fn work_of(view: &View, op: &Op) -> u64 {
         Op::DeleteRange(delete) => cost::of_delete(view, delete),
         // Both branches are replicated.
         Op::Txn(txn) => cost::of_txn(view, txn).max(txn.encoded_len() as u64),
-        Op::LeaseRevoke(revoke) => {
-            LeaseId::new(revoke.id).map_or(0, |lease| view.attachments().count_of(lease) as u64 * work::CHANGE)
-        }
+        Op::LeaseRevoke(revoke) => LeaseId::new(revoke.id).map_or(0, |lease| {
+            view.attachments().count_of(lease) as u64 * work::CHANGE
+        }),
         _ => 0,
     }
 }
@@ -100,12 +106,18 @@ pub(crate) fn work_of(view: &View, op: &Op) -> u64 {
 /// Returns whether a write is light, and earlier writes can't make it much heavier before it is applied.
 fn is_light(entry: &LogEntry, work: u64) -> bool {
     fn is_bounded(txn: &TxnRequest) -> bool {
-        txn.compare.iter().all(|compare| compare.range_end.is_empty())
-            && txn.success.iter().chain(&txn.failure).all(|op| match &op.request {
-                Some(Request::RequestPut(put)) => !put.ignore_value,
-                Some(Request::RequestTxn(nested)) => is_bounded(nested),
-                _ => true,
-            })
+        txn.compare
+            .iter()
+            .all(|compare| compare.range_end.is_empty())
+            && txn
+                .success
+                .iter()
+                .chain(&txn.failure)
+                .all(|op| match &op.request {
+                    Some(Request::RequestPut(put)) => !put.ignore_value,
+                    Some(Request::RequestTxn(nested)) => is_bounded(nested),
+                    _ => true,
+                })
     }
     work <= LIGHT_WORK
         && match &entry.op {
@@ -146,11 +158,19 @@ impl WriteTurns {
             return None;
         }
         let permits = self.without_turn.try_acquire_many(work as u32).ok()?;
-        Some(Bypass { unpaid_work: Some(work), _permits: permits })
+        Some(Bypass {
+            unpaid_work: Some(work),
+            _permits: permits,
+        })
     }
 
     /// Takes the permits for a write. For a heavy one, also returns the applier time that it has booked.
-    async fn acquire(&self, store: &Store, entry: &LogEntry, mut work: u64) -> (Permits, Option<Duration>) {
+    async fn acquire(
+        &self,
+        store: &Store,
+        entry: &LogEntry,
+        mut work: u64,
+    ) -> (Permits, Option<Duration>) {
         loop {
             let booked = (!is_light(entry, work)).then(|| applier_time(work.min(LOAD)));
             let permits = match booked {
@@ -193,7 +213,12 @@ impl WriteTurns {
                 return Err(EtcdError::Timeout);
             }
             if let Ok((permits, booked)) = acquired {
-                return Ok(Turn { turns: self.clone(), permits, booked, deadline: deadline() });
+                return Ok(Turn {
+                    turns: self.clone(),
+                    permits,
+                    booked,
+                    deadline: deadline(),
+                });
             }
         }
     }
@@ -241,7 +266,9 @@ impl Turn {
         }
         self.permits.charge(work);
         if let Some(booked) = self.booked {
-            self.turns.applier.correct(booked, applier_time(work).min(MAX_REST));
+            self.turns
+                .applier
+                .correct(booked, applier_time(work).min(MAX_REST));
         }
     }
 }
@@ -277,7 +304,10 @@ mod tests {
             assert!(of_another.now_or_never().is_some());
             reads.await;
             join_all((0..20).map(|_| inline.run(|| ()))).await;
-            assert!(inline.run(|| ()).now_or_never().is_some(), "the debt is paid");
+            assert!(
+                inline.run(|| ()).now_or_never().is_some(),
+                "the debt is paid"
+            );
         })
         .await;
     }

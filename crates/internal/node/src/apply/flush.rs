@@ -39,12 +39,15 @@ pub(crate) async fn run(
     received: Arc<dyn Received>,
     stop: CancellationToken,
 ) {
-    let LocalState { store, settings, .. } = &*local;
+    let LocalState {
+        store, settings, ..
+    } = &*local;
     let (flush_after, pause) = if settings.is_in_memory {
         // A flush is cheap here, and frees log entries of a megabyte each.
         (1, PAUSE_IN_MEMORY)
     } else {
-        let pause = PAUSE_PER_ENTRY.saturating_mul(u32::try_from(settings.snapshot_count).unwrap_or(u32::MAX));
+        let pause = PAUSE_PER_ENTRY
+            .saturating_mul(u32::try_from(settings.snapshot_count).unwrap_or(u32::MAX));
         (settings.snapshot_count, pause.min(CHECK_INTERVAL))
     };
     // On a journal, the store is a cache without a local log. It syncs the engine's own log instead of flushing.
@@ -83,8 +86,17 @@ pub(crate) async fn run(
 
 /// Flushes the store when that is requested, or after `not_before` once that many applied `entries` are not on disk.
 /// Cancel safe.
-async fn flush_when_due(local: &LocalState, not_before: Instant, entries: u64) -> Result<(), Error> {
-    let LocalState { store, progress, metrics, .. } = local;
+async fn flush_when_due(
+    local: &LocalState,
+    not_before: Instant,
+    entries: u64,
+) -> Result<(), Error> {
+    let LocalState {
+        store,
+        progress,
+        metrics,
+        ..
+    } = local;
     let enough_applied = async {
         sleep_until(not_before).await;
         loop {
@@ -103,16 +115,26 @@ async fn flush_when_due(local: &LocalState, not_before: Instant, entries: u64) -
     }
     let start = Instant::now();
     store.flush()?;
-    metrics.disk.snap_fsync_duration.observe(start.elapsed().as_secs_f64());
+    metrics
+        .disk
+        .snap_fsync_duration
+        .observe(start.elapsed().as_secs_f64());
     debug!(index = store.view().applied().index, "flushed the store");
     Ok(())
 }
 
-fn checkpoint_index(LocalState { store, settings, .. }: &LocalState) -> Result<(), Error> {
+fn checkpoint_index(
+    LocalState {
+        store, settings, ..
+    }: &LocalState,
+) -> Result<(), Error> {
     // No restart will read the index of a store in memory.
     if !settings.is_in_memory && store.wants_index_checkpoint() {
         store.checkpoint_index()?;
-        debug!(revision = store.view().revision().get(), "saved the key index");
+        debug!(
+            revision = store.view().revision().get(),
+            "saved the key index"
+        );
     }
     Ok(())
 }

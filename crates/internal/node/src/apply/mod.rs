@@ -135,11 +135,21 @@ impl Applier {
             let mut result = blocking_monitor.run(|| self.apply_next(work));
             while let Err(halt) = result {
                 if !halt.is_transient() {
-                    halt_member(&self.local, &self.integrity, &self.pending, Part::Store, &halt);
+                    halt_member(
+                        &self.local,
+                        &self.integrity,
+                        &self.pending,
+                        Part::Store,
+                        &halt,
+                    );
                     return;
                 }
                 let next = Retry::schedule(retry.take(), Part::Store, &halt, &self.local.health);
-                if stop.run_until_cancelled(sleep_until(next.at)).await.is_none() {
+                if stop
+                    .run_until_cancelled(sleep_until(next.at))
+                    .await
+                    .is_none()
+                {
                     self.pending.stop();
                     return;
                 }
@@ -180,14 +190,18 @@ impl Applier {
                     while let Some(mut entry) = committed.next() {
                         self.expect_next(entry.position.index)?;
                         self.local.progress.remove_waiting(entry.payload.len());
-                        if matches!(entry.payload, Payload::Change(..)) && entry.position.index < self.members_from {
+                        if matches!(entry.payload, Payload::Change(..))
+                            && entry.position.index < self.members_from
+                        {
                             entry.payload = Payload::NoOp;
                         }
                         group.add(entry)?;
                         // A membership change ends its group, because the group's last outcome decides whether the
                         // replica applies the change too.
-                        let may_split = || !self.keeps_work_whole || committed.as_slice().is_empty();
-                        if (group.bytes >= MAX_GROUP_BYTES && may_split()) || group.change.is_some() {
+                        let may_split =
+                            || !self.keeps_work_whole || committed.as_slice().is_empty();
+                        if (group.bytes >= MAX_GROUP_BYTES && may_split()) || group.change.is_some()
+                        {
                             let prepared = self.prepare(std::mem::take(&mut group))?;
                             if let Err(halt) = self.apply(prepared) {
                                 self.backlog.push_front(Work::Apply(committed.collect()));
@@ -220,8 +234,13 @@ impl Applier {
     /// Checks that the committed entries arrive without gaps and repetitions.
     fn expect_next(&mut self, index: u64) -> Result<(), Halt> {
         if index != self.next_index {
-            bug!("entry {index} was committed instead of entry {}", self.next_index);
-            return Err(Halt::Internal("committed entries are missing or out of order"));
+            bug!(
+                "entry {index} was committed instead of entry {}",
+                self.next_index
+            );
+            return Err(Halt::Internal(
+                "committed entries are missing or out of order",
+            ));
         }
         self.next_index += 1;
         Ok(())
@@ -229,7 +248,11 @@ impl Applier {
 
     fn next_work(&mut self, has_closed_group: bool) -> Option<Work> {
         let next = self.backlog.pop_front();
-        if next.is_some() || has_closed_group { next } else { self.work.try_recv().ok() }
+        if next.is_some() || has_closed_group {
+            next
+        } else {
+            self.work.try_recv().ok()
+        }
     }
 
     fn install(&self, arrived: &ReceivedStore, position: LogPosition) -> Result<(), Halt> {
@@ -239,10 +262,21 @@ impl Applier {
         self.received.adopt().map_err(stentor_mvcc::Error::from)?;
         self.local.store.replace(arrived.engine.clone())?;
         let view = self.local.view();
-        info!(index = position.index, revision = view.revision().get(), "switched to the received store");
-        self.integrity.checksums.restart_at(Mark { index: position.index, checksum: view.checksum() });
+        info!(
+            index = position.index,
+            revision = view.revision().get(),
+            "switched to the received store"
+        );
+        self.integrity.checksums.restart_at(Mark {
+            index: position.index,
+            checksum: view.checksum(),
+        });
         self.notify(Effect::StoreReplaced);
-        self.local.metrics.server.proposals_applied.set(position.index as i64);
+        self.local
+            .metrics
+            .server
+            .proposals_applied
+            .set(position.index as i64);
         self.local.progress.set_applied(position.index);
         Ok(())
     }
@@ -254,10 +288,24 @@ impl Applier {
     }
 
     /// Decodes the entries of a group, and finds the proposers that wait for responses.
-    fn prepare(&self, Group { entries: encoded, last, change, .. }: Group) -> Result<Prepared, Halt> {
+    fn prepare(
+        &self,
+        Group {
+            entries: encoded,
+            last,
+            change,
+            ..
+        }: Group,
+    ) -> Result<Prepared, Halt> {
         let mut entries = Vec::with_capacity(encoded.len());
-        for (Encoded { position: LogPosition { term, index }, body, .. }, waiting) in
-            self.pending.take(encoded, |encoded| encoded.id)
+        for (
+            Encoded {
+                position: LogPosition { term, index },
+                body,
+                ..
+            },
+            waiting,
+        ) in self.pending.take(encoded, |encoded| encoded.id)
         {
             // Entries proposed by this member are still in memory; others are decoded.
             let (mut entry, proposer) = match waiting {
@@ -268,26 +316,44 @@ impl Applier {
                 // The proposer lost leadership before the entry was committed.
                 entry.op = None;
             }
-            entries.push(Decoded { entry, mark: Mark { index, checksum: 0 }, proposer, work: 0 });
+            entries.push(Decoded {
+                entry,
+                mark: Mark { index, checksum: 0 },
+                proposer,
+                work: 0,
+            });
         }
         if change.is_some() {
             failpoints::BEFORE_CONF_CHANGE.hit();
         }
-        Ok(Prepared { entries, last, change })
+        Ok(Prepared {
+            entries,
+            last,
+            change,
+        })
     }
 
     /// Applies a group and responds to its proposers. After a transient failure, the group is kept for a retry.
     fn apply(&mut self, mut group: Prepared) -> Result<(), Halt> {
         let start = Instant::now();
-        let applied = self.local.store.apply_and_respond(&mut group.entries, group.last, |outcomes| {
-            outcomes.map(|outcomes| self.announce(start, group.last, group.change, outcomes))
-        });
-        let Err(halt) = applied.map_err(Halt::Store) else { return Ok(()) };
+        let applied =
+            self.local
+                .store
+                .apply_and_respond(&mut group.entries, group.last, |outcomes| {
+                    outcomes
+                        .map(|outcomes| self.announce(start, group.last, group.change, outcomes))
+                });
+        let Err(halt) = applied.map_err(Halt::Store) else {
+            return Ok(());
+        };
         if halt.is_transient() {
             self.prepared = Some(group);
         } else {
             // These entries may or may not survive a restart.
-            group.entries.iter_mut().for_each(|decoded| decoded.respond(Err(halt.clone())));
+            group
+                .entries
+                .iter_mut()
+                .for_each(|decoded| decoded.respond(Err(halt.clone())));
         }
         Err(halt)
     }
@@ -300,9 +366,19 @@ impl Applier {
         change: Option<Change>,
         outcomes: Vec<(&mut Decoded, Outcome)>,
     ) {
-        let LocalState { store, metrics, settings, progress, .. } = &*self.local;
+        let LocalState {
+            store,
+            metrics,
+            settings,
+            progress,
+            ..
+        } = &*self.local;
         let checksums = &self.integrity.checksums;
-        debug_assert_eq!(store.view().applied(), last, "the store is at a different position than the group");
+        debug_assert_eq!(
+            store.view().applied(),
+            last,
+            "the store is at a different position than the group"
+        );
         for (decoded, outcome) in &outcomes {
             checksums.add(decoded.mark);
             if let Ok(response) = outcome {
@@ -317,10 +393,16 @@ impl Applier {
         }
         if checksums.applied() < last.index {
             // The group ends with no-op entries, which never reach the store.
-            checksums.add(Mark { index: last.index, checksum: store.view().checksum() });
+            checksums.add(Mark {
+                index: last.index,
+                checksum: store.view().checksum(),
+            });
         }
         let took = start.elapsed();
-        metrics.disk.backend_commit_duration.observe(took.as_secs_f64());
+        metrics
+            .disk
+            .backend_commit_duration
+            .observe(took.as_secs_f64());
         for (decoded, outcome) in &outcomes {
             if let Some(kind) = decoded.entry.op.as_ref().and_then(RequestKind::of) {
                 metrics.requests.applied(kind, outcome.is_ok(), took);
@@ -329,7 +411,11 @@ impl Applier {
         metrics.server.proposals_applied.set(last.index as i64);
         if took > settings.warning_apply_duration {
             metrics.server.slow_apply.inc();
-            warn!(took_ms = took.as_millis() as u64, requests = outcomes.len(), "apply request took too long");
+            warn!(
+                took_ms = took.as_millis() as u64,
+                requests = outcomes.len(),
+                "apply request took too long"
+            );
         }
         // A membership change that the store refused must have no effect on the replica either.
         let change = change.filter(|_| outcomes.last().is_some_and(|(_, outcome)| outcome.is_ok()));
@@ -360,13 +446,23 @@ impl Group {
         };
         self.bytes += data.len();
         let (id, body) = log_entry::split(data)?;
-        self.entries.push(Encoded { id, position: committed.position, body });
+        self.entries.push(Encoded {
+            id,
+            position: committed.position,
+            body,
+        });
         Ok(())
     }
 }
 
 /// Halts the member after `part` has failed permanently, and fails the waiting proposals.
-pub(crate) fn halt_member(local: &LocalState, integrity: &Integrity, pending: &Pending, part: Part, halt: &Halt) {
+pub(crate) fn halt_member(
+    local: &LocalState,
+    integrity: &Integrity,
+    pending: &Pending,
+    part: Part,
+    halt: &Halt,
+) {
     if let Some(damage) = halt.damage() {
         integrity.report(damage);
     }

@@ -45,9 +45,22 @@ impl Accounts {
     ///
     /// # Errors
     /// Returns the reason why the change was refused, or another [`ProposeError`].
-    pub fn change<'a>(&'a self, caller: &'a Caller, change: Change) -> BoxFuture<'a, Result<Revision, ProposeError>> {
+    pub fn change<'a>(
+        &'a self,
+        caller: &'a Caller,
+        change: Change,
+    ) -> BoxFuture<'a, Result<Revision, ProposeError>> {
         Box::pin(async move {
-            match self.writes.write(caller, Op::Auth(AuthChange { change: Some(change) })).await? {
+            match self
+                .writes
+                .write(
+                    caller,
+                    Op::Auth(AuthChange {
+                        change: Some(change),
+                    }),
+                )
+                .await?
+            {
                 ApplyResponse::Auth(revision) => Ok(revision),
                 response => Err(ProposeError::unexpected(&response)),
             }
@@ -88,7 +101,10 @@ impl Accounts {
             Tokens::Simple(tokens) => {
                 let login = tokens.login(user, auth.revision());
                 // Boxed, since thousands of clients may wait for the same login.
-                login.get_or_init(|| Box::pin(self.write_login(user, auth.revision()))).await.clone()
+                login
+                    .get_or_init(|| Box::pin(self.write_login(user, auth.revision())))
+                    .await
+                    .clone()
             }
             #[cfg(feature = "jwt")]
             Tokens::Jwt(jwt) => {
@@ -104,10 +120,19 @@ impl Accounts {
     /// Writes a login with a new random token to the log, and returns the token.
     async fn write_login(&self, user: &str, auth_revision: u64) -> Result<String, ProposeError> {
         let token = simple::random(&*self.local.environment.random);
-        let login = Login { user: user.to_owned(), auth_revision, token: token.clone() };
-        let change = AuthChange { change: Some(Change::Login(login)) };
+        let login = Login {
+            user: user.to_owned(),
+            auth_revision,
+            token: token.clone(),
+        };
+        let change = AuthChange {
+            change: Some(Change::Login(login)),
+        };
         self.writes.write(&Caller::Member, Op::Auth(change)).await?;
-        Ok(simple::with_index(&token, self.local.view().applied().index))
+        Ok(simple::with_index(
+            &token,
+            self.local.view().applied().index,
+        ))
     }
 
     /// Returns the user that a token identifies, or `None` if authentication is disabled and tokens are ignored.
@@ -122,7 +147,9 @@ impl Accounts {
         }
         let identity = match &*self.tokens {
             Tokens::Simple(tokens) => match tokens.get(token) {
-                None if simple::index_of(token).is_some_and(|index| index > view.applied().index) => {
+                None if simple::index_of(token)
+                    .is_some_and(|index| index > view.applied().index) =>
+                {
                     return Err(TokenError::NotAppliedYet);
                 }
                 found => found,
@@ -137,12 +164,15 @@ impl Accounts {
             },
         };
         let identity = identity.filter(|identity| auth.identify(identity).is_ok());
-        identity.map(|identity| Some(Caller::User(identity))).ok_or(TokenError::Invalid)
+        identity
+            .map(|identity| Some(Caller::User(identity)))
+            .ok_or(TokenError::Invalid)
     }
 
     /// Returns the user that the common name of a verified client certificate identifies.
     pub fn identify_certificate(&self, name: &Arc<str>) -> Option<Caller> {
-        (self.local.settings.certificates_name_users && !name.is_empty()).then(|| Caller::named(name.clone()))
+        (self.local.settings.certificates_name_users && !name.is_empty())
+            .then(|| Caller::named(name.clone()))
     }
 
     /// Returns the hash of a new password for the log, which must not contain the password itself. If `password` is
@@ -151,7 +181,11 @@ impl Accounts {
     /// # Errors
     /// Returns `InvalidAuthMgmt` if the password is longer than 72 bytes or the hash can't be used, and otherwise the
     /// errors of a waiting call.
-    pub fn hash_password(&self, password: String, hashed: String) -> BoxFuture<'_, Result<String, ProposeError>> {
+    pub fn hash_password(
+        &self,
+        password: String,
+        hashed: String,
+    ) -> BoxFuture<'_, Result<String, ProposeError>> {
         Box::pin(async move { Ok(self.passwords.hash(password, &hashed).await?) })
     }
 }

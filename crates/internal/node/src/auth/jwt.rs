@@ -23,7 +23,9 @@ const REMEMBERED: usize = 10_000;
 #[derive(Debug, thiserror::Error)]
 pub enum JwtError {
     /// The algorithm is unknown.
-    #[error("sign-method={0} is not supported: use one of HS, RS, PS, ES with 256, 384 or 512, or EdDSA")]
+    #[error(
+        "sign-method={0} is not supported: use one of HS, RS, PS, ES with 256, 384 or 512, or EdDSA"
+    )]
     SignMethod(String),
     /// A key is missing.
     #[error("{0} needs {1}")]
@@ -68,7 +70,9 @@ pub struct Jwt {
 
 impl fmt::Debug for Jwt {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Jwt").field("algorithm", &self.algorithm).finish_non_exhaustive()
+        f.debug_struct("Jwt")
+            .field("algorithm", &self.algorithm)
+            .finish_non_exhaustive()
     }
 }
 
@@ -78,7 +82,11 @@ impl Jwt {
     /// # Errors
     /// Returns a [`JwtError`] if the algorithm is unknown, or if a key is missing, malformed or doesn't match.
     pub fn new(settings: &JwtSettings) -> Result<Jwt, JwtError> {
-        let algorithm = if settings.sign_method == "Ed25519" { "EdDSA" } else { settings.sign_method.as_str() };
+        let algorithm = if settings.sign_method == "Ed25519" {
+            "EdDSA"
+        } else {
+            settings.sign_method.as_str()
+        };
         let keys = Keys::new(algorithm, settings)?;
         Ok(Jwt {
             algorithm: algorithm.to_owned(),
@@ -90,7 +98,12 @@ impl Jwt {
     }
 
     /// Issues a token for a user whose password was verified as of an auth revision.
-    pub(crate) fn issue(&self, user: &str, revision: u64, now_unix_ms: u64) -> Result<String, JwtError> {
+    pub(crate) fn issue(
+        &self,
+        user: &str,
+        revision: u64,
+        now_unix_ms: u64,
+    ) -> Result<String, JwtError> {
         // Tokens are valid for at least a second, the unit of their times.
         let exp = now_unix_ms / 1000 + self.ttl.as_secs().max(1);
         let mut claims = json!({"username": user, "revision": revision, "exp": exp});
@@ -101,8 +114,15 @@ impl Jwt {
     }
 
     fn sign(&self, header: &Value, claims: &Value) -> Result<String, JwtError> {
-        let message = format!("{}.{}", BASE64.encode(header.to_string()), BASE64.encode(claims.to_string()));
-        Ok(format!("{message}.{}", BASE64.encode(self.keys.sign(message.as_bytes())?)))
+        let message = format!(
+            "{}.{}",
+            BASE64.encode(header.to_string()),
+            BASE64.encode(claims.to_string())
+        );
+        Ok(format!(
+            "{message}.{}",
+            BASE64.encode(self.keys.sign(message.as_bytes())?)
+        ))
     }
 
     /// Returns the content of a token that is signed correctly and is valid at this time.
@@ -112,13 +132,19 @@ impl Jwt {
             self.verified.insert(token.to_owned(), claims.clone());
             Some(claims)
         })?;
-        let has_expired = claims.identity.expires_unix_ms.is_some_and(|expiry| now_unix_ms >= expiry);
+        let has_expired = claims
+            .identity
+            .expires_unix_ms
+            .is_some_and(|expiry| now_unix_ms >= expiry);
         (now_unix_ms >= claims.valid_from_unix_ms && !has_expired).then_some(claims)
     }
 
     fn verify(&self, token: &str) -> Option<Claims> {
         let (message, signature) = token.rsplit_once('.')?;
-        if !self.keys.verify(message.as_bytes(), &BASE64.decode(signature).ok()?) {
+        if !self
+            .keys
+            .verify(message.as_bytes(), &BASE64.decode(signature).ok()?)
+        {
             return None;
         }
         let decode = |part: &str| serde_json::from_slice::<Value>(&BASE64.decode(part).ok()?).ok();
@@ -131,7 +157,9 @@ impl Jwt {
         if let Some(audience) = &self.audience {
             // The claim is either one name or a list of names (RFC 7519, section 4.1.3).
             let named = claims.get("aud")?;
-            let names = named.as_array().map_or(std::slice::from_ref(named), Vec::as_slice);
+            let names = named
+                .as_array()
+                .map_or(std::slice::from_ref(named), Vec::as_slice);
             if !names.iter().any(|name| name == audience) {
                 return None;
             }
@@ -147,18 +175,23 @@ impl Jwt {
             issued_at: Some(number(claims.get("revision")?)?),
             expires_unix_ms: time_ms("exp")?,
         };
-        Some(Claims { identity, valid_from_unix_ms: time_ms("nbf")?.unwrap_or(0) })
+        Some(Claims {
+            identity,
+            valid_from_unix_ms: time_ms("nbf")?.unwrap_or(0),
+        })
     }
 }
 
 #[cfg(test)]
 mod tests {
     use aws_lc_rs::rand::SystemRandom;
-    use aws_lc_rs::signature::{RSA_PSS_SHA256, RsaKeyPair, RsaPssSaltLength, RsaSignatureEncoding};
+    use aws_lc_rs::signature::{
+        RSA_PSS_SHA256, RsaKeyPair, RsaPssSaltLength, RsaSignatureEncoding,
+    };
     use base64::prelude::BASE64_STANDARD;
     use rcgen::{
-        CertificateParams, KeyPair, PKCS_ECDSA_P256_SHA256, PKCS_ECDSA_P384_SHA384, PKCS_ECDSA_P521_SHA512,
-        PKCS_ED25519, PKCS_RSA_SHA256,
+        CertificateParams, KeyPair, PKCS_ECDSA_P256_SHA256, PKCS_ECDSA_P384_SHA384,
+        PKCS_ECDSA_P521_SHA512, PKCS_ED25519, PKCS_RSA_SHA256,
     };
 
     use super::*;
@@ -187,7 +220,10 @@ mod tests {
     }
 
     fn pem(label: &str, der: &[u8]) -> String {
-        format!("-----BEGIN {label}-----\n{}\n-----END {label}-----\n", BASE64_STANDARD.encode(der))
+        format!(
+            "-----BEGIN {label}-----\n{}\n-----END {label}-----\n",
+            BASE64_STANDARD.encode(der)
+        )
     }
 
     #[test]
@@ -197,8 +233,11 @@ mod tests {
         let ec384 = KeyPair::generate_for(&PKCS_ECDSA_P384_SHA384).unwrap();
         let ec521 = KeyPair::generate_for(&PKCS_ECDSA_P521_SHA512).unwrap();
         let ed = KeyPair::from_pem(ED25519).unwrap();
-        let identity =
-            UserIdentity { name: "alice".into(), issued_at: Some(7), expires_unix_ms: Some(NOW_MS + 300_000) };
+        let identity = UserIdentity {
+            name: "alice".into(),
+            issued_at: Some(7),
+            expires_unix_ms: Some(NOW_MS + 300_000),
+        };
         for (method, pair) in [
             ("RS256", &rsa),
             ("RS384", &rsa),
@@ -213,24 +252,43 @@ mod tests {
         ] {
             let private = pair.serialize_pem();
             let public = pair.public_key_pem();
-            let both = Jwt::new(&settings(method, Some(private.clone()), Some(public.clone()))).unwrap();
+            let both = Jwt::new(&settings(
+                method,
+                Some(private.clone()),
+                Some(public.clone()),
+            ))
+            .unwrap();
             // Members without the private key verify tokens, and the private key alone is enough for both.
             let verifier = Jwt::new(&settings(method, None, Some(public))).unwrap();
             let signer = Jwt::new(&settings(method, Some(private), None)).unwrap();
-            let certificate = CertificateParams::default().self_signed(pair).unwrap().pem();
+            let certificate = CertificateParams::default()
+                .self_signed(pair)
+                .unwrap()
+                .pem();
             let certified = Jwt::new(&settings(method, None, Some(certificate))).unwrap();
             for issuer in [&both, &signer] {
                 let token = issuer.issue("alice", 7, NOW_MS).unwrap();
                 for member in [&both, &verifier, &signer, &certified] {
-                    assert_eq!(member.identify(&token, NOW_MS).unwrap().identity, identity, "{method}");
+                    assert_eq!(
+                        member.identify(&token, NOW_MS).unwrap().identity,
+                        identity,
+                        "{method}"
+                    );
                 }
             }
-            assert!(matches!(verifier.issue("alice", 7, NOW_MS), Err(JwtError::OnlyVerifies)));
+            assert!(matches!(
+                verifier.issue("alice", 7, NOW_MS),
+                Err(JwtError::OnlyVerifies)
+            ));
         }
         for method in ["HS256", "HS384", "HS512"] {
             let jwt = with_secret(method, "a secret");
             let token = jwt.issue("alice", 7, NOW_MS).unwrap();
-            assert_eq!(jwt.identify(&token, NOW_MS).unwrap().identity, identity, "{method}");
+            assert_eq!(
+                jwt.identify(&token, NOW_MS).unwrap().identity,
+                identity,
+                "{method}"
+            );
             let other = with_secret(method, "another secret");
             assert!(other.identify(&token, NOW_MS).is_none(), "{method}");
         }
@@ -251,7 +309,8 @@ mod tests {
 
     #[test]
     fn rsa_keys_may_be_pkcs1_and_salts_long() {
-        static LONG_SALT: RsaSignatureEncoding = RSA_PSS_SHA256.with_pss_salt_length(RsaPssSaltLength::Max);
+        static LONG_SALT: RsaSignatureEncoding =
+            RSA_PSS_SHA256.with_pss_salt_length(RsaPssSaltLength::Max);
         let pair = KeyPair::generate_for(&PKCS_RSA_SHA256).unwrap();
         let pkcs8 = pair.serialize_der();
         // For keys of this size, PKCS #8 is PKCS #1 behind 26 bytes.
@@ -262,8 +321,17 @@ mod tests {
         let message = token.rsplit_once('.').unwrap().0;
         let mut signature = [0; 256];
         let key = RsaKeyPair::from_pkcs8(&pkcs8).unwrap();
-        key.sign(&LONG_SALT, &SystemRandom::new(), message.as_bytes(), &mut signature).unwrap();
-        assert!(jwt.identify(&format!("{message}.{}", BASE64.encode(signature)), NOW_MS).is_some());
+        key.sign(
+            &LONG_SALT,
+            &SystemRandom::new(),
+            message.as_bytes(),
+            &mut signature,
+        )
+        .unwrap();
+        assert!(
+            jwt.identify(&format!("{message}.{}", BASE64.encode(signature)), NOW_MS)
+                .is_some()
+        );
     }
 
     #[test]
@@ -272,15 +340,25 @@ mod tests {
         let now = NOW_MS / 1000;
         let is_valid = |header: Value, more: &Value| {
             let mut claims = json!({"username": "alice", "revision": 7});
-            claims.as_object_mut().unwrap().extend(more.as_object().unwrap().clone());
-            jwt.identify(&jwt.sign(&header, &claims).unwrap(), NOW_MS).is_some()
+            claims
+                .as_object_mut()
+                .unwrap()
+                .extend(more.as_object().unwrap().clone());
+            jwt.identify(&jwt.sign(&header, &claims).unwrap(), NOW_MS)
+                .is_some()
         };
         for more in [
             json!({}),
             json!({"aud": ["other"], "iss": 1, "sub": null, "iat": now + 1000}),
             json!({"exp": now as f64 + 1.5, "nbf": now, "revision": 7.0}),
         ] {
-            assert!(is_valid(json!({"alg": "HS256", "typ": 1, "crit": ["x"], "x": {}}), &more), "{more}");
+            assert!(
+                is_valid(
+                    json!({"alg": "HS256", "typ": 1, "crit": ["x"], "x": {}}),
+                    &more
+                ),
+                "{more}"
+            );
         }
         for more in [
             json!({"exp": now}),
@@ -299,7 +377,13 @@ mod tests {
         }
         let token = jwt.issue("alice", 7, NOW_MS).unwrap();
         let unsigned = token.rsplit_once('.').unwrap().0;
-        for token in ["", "..", unsigned, &format!("{unsigned}."), &format!("{token}.")] {
+        for token in [
+            "",
+            "..",
+            unsigned,
+            &format!("{unsigned}."),
+            &format!("{token}."),
+        ] {
             assert!(jwt.identify(token, NOW_MS).is_none(), "{token}");
         }
     }
@@ -307,15 +391,29 @@ mod tests {
     #[test]
     fn tokens_must_name_a_configured_audience() {
         let shared = settings("HS256", Some("a secret".to_owned()), None);
-        let jwt = Jwt::new(&JwtSettings { audience: Some("ours".to_owned()), ..shared.clone() }).unwrap();
-        let is_valid = |token: Result<String, JwtError>| jwt.identify(&token.unwrap(), NOW_MS).is_some();
+        let jwt = Jwt::new(&JwtSettings {
+            audience: Some("ours".to_owned()),
+            ..shared.clone()
+        })
+        .unwrap();
+        let is_valid =
+            |token: Result<String, JwtError>| jwt.identify(&token.unwrap(), NOW_MS).is_some();
         assert!(is_valid(jwt.issue("alice", 7, NOW_MS)));
-        assert!(!is_valid(Jwt::new(&shared).unwrap().issue("alice", 7, NOW_MS)));
-        for (audience, expected) in
-            [(json!(["other", "ours"]), true), (json!("other"), false), (json!([]), false), (json!(null), false)]
-        {
+        assert!(!is_valid(
+            Jwt::new(&shared).unwrap().issue("alice", 7, NOW_MS)
+        ));
+        for (audience, expected) in [
+            (json!(["other", "ours"]), true),
+            (json!("other"), false),
+            (json!([]), false),
+            (json!(null), false),
+        ] {
             let claims = json!({"username": "alice", "revision": 7, "aud": audience});
-            assert_eq!(is_valid(jwt.sign(&json!({"alg": "HS256"}), &claims)), expected, "{audience}");
+            assert_eq!(
+                is_valid(jwt.sign(&json!({"alg": "HS256"}), &claims)),
+                expected,
+                "{audience}"
+            );
         }
     }
 
@@ -323,15 +421,47 @@ mod tests {
     fn unusable_keys_are_reported() {
         let one = KeyPair::generate_for(&PKCS_ED25519).unwrap();
         let other = KeyPair::generate_for(&PKCS_ED25519).unwrap();
-        let error = |method, private, public| Jwt::new(&settings(method, private, public)).unwrap_err();
+        let error =
+            |method, private, public| Jwt::new(&settings(method, private, public)).unwrap_err();
         assert!(matches!(error("none", None, None), JwtError::SignMethod(_)));
-        assert!(matches!(error("RS256", None, None), JwtError::MissingKey(..)));
-        assert!(matches!(error("HS256", None, Some("a secret".to_owned())), JwtError::MissingKey(..)));
-        assert!(matches!(error("RS256", Some("no PEM".to_owned()), None), JwtError::Key { option: "priv-key", .. }));
-        assert!(matches!(error("RS256", Some(one.serialize_pem()), None), JwtError::Key { option: "priv-key", .. }));
-        assert!(matches!(error("HS256", Some(String::new()), None), JwtError::MissingKey(..)));
-        assert!(matches!(error("ES256", None, Some(one.public_key_pem())), JwtError::Key { option: "pub-key", .. }));
-        let mismatch = error("EdDSA", Some(one.serialize_pem()), Some(other.public_key_pem()));
+        assert!(matches!(
+            error("RS256", None, None),
+            JwtError::MissingKey(..)
+        ));
+        assert!(matches!(
+            error("HS256", None, Some("a secret".to_owned())),
+            JwtError::MissingKey(..)
+        ));
+        assert!(matches!(
+            error("RS256", Some("no PEM".to_owned()), None),
+            JwtError::Key {
+                option: "priv-key",
+                ..
+            }
+        ));
+        assert!(matches!(
+            error("RS256", Some(one.serialize_pem()), None),
+            JwtError::Key {
+                option: "priv-key",
+                ..
+            }
+        ));
+        assert!(matches!(
+            error("HS256", Some(String::new()), None),
+            JwtError::MissingKey(..)
+        ));
+        assert!(matches!(
+            error("ES256", None, Some(one.public_key_pem())),
+            JwtError::Key {
+                option: "pub-key",
+                ..
+            }
+        ));
+        let mismatch = error(
+            "EdDSA",
+            Some(one.serialize_pem()),
+            Some(other.public_key_pem()),
+        );
         assert!(matches!(mismatch, JwtError::Mismatch));
     }
 }

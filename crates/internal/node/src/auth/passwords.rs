@@ -74,7 +74,10 @@ impl Passwords {
         let revision = user.map_or(0, User::credentials_revision);
         // A quick response would reveal that the password is right, so cached passwords wait for their turn too. Once
         // an attempt has started, a new guess costs a whole check, even if its client doesn't wait for the result.
-        let mut attempt = self.throttle.start(client, name, password, revision).await?;
+        let mut attempt = self
+            .throttle
+            .start(client, name, password, revision)
+            .await?;
         let digest = self.digest(name, password, revision);
         if self.verified.get(&digest).is_some() {
             attempt.set_outcome(Outcome::Succeeded);
@@ -84,8 +87,13 @@ impl Passwords {
         if attempt.is_repeated() {
             return Err(EtcdError::AuthFailed);
         }
-        let hash = user.and_then(User::password_hash).and_then(|hash| std::str::from_utf8(hash).ok());
-        let hash = hash.filter(|hash| cost_of(hash).is_some()).unwrap_or(&self.unmatched).to_owned();
+        let hash = user
+            .and_then(User::password_hash)
+            .and_then(|hash| std::str::from_utf8(hash).ok());
+        let hash = hash
+            .filter(|hash| cost_of(hash).is_some())
+            .unwrap_or(&self.unmatched)
+            .to_owned();
         let password = password.to_owned();
         let verified = self.verified.clone();
         let check = move || {
@@ -97,7 +105,10 @@ impl Passwords {
             attempt.set_outcome(Outcome::Succeeded);
             Ok(())
         };
-        self.workers.blocking(check).await.map_err(|_| EtcdError::Stopped)?
+        self.workers
+            .blocking(check)
+            .await
+            .map_err(|_| EtcdError::Stopped)?
     }
 
     /// Returns the hash to store for a new password, which is given as plain text or as a bcrypt hash in base64.
@@ -117,13 +128,23 @@ impl Passwords {
         if !password.is_empty() {
             let cost = self.cost;
             let salt = random_bytes(&*self.random);
-            let hash = self.threads.run(self.workers, move || bcrypt::hash_with_salt(password, cost, salt)).await?;
-            return hash.map(|hash| hash.to_string()).map_err(|error| refuse(&error.to_string()));
+            let hash = self
+                .threads
+                .run(self.workers, move || {
+                    bcrypt::hash_with_salt(password, cost, salt)
+                })
+                .await?;
+            return hash
+                .map(|hash| hash.to_string())
+                .map_err(|error| refuse(&error.to_string()));
         }
         if hashed.is_empty() {
             return Ok(String::new());
         }
-        let hash = BASE64_STANDARD.decode(hashed).ok().and_then(|hash| String::from_utf8(hash).ok());
+        let hash = BASE64_STANDARD
+            .decode(hashed)
+            .ok()
+            .and_then(|hash| String::from_utf8(hash).ok());
         let hash = hash.unwrap_or_default();
         match cost_of(&hash) {
             Some(cost) if cost <= MAX_GIVEN_COST.max(self.cost) => Ok(hash),
@@ -151,7 +172,9 @@ fn cost_of(hash: &str) -> Option<u32> {
 
 fn random_bytes<const N: usize>(random: &dyn Fn() -> u64) -> [u8; N] {
     let mut bytes = [0; N];
-    bytes.chunks_mut(8).for_each(|chunk| chunk.copy_from_slice(&random().to_ne_bytes()[..chunk.len()]));
+    bytes
+        .chunks_mut(8)
+        .for_each(|chunk| chunk.copy_from_slice(&random().to_ne_bytes()[..chunk.len()]));
     bytes
 }
 
@@ -170,7 +193,9 @@ mod tests {
     async fn passwords_of_unknown_users_are_hashed_too() {
         let passwords = passwords(LoginMetrics::default());
         assert!(!bcrypt::verify("secret", &passwords.unmatched).unwrap());
-        let verified = passwords.verify(&Auth::default(), LoginClient::default(), "nobody", "secret").await;
+        let verified = passwords
+            .verify(&Auth::default(), LoginClient::default(), "nobody", "secret")
+            .await;
         assert_eq!(verified, Err(EtcdError::AuthFailed));
     }
 
@@ -178,9 +203,14 @@ mod tests {
     fn an_abandoned_guess_is_counted() {
         let metrics = LoginMetrics::default();
         let passwords = passwords(metrics.clone());
-        let runtime = tokio::runtime::Builder::new_current_thread().enable_time().build().unwrap();
+        let runtime = tokio::runtime::Builder::new_current_thread()
+            .enable_time()
+            .build()
+            .unwrap();
         runtime.block_on(async {
-            passwords.verify(&Auth::default(), LoginClient::default(), "nobody", "secret").now_or_never();
+            passwords
+                .verify(&Auth::default(), LoginClient::default(), "nobody", "secret")
+                .now_or_never();
         });
         // Waits for the blocking threads.
         drop(runtime);
@@ -191,9 +221,14 @@ mod tests {
     async fn hashes_match_their_password_only() {
         let passwords = passwords(LoginMetrics::default());
         let hash = passwords.hash("secret".to_owned(), "").await.unwrap();
-        assert!(bcrypt::verify("secret", &hash).unwrap() && !bcrypt::verify("Secret", &hash).unwrap());
+        assert!(
+            bcrypt::verify("secret", &hash).unwrap() && !bcrypt::verify("Secret", &hash).unwrap()
+        );
         passwords.hash("x".repeat(72), "").await.unwrap();
-        assert_eq!(passwords.hash("x".repeat(73), "").await, Err(EtcdError::InvalidAuthMgmt));
+        assert_eq!(
+            passwords.hash("x".repeat(73), "").await,
+            Err(EtcdError::InvalidAuthMgmt)
+        );
     }
 
     #[tokio::test]
@@ -201,7 +236,9 @@ mod tests {
         let passwords = passwords(LoginMetrics::default());
         for (cost, is_accepted) in [(3, false), (4, true), (14, true), (15, false)] {
             let hash = format!("$2a${cost:02}${}", ".".repeat(53));
-            let stored = passwords.hash(String::new(), &BASE64_STANDARD.encode(&hash)).await;
+            let stored = passwords
+                .hash(String::new(), &BASE64_STANDARD.encode(&hash))
+                .await;
             assert_eq!(stored.ok(), is_accepted.then_some(hash));
         }
     }

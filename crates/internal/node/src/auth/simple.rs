@@ -61,7 +61,12 @@ struct Token {
 impl SimpleTokens {
     /// Creates an empty table. Tokens expire if they are not used for `ttl`.
     pub(crate) fn new(ttl: Duration) -> SimpleTokens {
-        SimpleTokens { ttl, start: Instant::now(), tokens: RwLock::default(), logins: Cache::new(MAX_SHARED) }
+        SimpleTokens {
+            ttl,
+            start: Instant::now(),
+            tokens: RwLock::default(),
+            logins: Cache::new(MAX_SHARED),
+        }
     }
 
     /// Returns the login in progress of a user whose password was verified as of `auth_revision`, or starts one.
@@ -73,7 +78,8 @@ impl SimpleTokens {
             return login;
         }
         let login = SharedLogin::default();
-        self.logins.insert(user.to_owned(), (auth_revision, login.clone()));
+        self.logins
+            .insert(user.to_owned(), (auth_revision, login.clone()));
         login
     }
 
@@ -82,7 +88,8 @@ impl SimpleTokens {
     }
 
     fn is_live(&self, token: &Token, now_ms: u64) -> bool {
-        u128::from(now_ms.saturating_sub(token.used_ms.load(Ordering::Relaxed))) < self.ttl.as_millis()
+        u128::from(now_ms.saturating_sub(token.used_ms.load(Ordering::Relaxed)))
+            < self.ttl.as_millis()
     }
 
     /// Adds the token of a login.
@@ -90,9 +97,17 @@ impl SimpleTokens {
         let now_ms = self.now_ms();
         let identity = login.into();
         let mut tokens = self.tokens.write();
-        tokens.by_letters.insert(login.token.clone(), Token { identity, used_ms: AtomicU64::new(now_ms) });
+        tokens.by_letters.insert(
+            login.token.clone(),
+            Token {
+                identity,
+                used_ms: AtomicU64::new(now_ms),
+            },
+        );
         if tokens.by_letters.len() > tokens.sweep_at {
-            tokens.by_letters.retain(|_, token| self.is_live(token, now_ms));
+            tokens
+                .by_letters
+                .retain(|_, token| self.is_live(token, now_ms));
             tokens.sweep_at = MIN_SWEEP.max(2 * tokens.by_letters.len());
         }
     }
@@ -102,7 +117,10 @@ impl SimpleTokens {
         let (letters, _) = token.split_once('.')?;
         let now_ms = self.now_ms();
         let tokens = self.tokens.read();
-        let token = tokens.by_letters.get(letters).filter(|token| self.is_live(token, now_ms))?;
+        let token = tokens
+            .by_letters
+            .get(letters)
+            .filter(|token| self.is_live(token, now_ms))?;
         token.used_ms.fetch_max(now_ms, Ordering::Relaxed);
         Some(token.identity.clone())
     }
@@ -111,7 +129,9 @@ impl SimpleTokens {
 /// Returns the random part of a new token.
 pub(crate) fn random(random: &dyn Fn() -> u64) -> String {
     // The remainder of a 64-bit number is uniform for all practical purposes.
-    (0..LETTERS).map(|_| char::from(ALPHABET[(random() % ALPHABET.len() as u64) as usize])).collect()
+    (0..LETTERS)
+        .map(|_| char::from(ALPHABET[(random() % ALPHABET.len() as u64) as usize]))
+        .collect()
 }
 
 /// Returns a complete token. `index` is that of an entry at or after the login.
@@ -122,7 +142,11 @@ pub(crate) fn with_index(letters: &str, index: u64) -> String {
 /// Returns the index in a token.
 pub(crate) fn index_of(token: &str) -> Option<u64> {
     let (letters, index) = token.split_once('.')?;
-    if letters.len() == LETTERS { index.parse().ok() } else { None }
+    if letters.len() == LETTERS {
+        index.parse().ok()
+    } else {
+        None
+    }
 }
 
 #[cfg(test)]
@@ -130,7 +154,11 @@ mod tests {
     use super::*;
 
     fn login(token: &str) -> Login {
-        Login { user: "alice".to_owned(), auth_revision: 7, token: token.to_owned() }
+        Login {
+            user: "alice".to_owned(),
+            auth_revision: 7,
+            token: token.to_owned(),
+        }
     }
 
     #[tokio::test(start_paused = true)]
@@ -141,7 +169,11 @@ mod tests {
             tokio::time::advance(Duration::from_secs(299)).await;
             assert_eq!(
                 tokens.get("abc.12"),
-                Some(UserIdentity { name: "alice".into(), issued_at: Some(7), expires_unix_ms: None })
+                Some(UserIdentity {
+                    name: "alice".into(),
+                    issued_at: Some(7),
+                    expires_unix_ms: None
+                })
             );
         }
         tokio::time::advance(Duration::from_secs(300)).await;
@@ -176,6 +208,13 @@ mod tests {
     fn tokens_are_random_letters_and_an_index() {
         let token = with_index(&random(&rand::random), 42);
         assert_eq!((token.len(), index_of(&token)), (LETTERS + 3, Some(42)));
-        assert_eq!((index_of("abc.1"), index_of("Bearer"), index_of("abcdefghijklmnop.x")), (None, None, None));
+        assert_eq!(
+            (
+                index_of("abc.1"),
+                index_of("Bearer"),
+                index_of("abcdefghijklmnop.x")
+            ),
+            (None, None, None)
+        );
     }
 }

@@ -31,7 +31,9 @@ fn no_data(cluster_id: u64, member_id: u64) -> String {
 
 /// Returns whether `status` comes from the member with these ids, and says that it has neither a store nor a log.
 pub(crate) fn says_empty(status: &Status, cluster_id: u64, member_id: u64) -> bool {
-    [no_data, lost_data].iter().any(|text| status.message() == text(cluster_id, member_id))
+    [no_data, lost_data]
+        .iter()
+        .any(|text| status.message() == text(cluster_id, member_id))
 }
 
 /// Waits until it is certain whether the cluster of a member without data exists. Returns the cluster that has admitted
@@ -53,22 +55,34 @@ pub fn create_or_join<'a>(
         loop {
             let mut calls = Vec::new();
             for member in members.iter().filter(|member| member.id != own.member_id) {
-                let urls = settings.initial_cluster.get(&member.name).into_iter().flatten();
+                let urls = settings
+                    .initial_cluster
+                    .get(&member.name)
+                    .into_iter()
+                    .flatten();
                 calls.extend(urls.map(|url| call(settings, member, url, dialer)));
             }
             let responses: Result<Vec<_>, _> = join_all(calls).await.into_iter().collect();
             let reason = match decide(settings, &own, responses?) {
                 Decision::Create if may_create => return Ok(None),
-                Decision::Create => "no other member has data, and this one must not begin an empty cluster".to_owned(),
+                Decision::Create => {
+                    "no other member has data, and this one must not begin an empty cluster"
+                        .to_owned()
+                }
                 Decision::Wait(reason) => reason,
-                Decision::Exists(response) => match join_existing(settings, dialer, &own, *response).await? {
-                    Ok(joined) => return Ok(Some(joined)),
-                    Err(error) => error.to_string(),
-                },
+                Decision::Exists(response) => {
+                    match join_existing(settings, dialer, &own, *response).await? {
+                        Ok(joined) => return Ok(Some(joined)),
+                        Err(error) => error.to_string(),
+                    }
+                }
             };
             if Instant::now() >= next_warning {
                 next_warning = Instant::now() + LOG_INTERVAL;
-                warn!(reason, "this member has no data: waiting until its cluster runs, or all members are new");
+                warn!(
+                    reason,
+                    "this member has no data: waiting until its cluster runs, or all members are new"
+                );
             }
             sleep(settings.election_timeout / 4).await;
         }
@@ -107,14 +121,24 @@ fn decide(settings: &Settings, own: &Identity, responses: Vec<MemberResponse<'_>
             Err(status) => Some(status.message().to_owned()),
             Ok(response) => {
                 let is_ours = response.cluster_id == own.cluster_id;
-                if !is_ours && !response.members.iter().any(|member| is_own(settings, member)) {
-                    Some("its cluster has no member with this peer URL: see `stentorctl member add`".to_owned())
+                if !is_ours
+                    && !response
+                        .members
+                        .iter()
+                        .any(|member| is_own(settings, member))
+                {
+                    Some(
+                        "its cluster has no member with this peer URL: see `stentorctl member add`"
+                            .to_owned(),
+                    )
                 } else if response.term > BEFORE_FIRST.term || had_data(settings, own, &response) {
                     existing.push(response);
                     continue;
                 } else {
                     let is_expected = is_ours && response.member_id == member.id;
-                    (!is_expected).then(|| "another member responds, or it has other initial flags".to_owned())
+                    (!is_expected).then(|| {
+                        "another member responds, or it has other initial flags".to_owned()
+                    })
                 }
             }
         };
@@ -125,9 +149,15 @@ fn decide(settings: &Settings, own: &Identity, responses: Vec<MemberResponse<'_>
     if let Some(newest) = existing.into_iter().max_by_key(recency) {
         return Decision::Exists(Box::new(newest));
     }
-    let blockers: Vec<_> =
-        blockers.into_iter().filter_map(|(name, blocker)| Some(format!("{name}: {}", blocker?))).collect();
-    if blockers.is_empty() { Decision::Create } else { Decision::Wait(blockers.join("; ")) }
+    let blockers: Vec<_> = blockers
+        .into_iter()
+        .filter_map(|(name, blocker)| Some(format!("{name}: {}", blocker?)))
+        .collect();
+    if blockers.is_empty() {
+        Decision::Create
+    } else {
+        Decision::Wait(blockers.join("; "))
+    }
 }
 
 /// Joins a cluster that has held an election. The inner error may go away, for example when the member is added.
@@ -143,10 +173,16 @@ async fn join_existing(
     }
     // The member is probably just late. But it may have voted before the others learned that it runs, so it needs a
     // floor.
-    match Rejoin::new(settings, dialer, &Remembered::default()).finish().await {
+    match Rejoin::new(settings, dialer, &Remembered::default())
+        .finish()
+        .await
+    {
         // Every majority includes the other voter, which therefore has all that was committed.
         Err(RejoinError::TooFewVoters { .. }) => check(settings, response).map(Ok),
-        joined => Ok(joined.map(|joined| Joined { is_repair: false, ..joined })),
+        joined => Ok(joined.map(|joined| Joined {
+            is_repair: false,
+            ..joined
+        })),
     }
 }
 
@@ -159,16 +195,25 @@ mod tests {
         let url = |name: &str| vec![Url::parse_peer(&format!("http://{name}:1")).unwrap()];
         let settings = Settings {
             name: "c".to_owned(),
-            initial_cluster: ["a", "b", "c"].map(|name| (name.to_owned(), url(name))).into(),
+            initial_cluster: ["a", "b", "c"]
+                .map(|name| (name.to_owned(), url(name)))
+                .into(),
             initial_advertise_peer_urls: url("c"),
             ..Settings::default()
         };
         let (own, members) = several_members(&settings);
         let a = &members[0];
         let b = &members[1];
-        let empty = |cluster_id, member_id| Err(Status::unavailable(no_data(cluster_id, member_id)));
+        let empty =
+            |cluster_id, member_id| Err(Status::unavailable(no_data(cluster_id, member_id)));
         let running = |cluster_id, member_id, term, members: &[MemberRecord]| {
-            Ok(MembersResponse { cluster_id, member_id, term, members: members.to_vec(), ..MembersResponse::default() })
+            Ok(MembersResponse {
+                cluster_id,
+                member_id,
+                term,
+                members: members.to_vec(),
+                ..MembersResponse::default()
+            })
         };
         let cluster = own.cluster_id;
         let down = || Err(Status::unavailable("down"));
@@ -187,7 +232,10 @@ mod tests {
             (vec![running(9, b.id, 2, &members)], "Exists"),
         ] {
             let case = format!("{of_b:?}");
-            let responses = of_b.into_iter().map(|response| (b, response)).chain([(a, empty(cluster, a.id))]);
+            let responses = of_b
+                .into_iter()
+                .map(|response| (b, response))
+                .chain([(a, empty(cluster, a.id))]);
             let decision = format!("{:?}", decide(&settings, &own, responses.collect()));
             assert!(decision.starts_with(expected), "{decision} after {case}");
         }

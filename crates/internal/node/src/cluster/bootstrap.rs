@@ -47,7 +47,10 @@ pub struct KeptLog {
 /// Returns the entry that a member must have before it votes.
 pub(crate) fn floor(identity: &Identity) -> LogPosition {
     let repair = identity.repair.unwrap_or_default();
-    LogPosition { term: repair.floor_term, index: repair.floor_index }
+    LogPosition {
+        term: repair.floor_term,
+        index: repair.floor_index,
+    }
 }
 
 /// Ensures that the store records which cluster and member it belongs to. The caller adds the ID of the log.
@@ -63,7 +66,9 @@ pub(crate) fn begin(
     // The identity is always written last, so a start that was interrupted before it begins again.
     if let Some(identity) = store.identity()? {
         if store.view().members().is_empty() {
-            return Err(Error::Inconsistent { detail: "a cluster without members".into() });
+            return Err(Error::Inconsistent {
+                detail: "a cluster without members".into(),
+            });
         }
         warn_of_unknown_members(store, settings);
         return Ok(identity);
@@ -78,22 +83,36 @@ pub(crate) fn begin(
         let repair = (joined.is_repair || joined.floor != LogPosition::default()).then(|| Repair {
             floor_term: joined.floor.term,
             floor_index: joined.floor.index,
-            time_unix_ms: if joined.is_repair { (environment.wall_unix_ms)() } else { 0 },
+            time_unix_ms: if joined.is_repair {
+                (environment.wall_unix_ms)()
+            } else {
+                0
+            },
         });
-        let identity =
-            Identity { cluster_id: joined.cluster_id, member_id: joined.member_id, repair, ..Identity::default() };
+        let identity = Identity {
+            cluster_id: joined.cluster_id,
+            member_id: joined.member_id,
+            repair,
+            ..Identity::default()
+        };
         store.set_identity(&identity)?;
         return Ok(identity);
     }
     begin_at_first(store)?;
     let identity = if settings.initial_cluster.len() > 1 {
-        let token = restored_token(&settings.initial_cluster_token, store.view().lineage().restore_id);
+        let token = restored_token(
+            &settings.initial_cluster_token,
+            store.view().lineage().restore_id,
+        );
         let (identity, members) = members_with_token(settings, &token);
         store.set_members(&members)?;
         identity
     } else {
         let identity = single_member(settings, environment);
-        store.begin_alone(own(settings, identity.member_id), new_lineage_id(environment))?;
+        store.begin_alone(
+            own(settings, identity.member_id),
+            new_lineage_id(environment),
+        )?;
         identity
     };
     store.set_identity(&identity)?;
@@ -105,11 +124,24 @@ pub(crate) fn begin(
 fn warn_of_unknown_members(store: &Store, settings: &Settings) {
     let view = store.view();
     let is_member = |name: &String, urls: &[Url]| {
-        let has_url = |member: &MemberRecord| urls.iter().any(|url| member.peer_urls.contains(&url.to_string()));
-        *name == settings.name || view.members().iter().any(|member| member.name == *name || has_url(member))
+        let has_url = |member: &MemberRecord| {
+            urls.iter()
+                .any(|url| member.peer_urls.contains(&url.to_string()))
+        };
+        *name == settings.name
+            || view
+                .members()
+                .iter()
+                .any(|member| member.name == *name || has_url(member))
     };
-    let unknown = settings.initial_cluster.iter().filter(|(name, urls)| !is_member(name, urls));
-    let missing = unknown.map(|(name, _)| name.as_str()).collect::<Vec<_>>().join(",");
+    let unknown = settings
+        .initial_cluster
+        .iter()
+        .filter(|(name, urls)| !is_member(name, urls));
+    let missing = unknown
+        .map(|(name, _)| name.as_str())
+        .collect::<Vec<_>>()
+        .join(",");
     if missing.is_empty() || settings.force_new_cluster {
         return;
     }
@@ -143,31 +175,53 @@ pub fn begin_restored(store: &Store, restore: &Restore) -> Result<(), RestoredEr
     }
     let token = restored_token(&restore.token, restore_id);
     let with_id = |member: &MemberRecord| {
-        let peer_urls = member.peer_urls.iter().map(|url| match Url::parse_peer(url) {
-            Ok(url) => Ok(url.to_string()),
-            Err(why) => Err(RestoredError::Url(format!("{url} {why}"))),
-        });
+        let peer_urls = member
+            .peer_urls
+            .iter()
+            .map(|url| match Url::parse_peer(url) {
+                Ok(url) => Ok(url.to_string()),
+                Err(why) => Err(RestoredError::Url(format!("{url} {why}"))),
+            });
         let peer_urls = peer_urls.collect::<Result<Vec<_>, _>>()?;
         let id = member_id(&peer_urls, &token, None);
-        Ok(MemberRecord { id, name: member.name.clone(), peer_urls, ..MemberRecord::default() })
+        Ok(MemberRecord {
+            id,
+            name: member.name.clone(),
+            peer_urls,
+            ..MemberRecord::default()
+        })
     };
-    let members = restore.members.iter().map(with_id).collect::<Result<Vec<_>, RestoredError>>()?;
+    let members = restore
+        .members
+        .iter()
+        .map(with_id)
+        .collect::<Result<Vec<_>, RestoredError>>()?;
     let own = members.iter().find(|member| member.name == restore.name);
-    let own = own.ok_or_else(|| RestoredError::Name(restore.name.clone()))?.id;
+    let own = own
+        .ok_or_else(|| RestoredError::Name(restore.name.clone()))?
+        .id;
     let cluster_id = cluster_id(members.iter().map(|member| member.id));
     begin_at_first(store)?;
     store.set_members(&members)?;
-    Ok(store.set_identity(&Identity { cluster_id, member_id: own, ..Identity::default() })?)
+    Ok(store.set_identity(&Identity {
+        cluster_id,
+        member_id: own,
+        ..Identity::default()
+    })?)
 }
 
 /// Reason why a snapshot can't become the store of a member of a new cluster.
 #[derive(Debug, thiserror::Error)]
 pub enum RestoredError {
     /// A peer URL is invalid.
-    #[error("its --initial-cluster has an invalid peer URL ({0}): restore the snapshot again with a valid one")]
+    #[error(
+        "its --initial-cluster has an invalid peer URL ({0}): restore the snapshot again with a valid one"
+    )]
     Url(String),
     /// The member's own name is missing from the list of members.
-    #[error("its --initial-cluster doesn't contain its member {0:?}: restore the snapshot again with a complete list")]
+    #[error(
+        "its --initial-cluster doesn't contain its member {0:?}: restore the snapshot again with a complete list"
+    )]
     Name(String),
     /// The store can't be written.
     #[error(transparent)]
@@ -202,12 +256,29 @@ fn members_with_token(settings: &Settings, token: &str) -> (Identity, Vec<Member
         let peer_urls = texts(urls);
         let id = member_id(&peer_urls, token, None);
         // Every member must start with the same records, and announces its client URLs after it has started.
-        MemberRecord { id, name: name.clone(), peer_urls, ..MemberRecord::default() }
+        MemberRecord {
+            id,
+            name: name.clone(),
+            peer_urls,
+            ..MemberRecord::default()
+        }
     };
     let members: Vec<_> = settings.initial_cluster.iter().map(member).collect();
-    let own = members.iter().find(|member| member.name == settings.name).map_or(0, |member| member.id);
-    let cluster_id = settings.cluster_id.unwrap_or_else(|| cluster_id(members.iter().map(|member| member.id)));
-    (Identity { cluster_id, member_id: own, ..Identity::default() }, members)
+    let own = members
+        .iter()
+        .find(|member| member.name == settings.name)
+        .map_or(0, |member| member.id);
+    let cluster_id = settings
+        .cluster_id
+        .unwrap_or_else(|| cluster_id(members.iter().map(|member| member.id)));
+    (
+        Identity {
+            cluster_id,
+            member_id: own,
+            ..Identity::default()
+        },
+        members,
+    )
 }
 
 pub(crate) fn own(settings: &Settings, id: u64) -> MemberRecord {

@@ -20,7 +20,12 @@ pub(crate) fn member_id(peer_urls: &[String], token: &str, now: Option<u64>) -> 
 
 /// Computes the id of a member that is added at `now`, in seconds since 1970. Ids of removed members are never reused:
 /// if the id is taken, the id for a later second is returned.
-pub(crate) fn new_member_id(peer_urls: &[String], token: &str, now: u64, is_taken: impl Fn(u64) -> bool) -> u64 {
+pub(crate) fn new_member_id(
+    peer_urls: &[String],
+    token: &str,
+    now: u64,
+    is_taken: impl Fn(u64) -> bool,
+) -> u64 {
     let mut at = now;
     loop {
         let id = member_id(peer_urls, token, Some(at));
@@ -45,7 +50,10 @@ pub(crate) fn cluster_id(members: impl IntoIterator<Item = u64>) -> u64 {
 pub(crate) fn restore_id(restore: &Restore, revision: Revision, applied: LogPosition) -> u64 {
     let mut hash = Sha1::new();
     hash.update(&restore.sha256);
-    hash.update([u8::from(restore.bump_by_time), u8::from(restore.mark_compacted)]);
+    hash.update([
+        u8::from(restore.bump_by_time),
+        u8::from(restore.mark_compacted),
+    ]);
     hash.update(revision.get().to_be_bytes());
     hash.update(applied.index.to_be_bytes());
     first_bytes(hash)
@@ -54,13 +62,21 @@ pub(crate) fn restore_id(restore: &Restore, revision: Revision, applied: LogPosi
 /// Returns the token from which a cluster derives its ids. After a restore, they differ from those of the original
 /// cluster and of clusters started from other snapshots. `restore_id` is 0 if there was none.
 pub(crate) fn restored_token(token: &str, restore_id: u64) -> String {
-    if restore_id == 0 { token.to_owned() } else { format!("{token}/{restore_id:x}") }
+    if restore_id == 0 {
+        token.to_owned()
+    } else {
+        format!("{token}/{restore_id:x}")
+    }
 }
 
 /// Returns the first bytes of the hash as an id. Never returns 0, which stands for no member.
 fn first_bytes(hash: Sha1) -> u64 {
     let bytes = hash.finalize();
-    bytes.iter().take(8).fold(0, |id, byte| id << 8 | u64::from(*byte)).max(1)
+    bytes
+        .iter()
+        .take(8)
+        .fold(0, |id, byte| id << 8 | u64::from(*byte))
+        .max(1)
 }
 
 #[cfg(test)]
@@ -78,10 +94,24 @@ mod tests {
 
     #[test]
     fn restored_members_have_new_ids() {
-        let id = |restore_id| member_id(&["http://a:1".to_owned()], &restored_token("t", restore_id), None);
+        let id = |restore_id| {
+            member_id(
+                &["http://a:1".to_owned()],
+                &restored_token("t", restore_id),
+                None,
+            )
+        };
         let restored = |sha256: &'static str, bump_by_time, revision| {
-            let restore = Restore { sha256: sha256.into(), bump_by_time, ..Restore::default() };
-            id(restore_id(&restore, Revision::new(revision).unwrap(), LogPosition::default()))
+            let restore = Restore {
+                sha256: sha256.into(),
+                bump_by_time,
+                ..Restore::default()
+            };
+            id(restore_id(
+                &restore,
+                Revision::new(revision).unwrap(),
+                LogPosition::default(),
+            ))
         };
         let ids = [
             id(0),
@@ -90,7 +120,11 @@ mod tests {
             restored("one", false, 7),
             restored("one", false, 8),
         ];
-        assert_eq!(std::collections::BTreeSet::from(ids).len(), ids.len(), "{ids:?}");
+        assert_eq!(
+            std::collections::BTreeSet::from(ids).len(),
+            ids.len(),
+            "{ids:?}"
+        );
     }
 
     #[test]
@@ -98,7 +132,10 @@ mod tests {
         let urls = ["http://a:1".to_owned()];
         let of = |now| member_id(&urls, "t", Some(now));
         assert_eq!(new_member_id(&urls, "t", 7, |_| false), of(7));
-        assert_eq!(new_member_id(&urls, "t", 7, |id| [of(7), of(8)].contains(&id)), of(9));
+        assert_eq!(
+            new_member_id(&urls, "t", 7, |id| [of(7), of(8)].contains(&id)),
+            of(9)
+        );
     }
 
     #[test]
@@ -107,7 +144,10 @@ mod tests {
         let swapped = [urls[1].clone(), urls[0].clone()];
         assert_eq!(member_id(&urls, "t", None), member_id(&swapped, "t", None));
         assert_ne!(member_id(&urls, "t", None), member_id(&urls, "t", Some(1)));
-        assert_ne!(member_id(&urls, "t", Some(2)), member_id(&urls, "t", Some(1)));
+        assert_ne!(
+            member_id(&urls, "t", Some(2)),
+            member_id(&urls, "t", Some(1))
+        );
         assert_eq!(cluster_id([2, 1]), cluster_id([1, 2]));
     }
 }

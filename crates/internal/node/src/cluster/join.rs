@@ -86,9 +86,15 @@ pub enum JoinError {
 ///
 /// # Errors
 /// Returns a [`JoinError`] if no member responds, or if this member can't join.
-pub fn join<'a>(settings: &'a Settings, dialer: &'a Dialer) -> BoxFuture<'a, Result<Joined, JoinError>> {
+pub fn join<'a>(
+    settings: &'a Settings,
+    dialer: &'a Dialer,
+) -> BoxFuture<'a, Result<Joined, JoinError>> {
     Box::pin(async move {
-        let newest = ask_all(settings, dialer).await?.into_iter().max_by_key(recency);
+        let newest = ask_all(settings, dialer)
+            .await?
+            .into_iter()
+            .max_by_key(recency);
         check(settings, newest.ok_or_else(|| no_response(settings))?)
     })
 }
@@ -96,8 +102,15 @@ pub fn join<'a>(settings: &'a Settings, dialer: &'a Dialer) -> BoxFuture<'a, Res
 /// Returns the error if no member responds. A member that was started with the default peer URL advertises `localhost`,
 /// which other machines can't use to reach it.
 fn no_response(settings: &Settings) -> JoinError {
-    let is_elsewhere = settings.initial_advertise_peer_urls.iter().all(|url| !url.is_loopback());
-    let local = settings.initial_cluster.values().flatten().find(|url| url.is_loopback());
+    let is_elsewhere = settings
+        .initial_advertise_peer_urls
+        .iter()
+        .all(|url| !url.is_loopback());
+    let local = settings
+        .initial_cluster
+        .values()
+        .flatten()
+        .find(|url| url.is_loopback());
     match local.filter(|_| is_elsewhere) {
         Some(url) => JoinError::LocalUrl(url.to_string()),
         None => JoinError::NoResponse,
@@ -107,7 +120,10 @@ fn no_response(settings: &Settings) -> JoinError {
 /// Returns a sort key for finding the most recent response: the numbers of membership changes and of started members.
 pub(super) fn recency(response: &MembersResponse) -> (usize, usize) {
     let started = response.members.iter().filter(|member| has_started(member));
-    (response.members.len() + 2 * response.removed.len(), started.count())
+    (
+        response.members.len() + 2 * response.removed.len(),
+        started.count(),
+    )
 }
 
 /// Ensures that no other member knows this one as already started: a member without data may only start a cluster if it
@@ -118,14 +134,20 @@ pub(super) fn recency(response: &MembersResponse) -> (usize, usize) {
 ///
 /// # Errors
 /// Returns [`JoinError::Damaged`] if another member knows this one as started.
-pub fn ensure_new<'a>(settings: &'a Settings, dialer: &'a Dialer) -> BoxFuture<'a, Result<(), JoinError>> {
+pub fn ensure_new<'a>(
+    settings: &'a Settings,
+    dialer: &'a Dialer,
+) -> BoxFuture<'a, Result<(), JoinError>> {
     Box::pin(async move {
         let (own, _) = several_members(settings);
         let knows = |response: &MembersResponse| {
-            let is_removed = response.cluster_id == own.cluster_id && response.removed.contains(&own.member_id);
+            let is_removed =
+                response.cluster_id == own.cluster_id && response.removed.contains(&own.member_id);
             is_removed || had_data(settings, &own, response)
         };
-        let Some(response) = ask_all(settings, dialer).await?.into_iter().find(knows) else { return Ok(()) };
+        let Some(response) = ask_all(settings, dialer).await?.into_iter().find(knows) else {
+            return Ok(());
+        };
         check_version(settings, &response)?;
         Err(JoinError::Damaged(Damage::Empty))
     })
@@ -133,12 +155,16 @@ pub fn ensure_new<'a>(settings: &'a Settings, dialer: &'a Dialer) -> BoxFuture<'
 
 /// Returns whether a response shows that this member, whose initial ids are `own`, has had data.
 pub(super) fn had_data(settings: &Settings, own: &Identity, response: &MembersResponse) -> bool {
-    let has_id = |member: &MemberRecord| response.cluster_id == own.cluster_id && member.id == own.member_id;
+    let has_id =
+        |member: &MemberRecord| response.cluster_id == own.cluster_id && member.id == own.member_id;
     // The members that a restore names have data before they start. Those added later have no name until then.
     let is_restored = response.lineage.is_some_and(|lineage| lineage.is_restored);
-    let mut with_data =
-        response.members.iter().filter(|member| has_started(member) || (is_restored && !member.name.is_empty()));
-    with_data.any(|member| has_id(member) || is_own(settings, member) || is_described(settings, member))
+    let mut with_data = response
+        .members
+        .iter()
+        .filter(|member| has_started(member) || (is_restored && !member.name.is_empty()));
+    with_data
+        .any(|member| has_id(member) || is_own(settings, member) || is_described(settings, member))
 }
 
 /// Ensures that the flags don't describe a member of another cluster than the one with this id. Members that don't
@@ -153,10 +179,18 @@ pub fn ensure_cluster<'a>(
 ) -> BoxFuture<'a, Result<(), JoinError>> {
     Box::pin(async move {
         let responses = ask_all(settings, dialer).await.unwrap_or_default();
-        let claims = |response: &&MembersResponse| response.members.iter().any(|member| is_own(settings, member));
+        let claims = |response: &&MembersResponse| {
+            response
+                .members
+                .iter()
+                .any(|member| is_own(settings, member))
+        };
         match responses.iter().find(claims) {
             Some(response) if responses.iter().all(|response| response.cluster_id != own) => {
-                Err(JoinError::OtherCluster { own, theirs: response.cluster_id })
+                Err(JoinError::OtherCluster {
+                    own,
+                    theirs: response.cluster_id,
+                })
             }
             _ => Ok(()),
         }
@@ -176,11 +210,25 @@ pub fn ensure_no_majority<'a>(
 ) -> BoxFuture<'a, Result<(), JoinError>> {
     Box::pin(async move {
         let responses = join_all(urls.iter().map(|url| ask(settings, url, dialer))).await;
-        let responses: Vec<_> = responses.into_iter().flatten().filter(|a| a.cluster_id == cluster_id).collect();
-        let Some(newest) = responses.iter().max_by_key(|response| recency(response)) else { return Ok(()) };
+        let responses: Vec<_> = responses
+            .into_iter()
+            .flatten()
+            .filter(|a| a.cluster_id == cluster_id)
+            .collect();
+        let Some(newest) = responses.iter().max_by_key(|response| recency(response)) else {
+            return Ok(());
+        };
         let voters = newest.members.iter().filter(|member| !member.is_learner);
-        let running = voters.clone().filter(|voter| responses.iter().any(|response| response.member_id == voter.id));
-        if running.count() > voters.count() / 2 { Err(JoinError::StillRunning) } else { Ok(()) }
+        let running = voters.clone().filter(|voter| {
+            responses
+                .iter()
+                .any(|response| response.member_id == voter.id)
+        });
+        if running.count() > voters.count() / 2 {
+            Err(JoinError::StillRunning)
+        } else {
+            Ok(())
+        }
     })
 }
 
@@ -191,7 +239,11 @@ pub(crate) fn has_started(member: &MemberRecord) -> bool {
 
 /// Returns whether a member has the peer URLs that this one advertises.
 pub(crate) fn is_own(settings: &Settings, member: &MemberRecord) -> bool {
-    let mut own: Vec<_> = settings.initial_advertise_peer_urls.iter().map(Url::as_str).collect();
+    let mut own: Vec<_> = settings
+        .initial_advertise_peer_urls
+        .iter()
+        .map(Url::as_str)
+        .collect();
     let mut urls: Vec<_> = member.peer_urls.iter().map(String::as_str).collect();
     own.sort_unstable();
     urls.sort_unstable();
@@ -201,14 +253,20 @@ pub(crate) fn is_own(settings: &Settings, member: &MemberRecord) -> bool {
 /// Returns whether the flags describe this member unambiguously. Members may be renamed, so the name alone is no proof.
 /// The initial peer URLs may be outdated, but each start announces the client URLs again.
 pub(crate) fn is_described(settings: &Settings, member: &MemberRecord) -> bool {
-    let has_url = |url: &Url| !url.is_loopback() && member.client_urls.iter().any(|known| known == url.as_str());
-    member.name == settings.name && (is_own(settings, member) || settings.advertise_client_urls.iter().any(has_url))
+    let has_url = |url: &Url| {
+        !url.is_loopback() && member.client_urls.iter().any(|known| known == url.as_str())
+    };
+    member.name == settings.name
+        && (is_own(settings, member) || settings.advertise_client_urls.iter().any(has_url))
 }
 
 /// Asks all other members of `--initial-cluster` and returns the responses. Fails if there are only responses from
 /// etcd.
 async fn ask_all(settings: &Settings, dialer: &Dialer) -> Result<Vec<MembersResponse>, JoinError> {
-    let others = settings.initial_cluster.iter().filter(|(name, _)| **name != settings.name);
+    let others = settings
+        .initial_cluster
+        .iter()
+        .filter(|(name, _)| **name != settings.name);
     let asked = others.flat_map(|(_, urls)| urls).map(async |url| match ask_unless_etcd(settings, url, dialer).await {
         Ok(Ok(response)) => Some(Ok(response)),
         Ok(Err(error)) => {
@@ -231,43 +289,85 @@ pub(super) async fn ask_unless_etcd(
     dialer: &Dialer,
 ) -> Result<Result<MembersResponse, Status>, JoinError> {
     let response = ask(settings, url.as_str(), dialer).await;
-    let is_silent = |error: &Status| matches!(error.code(), Code::Unavailable | Code::DeadlineExceeded);
+    let is_silent =
+        |error: &Status| matches!(error.code(), Code::Unavailable | Code::DeadlineExceeded);
     let was_connected = response.as_ref().is_err_and(|error| !is_silent(error));
-    if was_connected && timeout(settings.first_response_timeout(), dialer.is_etcd(url)).await.unwrap_or(false) {
+    if was_connected
+        && timeout(settings.first_response_timeout(), dialer.is_etcd(url))
+            .await
+            .unwrap_or(false)
+    {
         return Err(JoinError::Etcd(url.to_string()));
     }
     Ok(response)
 }
 
 /// Asks one member, with a time limit.
-pub(super) async fn ask(settings: &Settings, url: &str, dialer: &Dialer) -> Result<MembersResponse, Status> {
+pub(super) async fn ask(
+    settings: &Settings,
+    url: &str,
+    dialer: &Dialer,
+) -> Result<MembersResponse, Status> {
     let mut client = PeerClient::new(dialer.channel(url, settings)?);
-    let response = timeout(settings.first_response_timeout(), client.members(MembersRequest {})).await;
-    Ok(response.map_err(|_| Status::deadline_exceeded("no response in time"))??.into_inner())
+    let response = timeout(
+        settings.first_response_timeout(),
+        client.members(MembersRequest {}),
+    )
+    .await;
+    Ok(response
+        .map_err(|_| Status::deadline_exceeded("no response in time"))??
+        .into_inner())
 }
 
-pub(super) fn check_version(settings: &Settings, response: &MembersResponse) -> Result<(), JoinError> {
+pub(super) fn check_version(
+    settings: &Settings,
+    response: &MembersResponse,
+) -> Result<(), JoinError> {
     if response.version > settings.supported_version {
-        return Err(JoinError::TooOld { cluster: response.version, supported: settings.supported_version });
+        return Err(JoinError::TooOld {
+            cluster: response.version,
+            supported: settings.supported_version,
+        });
     }
     Ok(())
 }
 
 pub(super) fn check(settings: &Settings, response: MembersResponse) -> Result<Joined, JoinError> {
     check_version(settings, &response)?;
-    let at_own_urls = response.members.iter().find(|member| is_own(settings, member));
+    let at_own_urls = response
+        .members
+        .iter()
+        .find(|member| is_own(settings, member));
     // The peer URLs of a member that has lost its data may have been updated since its flags were written.
-    let Some(member) = at_own_urls.or_else(|| response.members.iter().find(|member| is_described(settings, member)))
-    else {
-        let own: Vec<_> = settings.initial_advertise_peer_urls.iter().map(Url::as_str).collect();
+    let Some(member) = at_own_urls.or_else(|| {
+        response
+            .members
+            .iter()
+            .find(|member| is_described(settings, member))
+    }) else {
+        let own: Vec<_> = settings
+            .initial_advertise_peer_urls
+            .iter()
+            .map(Url::as_str)
+            .collect();
         return Err(JoinError::NotAdded(own.join(",")));
     };
     if has_started(member) {
         return Err(JoinError::Damaged(Damage::Empty));
     }
     // `--initial-cluster` must name every member. It may name more, which are added later.
-    let named: Vec<_> = settings.initial_cluster.values().flatten().map(Url::as_str).collect();
-    let mut there: Vec<_> = response.members.iter().flat_map(|member| &member.peer_urls).map(String::as_str).collect();
+    let named: Vec<_> = settings
+        .initial_cluster
+        .values()
+        .flatten()
+        .map(Url::as_str)
+        .collect();
+    let mut there: Vec<_> = response
+        .members
+        .iter()
+        .flat_map(|member| &member.peer_urls)
+        .map(String::as_str)
+        .collect();
     there.sort_unstable();
     if !there.iter().all(|url| named.contains(url)) {
         return Err(JoinError::MembersDiffer(there.join(",")));
@@ -285,7 +385,11 @@ mod tests {
     use super::*;
 
     fn member(id: u64, url: &str) -> MemberRecord {
-        MemberRecord { id, peer_urls: vec![url.to_owned()], ..MemberRecord::default() }
+        MemberRecord {
+            id,
+            peer_urls: vec![url.to_owned()],
+            ..MemberRecord::default()
+        }
     }
 
     /// Settings of member `b`, with another member written as `NAME=URL`.
@@ -313,25 +417,61 @@ mod tests {
         let b = member(2, "http://b:1");
         let c = member(3, "http://c:1");
         let joined = check(&settings, response(&[a.clone(), b.clone()])).unwrap();
-        assert_eq!((joined.cluster_id, joined.member_id, joined.members.len()), (9, 2, 2));
-        let newer = MembersResponse { version: settings.supported_version + 1, ..response(&[a.clone(), b.clone()]) };
-        assert!(matches!(check(&settings, newer), Err(JoinError::TooOld { .. })));
-        assert!(matches!(check(&settings, response(std::slice::from_ref(&a))), Err(JoinError::NotAdded(_))));
-        assert!(matches!(check(&settings, response(&[a, b.clone(), c])), Err(JoinError::MembersDiffer(_))));
-        assert!(check(&settings, response(std::slice::from_ref(&b))).is_ok(), "a is added later");
-        let started = MemberRecord { client_urls: vec!["http://b:2".to_owned()], ..b };
-        assert!(matches!(check(&settings, response(&[member(1, "http://a:1"), started])), Err(JoinError::Damaged(_))));
+        assert_eq!(
+            (joined.cluster_id, joined.member_id, joined.members.len()),
+            (9, 2, 2)
+        );
+        let newer = MembersResponse {
+            version: settings.supported_version + 1,
+            ..response(&[a.clone(), b.clone()])
+        };
+        assert!(matches!(
+            check(&settings, newer),
+            Err(JoinError::TooOld { .. })
+        ));
+        assert!(matches!(
+            check(&settings, response(std::slice::from_ref(&a))),
+            Err(JoinError::NotAdded(_))
+        ));
+        assert!(matches!(
+            check(&settings, response(&[a, b.clone(), c])),
+            Err(JoinError::MembersDiffer(_))
+        ));
+        assert!(
+            check(&settings, response(std::slice::from_ref(&b))).is_ok(),
+            "a is added later"
+        );
+        let started = MemberRecord {
+            client_urls: vec!["http://b:2".to_owned()],
+            ..b
+        };
+        assert!(matches!(
+            check(&settings, response(&[member(1, "http://a:1"), started])),
+            Err(JoinError::Damaged(_))
+        ));
     }
 
     #[test]
     fn a_member_that_was_moved_and_has_lost_its_data_is_recognized() {
         let advertise_client_urls = vec![Url::parse_peer("http://b:2").unwrap()];
-        let settings = Settings { advertise_client_urls, ..settings("a=http://a:1", "http://b:1") };
-        let moved =
-            MemberRecord { name: "b".into(), client_urls: vec!["http://b:2".into()], ..member(2, "http://b:3") };
-        let response = MembersResponse { members: vec![member(1, "http://a:1"), moved], ..MembersResponse::default() };
+        let settings = Settings {
+            advertise_client_urls,
+            ..settings("a=http://a:1", "http://b:1")
+        };
+        let moved = MemberRecord {
+            name: "b".into(),
+            client_urls: vec!["http://b:2".into()],
+            ..member(2, "http://b:3")
+        };
+        let response = MembersResponse {
+            members: vec![member(1, "http://a:1"), moved],
+            ..MembersResponse::default()
+        };
         assert!(had_data(&settings, &Identity::default(), &response));
-        assert!(matches!(check(&settings, response), Err(JoinError::Damaged(Damage::Empty))));
+        assert!(matches!(
+            check(&settings, response),
+            Err(JoinError::Damaged(Damage::Empty))
+        ));
     }
 
     #[tokio::test(start_paused = true)]
@@ -351,8 +491,13 @@ mod tests {
             Box::pin(async { Ok(Box::new(ours) as Box<dyn crate::environment::PeerIo>) })
         });
         let settings = settings("a=http://a:1", "http://b:1");
-        assert!(matches!(join(&settings, &dialer).await, Err(JoinError::Etcd(url)) if url == "http://a:1"));
-        assert!(matches!(ensure_new(&settings, &dialer).await, Err(JoinError::Etcd(_))));
+        assert!(
+            matches!(join(&settings, &dialer).await, Err(JoinError::Etcd(url)) if url == "http://a:1")
+        );
+        assert!(matches!(
+            ensure_new(&settings, &dialer).await,
+            Err(JoinError::Etcd(_))
+        ));
     }
 
     #[test]
@@ -360,12 +505,14 @@ mod tests {
         let error = |others: &str, own: &str| no_response(&settings(others, own)).to_string();
         let hint = error("default=http://localhost:2380", "http://10.0.0.2:2380");
         assert!(
-            hint.contains("http://localhost:2380 can only be reached") && hint.contains("member update ID"),
+            hint.contains("http://localhost:2380 can only be reached")
+                && hint.contains("member update ID"),
             "{hint}"
         );
-        for (others, own) in
-            [("a=http://localhost:1", "http://127.0.0.1:2"), ("a=http://10.0.0.1:1", "http://10.0.0.2:1")]
-        {
+        for (others, own) in [
+            ("a=http://localhost:1", "http://127.0.0.1:2"),
+            ("a=http://10.0.0.1:1", "http://10.0.0.2:1"),
+        ] {
             assert!(error(others, own).contains("start one"));
         }
     }
@@ -373,10 +520,21 @@ mod tests {
     #[test]
     fn the_most_recent_membership_is_used() {
         let response = |members: &[MemberRecord], removed: &[u64]| {
-            recency(&MembersResponse { members: members.to_vec(), removed: removed.to_vec(), ..Default::default() })
+            recency(&MembersResponse {
+                members: members.to_vec(),
+                removed: removed.to_vec(),
+                ..Default::default()
+            })
         };
-        let (a, b, again) = (member(1, "http://a:1"), member(2, "http://b:1"), member(3, "http://b:1"));
-        let started = MemberRecord { client_urls: vec!["http://b:2".to_owned()], ..b.clone() };
+        let (a, b, again) = (
+            member(1, "http://a:1"),
+            member(2, "http://b:1"),
+            member(3, "http://b:1"),
+        );
+        let started = MemberRecord {
+            client_urls: vec!["http://b:2".to_owned()],
+            ..b.clone()
+        };
         let history = [
             response(std::slice::from_ref(&a), &[]),
             response(&[a.clone(), b], &[]),

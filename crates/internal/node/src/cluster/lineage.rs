@@ -27,7 +27,11 @@ pub(crate) struct AccessNotice;
 impl Subscriber for AccessNotice {
     fn notify(&self, effect: Effect<'_>, store: &Store) {
         if matches!(effect, Effect::LineageBegun) {
-            let state = if store.view().auth().is_enabled() { "on" } else { "OFF" };
+            let state = if store.view().auth().is_enabled() {
+                "on"
+            } else {
+                "OFF"
+            };
             warn!(
                 help = "if writes were lost, repeat the recent changes of users, passwords and permissions",
                 "the cluster continues after a recovery, and authentication is {state}"

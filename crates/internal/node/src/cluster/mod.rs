@@ -27,5 +27,8 @@ pub(crate) use self::version::VersionNotice;
 
 /// Returns the voters and learners recorded in the store.
 pub(crate) fn membership(members: &Members) -> Membership {
-    Membership { voters: members.voters().collect(), learners: members.learners().collect() }
+    Membership {
+        voters: members.voters().collect(),
+        learners: members.learners().collect(),
+    }
 }

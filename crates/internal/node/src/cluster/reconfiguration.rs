@@ -14,7 +14,9 @@ const READY: (u64, u64) = (9, 10);
 
 /// Returns the membership change made by an entry.
 pub(crate) fn change_of(entry: &LogEntry) -> Option<Change> {
-    let Some(Op::Member(change)) = &entry.op else { return None };
+    let Some(Op::Member(change)) = &entry.op else {
+        return None;
+    };
     match change.change.as_ref()? {
         MemberChange::Add(member) if member.is_learner => Some(Change::AddLearner(member.id)),
         MemberChange::Add(member) => Some(Change::AddVoter(member.id)),
@@ -41,14 +43,22 @@ pub(crate) fn may_add(members: &Members, is_active: impl Fn(u64) -> bool) -> Res
         return Err(EtcdError::MemberNotEnoughStarted);
     }
     let active = members.voters().filter(|id| is_active(*id)).count();
-    if voters == 1 || active >= majority(voters + 1) { Ok(()) } else { Err(EtcdError::Unhealthy) }
+    if voters == 1 || active >= majority(voters + 1) {
+        Ok(())
+    } else {
+        Err(EtcdError::Unhealthy)
+    }
 }
 
 /// Checks whether a member may be removed.
 ///
 /// # Errors
 /// `MemberNotEnoughStarted` and `Unhealthy` if the remaining members would have no majority.
-pub(crate) fn may_remove(members: &Members, id: u64, is_active: impl Fn(u64) -> bool) -> Result<(), EtcdError> {
+pub(crate) fn may_remove(
+    members: &Members,
+    id: u64,
+    is_active: impl Fn(u64) -> bool,
+) -> Result<(), EtcdError> {
     if members.get(id).is_none_or(|member| member.is_learner) {
         return Ok(());
     }
@@ -80,14 +90,21 @@ pub(crate) fn may_promote(
     if !member.is_learner {
         return Err(EtcdError::MemberNotLearner);
     }
-    let matched = followers.iter().find(|f| f.id == id && f.recent).map_or(0, |f| f.matched);
+    let matched = followers
+        .iter()
+        .find(|f| f.id == id && f.recent)
+        .map_or(0, |f| f.matched);
     if matched.saturating_mul(READY.1) < committed.saturating_mul(READY.0) {
         return Err(EtcdError::LearnerNotReady);
     }
     let voters = members.voters().count();
     // The learner counts as started, since it has caught up.
     let is_enough = started(members, None) + 1 >= majority(voters + 1);
-    if strict && !is_enough { Err(EtcdError::MemberNotEnoughStarted) } else { Ok(()) }
+    if strict && !is_enough {
+        Err(EtcdError::MemberNotEnoughStarted)
+    } else {
+        Ok(())
+    }
 }
 
 fn majority(voters: usize) -> usize {
@@ -111,11 +128,31 @@ mod tests {
 
     /// Creates one voter per item, which is true if the voter has started, and a learner with id 9.
     fn members(started: &[bool]) -> Members {
-        let store = Store::open(MemoryEngine::open(&Disk::new()).unwrap(), Default::default()).unwrap();
-        let name = |started: bool| if started { "m".to_owned() } else { String::new() };
-        let voters = (1..).zip(started).map(|(id, s)| MemberRecord { id, name: name(*s), ..Default::default() });
-        let learner = MemberRecord { id: 9, is_learner: true, ..MemberRecord::default() };
-        store.set_members(&voters.chain([learner]).collect::<Vec<_>>()).unwrap();
+        let store = Store::open(
+            MemoryEngine::open(&Disk::new()).unwrap(),
+            Default::default(),
+        )
+        .unwrap();
+        let name = |started: bool| {
+            if started {
+                "m".to_owned()
+            } else {
+                String::new()
+            }
+        };
+        let voters = (1..).zip(started).map(|(id, s)| MemberRecord {
+            id,
+            name: name(*s),
+            ..Default::default()
+        });
+        let learner = MemberRecord {
+            id: 9,
+            is_learner: true,
+            ..MemberRecord::default()
+        };
+        store
+            .set_members(&voters.chain([learner]).collect::<Vec<_>>())
+            .unwrap();
         store.view().members().clone()
     }
 
@@ -137,26 +174,46 @@ mod tests {
 
     #[test]
     fn removing_members_keeps_a_majority() {
-        assert_eq!(may_remove(&members(&[true, true, true]), 1, |_| true), Ok(()));
-        assert_eq!(may_remove(&members(&[true, true, true]), 1, |id| id != 2), Err(EtcdError::Unhealthy));
+        assert_eq!(
+            may_remove(&members(&[true, true, true]), 1, |_| true),
+            Ok(())
+        );
+        assert_eq!(
+            may_remove(&members(&[true, true, true]), 1, |id| id != 2),
+            Err(EtcdError::Unhealthy)
+        );
         assert_eq!(
             may_remove(&members(&[true, true, true]), 2, |id| id != 2),
             Ok(()),
             "removing a failed member is safe"
         );
-        assert_eq!(may_remove(&members(&[true, true]), 1, |id| id != 2), Err(EtcdError::Unhealthy));
+        assert_eq!(
+            may_remove(&members(&[true, true]), 1, |id| id != 2),
+            Err(EtcdError::Unhealthy)
+        );
         let unfit = Err(EtcdError::MemberNotEnoughStarted);
         assert_eq!(may_remove(&members(&[true, false]), 1, |_| true), unfit);
         assert_eq!(may_remove(&members(&[true, false]), 2, |_| true), Ok(()));
         assert_eq!(may_remove(&members(&[true]), 1, |_| true), unfit);
-        assert_eq!(may_remove(&members(&[true]), 9, |_| false), Ok(()), "removing a learner doesn't affect the quorum");
+        assert_eq!(
+            may_remove(&members(&[true]), 9, |_| false),
+            Ok(()),
+            "removing a learner doesn't affect the quorum"
+        );
     }
 
     #[test]
     fn only_learners_that_have_caught_up_are_promoted() {
         let members = members(&[true]);
-        let follower = |matched, recent| [FollowerProgress { id: 9, matched, recent }];
-        let promote = |id, matched, recent| may_promote(&members, id, 100, &follower(matched, recent), true);
+        let follower = |matched, recent| {
+            [FollowerProgress {
+                id: 9,
+                matched,
+                recent,
+            }]
+        };
+        let promote =
+            |id, matched, recent| may_promote(&members, id, 100, &follower(matched, recent), true);
         assert_eq!(promote(9, 90, true), Ok(()));
         assert_eq!(promote(9, 89, true), Err(EtcdError::LearnerNotReady));
         assert_eq!(promote(9, 100, false), Err(EtcdError::LearnerNotReady));

@@ -60,12 +60,22 @@ impl Remembered {
     /// Checks that the responding member has the same cluster and lineage as the lost data.
     fn check(&self, response: &MembersResponse) -> Result<(), RejoinError> {
         if let Some(own) = self.cluster_id.filter(|own| *own != response.cluster_id) {
-            return Err(RejoinError::OtherCluster { own, theirs: response.cluster_id });
+            return Err(RejoinError::OtherCluster {
+                own,
+                theirs: response.cluster_id,
+            });
         }
         // A member that is being repaired has no lineage, and is not the leader.
         let Lineage { id, parent, .. } = response.lineage.unwrap_or_default();
-        let is_other = id != 0 && self.lineage_id.is_some_and(|own| own != id && own != parent);
-        if is_other { Err(RejoinError::OtherLineage) } else { Ok(()) }
+        let is_other = id != 0
+            && self
+                .lineage_id
+                .is_some_and(|own| own != id && own != parent);
+        if is_other {
+            Err(RejoinError::OtherLineage)
+        } else {
+            Ok(())
+        }
     }
 }
 
@@ -77,7 +87,9 @@ pub enum RejoinError {
     #[error("no other member is known that could supply the data")]
     Alone,
     /// This member is the only voter, or one of two, so the others can't form a majority.
-    #[error("the other members are no majority without this one, since the cluster has only {voters} voting members")]
+    #[error(
+        "the other members are no majority without this one, since the cluster has only {voters} voting members"
+    )]
     TooFewVoters {
         /// Number of voters, including this member.
         voters: usize,
@@ -86,7 +98,9 @@ pub enum RejoinError {
     #[error("this member is not part of the cluster: it was removed, or has other peer URLs there")]
     NotAMember,
     /// The members that respond belong to another cluster.
-    #[error("the other members belong to cluster {theirs:x}, but this one belongs to cluster {own:x}")]
+    #[error(
+        "the other members belong to cluster {theirs:x}, but this one belongs to cluster {own:x}"
+    )]
     OtherCluster {
         /// Id of the cluster of this member.
         own: u64,
@@ -94,7 +108,9 @@ pub enum RejoinError {
         theirs: u64,
     },
     /// The members that respond have another lineage.
-    #[error("the other members have the data of another lineage: they or this member were restored or forced")]
+    #[error(
+        "the other members have the data of another lineage: they or this member were restored or forced"
+    )]
     OtherLineage,
 }
 
@@ -124,7 +140,11 @@ pub(super) fn lost_data(cluster_id: u64, member_id: u64) -> String {
 }
 
 fn is_advertised(settings: &Settings, url: &str) -> bool {
-    settings.initial_advertise_peer_urls.iter().map(Url::as_str).any(|own| own == url)
+    settings
+        .initial_advertise_peer_urls
+        .iter()
+        .map(Url::as_str)
+        .any(|own| own == url)
 }
 
 /// Reason why an attempt has failed.
@@ -135,10 +155,27 @@ enum Failure {
 
 impl<'a> Rejoin<'a> {
     /// Prepares the search for the leader.
-    pub fn new(settings: &'a Settings, dialer: &'a Dialer, remembered: &'a Remembered) -> Rejoin<'a> {
-        let initial = settings.initial_cluster.values().flatten().map(ToString::to_string);
-        let urls = initial.chain(remembered.peer_urls.iter().cloned()).filter(|url| !is_advertised(settings, url));
-        Rejoin { settings, dialer, remembered, urls: urls.collect(), ids: None, next_warning: Instant::now() }
+    pub fn new(
+        settings: &'a Settings,
+        dialer: &'a Dialer,
+        remembered: &'a Remembered,
+    ) -> Rejoin<'a> {
+        let initial = settings
+            .initial_cluster
+            .values()
+            .flatten()
+            .map(ToString::to_string);
+        let urls = initial
+            .chain(remembered.peer_urls.iter().cloned())
+            .filter(|url| !is_advertised(settings, url));
+        Rejoin {
+            settings,
+            dialer,
+            remembered,
+            urls: urls.collect(),
+            ids: None,
+            next_warning: Instant::now(),
+        }
     }
 
     /// Asks the other members. Returns `None` after a pause if they have no leader, or can't be reached. Cancel safe.
@@ -156,17 +193,25 @@ impl<'a> Rejoin<'a> {
                 match self.attempt().await {
                     Ok(joined) if joined.kept_log.is_some() => return Ok(Some(joined)),
                     Ok(joined) => {
-                        info!(floor = joined.floor.index, "the leader lets this member rejoin the cluster");
+                        info!(
+                            floor = joined.floor.index,
+                            "the leader lets this member rejoin the cluster"
+                        );
                         return Ok(Some(joined));
                     }
-                    Err(Failure::Refused(error)) if Instant::now() >= give_up_at => return Err(error),
+                    Err(Failure::Refused(error)) if Instant::now() >= give_up_at => {
+                        return Err(error);
+                    }
                     Err(Failure::Refused(_)) => sleep(pause).await,
                     Err(Failure::Unavailable(reason)) => break reason,
                 }
             };
             if Instant::now() >= self.next_warning {
                 self.next_warning = Instant::now() + LOG_INTERVAL;
-                warn!(reason, "can't rejoin the cluster yet: waiting for a majority of intact members");
+                warn!(
+                    reason,
+                    "can't rejoin the cluster yet: waiting for a majority of intact members"
+                );
             }
             sleep(pause).await;
             Ok(None)
@@ -185,7 +230,8 @@ impl<'a> Rejoin<'a> {
     /// Returns the status that this member returns to the others if it has neither a store nor a log, once it knows
     /// its id. They then stop waiting for its data, so a member whose files are only damaged must not return this.
     pub fn status_if_empty(&self) -> Option<Status> {
-        self.ids.map(|(cluster_id, member_id)| Status::unavailable(lost_data(cluster_id, member_id)))
+        self.ids
+            .map(|(cluster_id, member_id)| Status::unavailable(lost_data(cluster_id, member_id)))
     }
 
     /// Asks all members at once, so that those which don't respond cause no delay.
@@ -201,16 +247,23 @@ impl<'a> Rejoin<'a> {
         }
         drop(calls);
         let is_ours = |response: &MembersResponse| self.remembered.check(response).is_ok();
-        let Some((newest, failure)) =
-            responses.into_iter().max_by_key(|(response, _)| (is_ours(response), recency(response)))
+        let Some((newest, failure)) = responses
+            .into_iter()
+            .max_by_key(|(response, _)| (is_ours(response), recency(response)))
         else {
             return Err(Failure::Unavailable("no other member responds".to_owned()));
         };
         if is_ours(&newest) {
-            self.ids = own_id(self.settings, self.remembered, &newest).ok().map(|id| (newest.cluster_id, id));
+            self.ids = own_id(self.settings, self.remembered, &newest)
+                .ok()
+                .map(|id| (newest.cluster_id, id));
             // The leader may have joined after this member was configured.
-            let urls = newest.members.into_iter().flat_map(|member| member.peer_urls);
-            self.urls.extend(urls.filter(|url| !is_advertised(self.settings, url)));
+            let urls = newest
+                .members
+                .into_iter()
+                .flat_map(|member| member.peer_urls);
+            self.urls
+                .extend(urls.filter(|url| !is_advertised(self.settings, url)));
         }
         Err(failure)
     }
@@ -220,34 +273,71 @@ impl<'a> Rejoin<'a> {
         let response = ask(self.settings, url, self.dialer).await.ok()?;
         let joined = match own_id(self.settings, self.remembered, &response) {
             Ok(id) => {
-                let joined = timeout(self.settings.time_limit(), self.request(url, id, &response)).await;
-                let joined = joined.unwrap_or_else(|_| Err(Status::deadline_exceeded("no response in time")));
-                joined.map_err(|status| Failure::Unavailable(format!("{url}: {}", status.message())))
+                let joined =
+                    timeout(self.settings.time_limit(), self.request(url, id, &response)).await;
+                let joined = joined
+                    .unwrap_or_else(|_| Err(Status::deadline_exceeded("no response in time")));
+                joined
+                    .map_err(|status| Failure::Unavailable(format!("{url}: {}", status.message())))
             }
             Err(error) => Err(Failure::Refused(error)),
         };
         Some((response, joined))
     }
 
-    async fn request(&self, url: &str, member_id: u64, of: &MembersResponse) -> Result<Joined, Status> {
+    async fn request(
+        &self,
+        url: &str,
+        member_id: u64,
+        of: &MembersResponse,
+    ) -> Result<Joined, Status> {
         let kept_log = self.remembered.log_of(member_id);
-        let joined =
-            |members, floor| Joined { cluster_id: of.cluster_id, member_id, members, floor, is_repair: true, kept_log };
+        let joined = |members, floor| Joined {
+            cluster_id: of.cluster_id,
+            member_id,
+            members,
+            floor,
+            is_repair: true,
+            kept_log,
+        };
         if let Some(kept) = kept_log {
             return Ok(joined(of.members.clone(), kept.floor));
         }
-        let sender = Sender { cluster_id: of.cluster_id, member_id, to: of.member_id, ..Sender::default() };
+        let sender = Sender {
+            cluster_id: of.cluster_id,
+            member_id,
+            to: of.member_id,
+            ..Sender::default()
+        };
         let mut client = PeerClient::new(self.dialer.channel(url, self.settings)?);
-        let response = client.rejoin(RejoinRequest { sender: Some(sender) }).await?.into_inner();
-        Ok(joined(response.members, LogPosition { term: response.floor_term, index: response.floor_index }))
+        let response = client
+            .rejoin(RejoinRequest {
+                sender: Some(sender),
+            })
+            .await?
+            .into_inner();
+        Ok(joined(
+            response.members,
+            LogPosition {
+                term: response.floor_term,
+                index: response.floor_index,
+            },
+        ))
     }
 }
 
 /// Returns the id under which this member can return to the cluster that has given this response.
-fn own_id(settings: &Settings, remembered: &Remembered, response: &MembersResponse) -> Result<u64, RejoinError> {
+fn own_id(
+    settings: &Settings,
+    remembered: &Remembered,
+    response: &MembersResponse,
+) -> Result<u64, RejoinError> {
     remembered.check(response)?;
     let with_id = |id| response.members.iter().find(|member| member.id == id);
-    let at_own_urls = response.members.iter().find(|member| is_own(settings, member));
+    let at_own_urls = response
+        .members
+        .iter()
+        .find(|member| is_own(settings, member));
     let (initial, _) = several_members(settings);
     // The flags come first if they are unambiguous, since the data may have been copied from another member.
     let own: Option<&MemberRecord> = response
@@ -256,12 +346,22 @@ fn own_id(settings: &Settings, remembered: &Remembered, response: &MembersRespon
         .find(|member| is_described(settings, member))
         .or_else(|| with_id(remembered.member_id?))
         .or(at_own_urls)
-        .or_else(|| with_id(initial.member_id).filter(|_| initial.cluster_id == response.cluster_id));
+        .or_else(|| {
+            with_id(initial.member_id).filter(|_| initial.cluster_id == response.cluster_id)
+        });
     let own = own.ok_or(RejoinError::NotAMember)?;
-    let voters = response.members.iter().filter(|member| !member.is_learner).count();
+    let voters = response
+        .members
+        .iter()
+        .filter(|member| !member.is_learner)
+        .count();
     // The others must commit the floor by themselves, which one voter of two can't.
     let needs_majority = !own.is_learner && remembered.log_of(own.id).is_none();
-    if needs_majority && voters < 3 { Err(RejoinError::TooFewVoters { voters }) } else { Ok(own.id) }
+    if needs_majority && voters < 3 {
+        Err(RejoinError::TooFewVoters { voters })
+    } else {
+        Ok(own.id)
+    }
 }
 
 #[cfg(test)]
@@ -269,11 +369,19 @@ mod tests {
     use super::*;
 
     fn member(id: u64, name: &str) -> MemberRecord {
-        MemberRecord { id, name: name.into(), peer_urls: vec![format!("http://{name}:1")], ..MemberRecord::default() }
+        MemberRecord {
+            id,
+            name: name.into(),
+            peer_urls: vec![format!("http://{name}:1")],
+            ..MemberRecord::default()
+        }
     }
 
     /// Returns the id of member `b` in cluster 9.
-    fn id_of_b(remembered: (Option<u64>, Option<u64>), members: &[MemberRecord]) -> Result<u64, RejoinError> {
+    fn id_of_b(
+        remembered: (Option<u64>, Option<u64>),
+        members: &[MemberRecord],
+    ) -> Result<u64, RejoinError> {
         let initial_advertise_peer_urls = vec![Url::parse_peer("http://b:1").unwrap()];
         let advertise_client_urls = vec![Url::parse_peer("http://b:2").unwrap()];
         let settings = Settings {
@@ -282,11 +390,19 @@ mod tests {
             advertise_client_urls,
             ..Settings::default()
         };
-        let remembered = Remembered { cluster_id: remembered.0, member_id: remembered.1, ..Remembered::default() };
+        let remembered = Remembered {
+            cluster_id: remembered.0,
+            member_id: remembered.1,
+            ..Remembered::default()
+        };
         own_id(
             &settings,
             &remembered,
-            &MembersResponse { cluster_id: 9, members: members.to_vec(), ..Default::default() },
+            &MembersResponse {
+                cluster_id: 9,
+                members: members.to_vec(),
+                ..Default::default()
+            },
         )
     }
 
@@ -294,34 +410,70 @@ mod tests {
     fn a_member_finds_its_id() {
         let all = [member(1, "a"), member(2, "b"), member(3, "c")];
         assert_eq!(id_of_b((None, None), &all), Ok(2));
-        assert_eq!(id_of_b((Some(9), Some(3)), &all), Ok(2), "it has the data of c");
+        assert_eq!(
+            id_of_b((Some(9), Some(3)), &all),
+            Ok(2),
+            "it has the data of c"
+        );
         let moved = [member(1, "a"), member(2, "elsewhere"), member(3, "c")];
         assert_eq!(id_of_b((Some(9), Some(2)), &moved), Ok(2));
         let mut started = moved.clone();
         started[1].name = "b".to_owned();
         started[1].client_urls = vec!["http://b:2".to_owned()];
-        assert_eq!(id_of_b((Some(9), Some(3)), &started), Ok(2), "it was moved, and has the data of c");
-        assert_eq!(id_of_b((Some(9), Some(4)), &moved), Err(RejoinError::NotAMember));
-        assert_eq!(id_of_b((Some(8), Some(2)), &all), Err(RejoinError::OtherCluster { own: 8, theirs: 9 }));
+        assert_eq!(
+            id_of_b((Some(9), Some(3)), &started),
+            Ok(2),
+            "it was moved, and has the data of c"
+        );
+        assert_eq!(
+            id_of_b((Some(9), Some(4)), &moved),
+            Err(RejoinError::NotAMember)
+        );
+        assert_eq!(
+            id_of_b((Some(8), Some(2)), &all),
+            Err(RejoinError::OtherCluster { own: 8, theirs: 9 })
+        );
     }
 
     #[test]
     fn another_lineage_is_not_joined() {
         let check = |id, parent| {
-            let lineage = Some(Lineage { id, parent, ..Lineage::default() });
-            Remembered { lineage_id: Some(1), ..Remembered::default() }
-                .check(&MembersResponse { lineage, ..Default::default() })
+            let lineage = Some(Lineage {
+                id,
+                parent,
+                ..Lineage::default()
+            });
+            Remembered {
+                lineage_id: Some(1),
+                ..Remembered::default()
+            }
+            .check(&MembersResponse {
+                lineage,
+                ..Default::default()
+            })
         };
-        assert_eq!([check(1, 0), check(2, 1), check(2, 0)], [Ok(()), Ok(()), Err(RejoinError::OtherLineage)]);
+        assert_eq!(
+            [check(1, 0), check(2, 1), check(2, 0)],
+            [Ok(()), Ok(()), Err(RejoinError::OtherLineage)]
+        );
     }
 
     #[test]
     fn the_other_voters_must_be_a_majority() {
         let a = member(1, "a");
         let b = member(2, "b");
-        let learner = |member: &MemberRecord| MemberRecord { is_learner: true, ..member.clone() };
+        let learner = |member: &MemberRecord| MemberRecord {
+            is_learner: true,
+            ..member.clone()
+        };
         assert_eq!(id_of_b((None, None), &[a.clone(), learner(&b)]), Ok(2));
-        assert_eq!(id_of_b((None, None), &[learner(&a), b.clone()]), Err(RejoinError::TooFewVoters { voters: 1 }));
-        assert_eq!(id_of_b((None, None), &[a, b]), Err(RejoinError::TooFewVoters { voters: 2 }));
+        assert_eq!(
+            id_of_b((None, None), &[learner(&a), b.clone()]),
+            Err(RejoinError::TooFewVoters { voters: 1 })
+        );
+        assert_eq!(
+            id_of_b((None, None), &[a, b]),
+            Err(RejoinError::TooFewVoters { voters: 2 })
+        );
     }
 }

@@ -15,7 +15,10 @@ impl Subscriber for VersionNotice {
         if matches!(effect, Effect::MembersChanged | Effect::StoreReplaced) {
             let version = store.version();
             if self.0.swap(version, Ordering::Relaxed) < version {
-                info!(version, "the cluster version has risen: releases that don't support it can't be used any more");
+                info!(
+                    version,
+                    "the cluster version has risen: releases that don't support it can't be used any more"
+                );
             }
         }
     }

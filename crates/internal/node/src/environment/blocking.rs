@@ -51,7 +51,9 @@ impl BlockingMonitor {
         }
         let activity = Arc::<Activity>::default();
         let watching = activity.clone();
-        let thread = thread::Builder::new().name("block-monitor".into()).spawn(move || watching.watch(&runtime))?;
+        let thread = thread::Builder::new()
+            .name("block-monitor".into())
+            .spawn(move || watching.watch(&runtime))?;
         Ok(BlockingMonitor(Some(Arc::new(MonitorThread {
             activity,
             thread: thread.thread().clone(),
@@ -61,7 +63,9 @@ impl BlockingMonitor {
 
     /// Runs work that may block on a disk.
     pub(crate) fn run<T>(&self, work: impl FnOnce() -> T) -> T {
-        let Some(monitor) = &self.0 else { return work() };
+        let Some(monitor) = &self.0 else {
+            return work();
+        };
         monitor.activity.begun.fetch_add(1, Ordering::SeqCst);
         if monitor.activity.sleeps.load(Ordering::SeqCst) {
             monitor.thread.unpark();
@@ -139,7 +143,11 @@ mod tests {
     /// Blocks a task in each round until another one has received a reply over the network.
     #[test]
     fn the_network_is_served_while_a_task_blocks() {
-        let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(2).enable_all().build().unwrap();
+        let runtime = tokio::runtime::Builder::new_multi_thread()
+            .worker_threads(2)
+            .enable_all()
+            .build()
+            .unwrap();
         runtime.block_on(async {
             let monitor = BlockingMonitor::start().unwrap();
             let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();

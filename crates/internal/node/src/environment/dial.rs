@@ -46,7 +46,11 @@ pub struct Target {
 
 impl Target {
     fn of(url: &Url) -> Target {
-        Target { host: url.host().to_owned(), port: url.port(), secure: url.is_secure() }
+        Target {
+            host: url.host().to_owned(),
+            port: url.port(),
+            secure: url.is_secure(),
+        }
     }
 }
 
@@ -116,7 +120,9 @@ impl Dialer {
     pub(crate) async fn is_etcd(&self, url: &Url) -> bool {
         let ask = async {
             let mut stream = (self.0)(Target::of(url)).await?;
-            stream.write_all(b"GET /raft/probing HTTP/1.0\r\n\r\n").await?;
+            stream
+                .write_all(b"GET /raft/probing HTTP/1.0\r\n\r\n")
+                .await?;
             stream.flush().await?;
             let mut stream = stream.take(1024);
             let mut response = Vec::new();
@@ -131,12 +137,22 @@ impl Dialer {
         ask.await.unwrap_or(false)
     }
 
-    fn channel_with_keepalive(&self, url: &str, settings: &Settings, keepalive: Duration) -> Result<Channel, Status> {
+    fn channel_with_keepalive(
+        &self,
+        url: &str,
+        settings: &Settings,
+        keepalive: Duration,
+    ) -> Result<Channel, Status> {
         let bad = |why: String| Status::invalid_argument(format!("the peer URL {url} {why}"));
         let url = Url::parse(url).map_err(|error| bad(error.to_string()))?;
         let target = Target::of(&url);
         // The dialer adds TLS if the URL requires it.
-        let authority = format!("http://{}", url.as_str().split_once("://").map_or("", |(_, authority)| authority));
+        let authority = format!(
+            "http://{}",
+            url.as_str()
+                .split_once("://")
+                .map_or("", |(_, authority)| authority)
+        );
         let endpoint = Endpoint::from_shared(authority).map_err(|error| bad(error.to_string()))?;
         let dial = self.0.clone();
         let connect = tower::service_fn(move |_| {
@@ -153,7 +169,9 @@ impl Dialer {
 }
 
 async fn connect(target: &Target) -> io::Result<TcpStream> {
-    let addresses = lookup_host((target.host.as_str(), target.port)).await?.collect();
+    let addresses = lookup_host((target.host.as_str(), target.port))
+        .await?
+        .collect();
     let stream = happy_eyeballs(addresses, TcpStream::connect).await?;
     // Messages are written as a whole, so waiting for more data would only delay them.
     stream.set_nodelay(true)?;
@@ -162,7 +180,10 @@ async fn connect(target: &Target) -> io::Result<TcpStream> {
 
 /// Happy Eyeballs (RFC 8305): starts the next attempt after [`HEAD_START`] or a failure; the first to succeed wins. So
 /// an address that drops packets doesn't use up the timeout.
-async fn happy_eyeballs<T, F>(addresses: Vec<SocketAddr>, connect: impl Fn(SocketAddr) -> F) -> io::Result<T>
+async fn happy_eyeballs<T, F>(
+    addresses: Vec<SocketAddr>,
+    connect: impl Fn(SocketAddr) -> F,
+) -> io::Result<T>
 where
     F: Future<Output = io::Result<T>>,
 {
@@ -197,11 +218,23 @@ mod tests {
                 port => Ok(port),
             }
         };
-        let addresses = |ports: &[u16]| ports.iter().map(|&port| SocketAddr::from(([10, 0, 0, 1], port))).collect();
+        let addresses = |ports: &[u16]| {
+            ports
+                .iter()
+                .map(|&port| SocketAddr::from(([10, 0, 0, 1], port)))
+                .collect()
+        };
         let begun = tokio::time::Instant::now();
-        assert_eq!(happy_eyeballs(addresses(&[SILENT, REFUSING, 3]), connect).await.unwrap(), 3);
+        assert_eq!(
+            happy_eyeballs(addresses(&[SILENT, REFUSING, 3]), connect)
+                .await
+                .unwrap(),
+            3
+        );
         assert_eq!(begun.elapsed(), HEAD_START);
-        let refused = happy_eyeballs(addresses(&[REFUSING, REFUSING]), connect).await.unwrap_err();
+        let refused = happy_eyeballs(addresses(&[REFUSING, REFUSING]), connect)
+            .await
+            .unwrap_err();
         assert_eq!(refused.kind(), io::ErrorKind::ConnectionRefused);
     }
 }

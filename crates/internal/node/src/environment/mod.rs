@@ -34,7 +34,11 @@ pub struct Environment {
 impl Environment {
     /// Returns the environment of a real server: the system's clock and randomness, threads, and TCP without TLS.
     pub fn system() -> Environment {
-        let wall = || SystemTime::now().duration_since(UNIX_EPOCH).map_or(0, |d| d.as_millis() as u64);
+        let wall = || {
+            SystemTime::now()
+                .duration_since(UNIX_EPOCH)
+                .map_or(0, |d| d.as_millis() as u64)
+        };
         Environment {
             wall_unix_ms: Arc::new(wall),
             random: Arc::new(rand::random),
@@ -56,7 +60,11 @@ pub enum Workers {
 
 impl Workers {
     /// Starts long-lived work, which must end by itself when it is told to. [`Worker::ended`] waits for the end.
-    pub fn spawn(self, name: &str, work: impl Future<Output = ()> + Send + 'static) -> std::io::Result<Worker> {
+    pub fn spawn(
+        self,
+        name: &str,
+        work: impl Future<Output = ()> + Send + 'static,
+    ) -> std::io::Result<Worker> {
         self.spawn_boxed(name, Box::pin(work))
     }
 
@@ -77,11 +85,21 @@ impl Workers {
                 None
             }
             Workers::Threads => {
-                let runtime = tokio::runtime::Builder::new_current_thread().enable_time().build()?;
-                Some(std::thread::Builder::new().name(name.to_owned()).spawn(move || runtime.block_on(work))?)
+                let runtime = tokio::runtime::Builder::new_current_thread()
+                    .enable_time()
+                    .build()?;
+                Some(
+                    std::thread::Builder::new()
+                        .name(name.to_owned())
+                        .spawn(move || runtime.block_on(work))?,
+                )
             }
         };
-        Ok(Worker { has_ended, panicked, thread })
+        Ok(Worker {
+            has_ended,
+            panicked,
+            thread,
+        })
     }
 
     /// Starts the thread that lets tasks of the runtime block on a disk.
@@ -93,7 +111,10 @@ impl Workers {
     }
 
     /// Runs a call that may block. The call runs to its end even if the caller is cancelled.
-    pub async fn blocking<T: Send + 'static>(self, call: impl FnOnce() -> T + Send + 'static) -> Result<T, Stopping> {
+    pub async fn blocking<T: Send + 'static>(
+        self,
+        call: impl FnOnce() -> T + Send + 'static,
+    ) -> Result<T, Stopping> {
         match self {
             Workers::Tasks => Ok(call()),
             Workers::Threads => {
@@ -141,8 +162,14 @@ mod tests {
 
     #[tokio::test]
     async fn a_worker_reports_its_panic() {
-        for (workers, panics) in [(Workers::Tasks, true), (Workers::Threads, true), (Workers::Threads, false)] {
-            let worker = workers.spawn("test", async move { assert!(!panics) }).unwrap();
+        for (workers, panics) in [
+            (Workers::Tasks, true),
+            (Workers::Threads, true),
+            (Workers::Threads, false),
+        ] {
+            let worker = workers
+                .spawn("test", async move { assert!(!panics) })
+                .unwrap();
             let panicked = worker.panicked.clone();
             worker.ended().await;
             assert_eq!(panicked.is_cancelled(), panics, "{workers:?}");

@@ -47,7 +47,9 @@ pub enum Damage {
         last: LogPosition,
     },
     /// The data and the flags describe different members of this cluster.
-    #[error("the data belongs to member {owner:x}, but the name and the URLs are those of member {own:x}")]
+    #[error(
+        "the data belongs to member {owner:x}, but the name and the URLs are those of member {own:x}"
+    )]
     ForeignData {
         /// Id of the member that wrote the data.
         owner: u64,

@@ -35,7 +35,9 @@ pub enum JournalError {
     #[error("the data directory has a store that is no cache of a journal: use another directory")]
     NotACache,
     /// A restore has found a cluster under its name.
-    #[error("the database already has a cluster of this name: choose another one, or delete that cluster first")]
+    #[error(
+        "the database already has a cluster of this name: choose another one, or delete that cluster first"
+    )]
     Exists,
     /// The database has parts of a cluster, but not its head.
     #[error(
@@ -62,7 +64,9 @@ impl From<Fault> for JournalError {
         match fault {
             Fault::Replaced(_) | Fault::Diverged => JournalError::Replaced(fault),
             Fault::Lost { .. } | Fault::MarkedLost => JournalError::Lost(fault),
-            Fault::DamagedHead | Fault::DamagedRow { .. } | Fault::TooNew { .. } => JournalError::Unreadable(fault),
+            Fault::DamagedHead | Fault::DamagedRow { .. } | Fault::TooNew { .. } => {
+                JournalError::Unreadable(fault)
+            }
         }
     }
 }

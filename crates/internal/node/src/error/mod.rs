@@ -61,7 +61,8 @@ impl Halt {
     pub fn is_too_new(&self) -> bool {
         matches!(
             self,
-            Halt::Store(Error::TooNew { .. }) | Halt::Entry(LogEntryError::TooNew(_) | LogEntryError::UnknownKind)
+            Halt::Store(Error::TooNew { .. })
+                | Halt::Entry(LogEntryError::TooNew(_) | LogEntryError::UnknownKind)
         )
     }
 
@@ -104,7 +105,9 @@ pub enum ProposeError {
         cluster: u32,
     },
     /// The membership can't be changed by a request.
-    #[error("stentor: the members of a cluster on a journal are those that run: start or stop one instead")]
+    #[error(
+        "stentor: the members of a cluster on a journal are those that run: start or stop one instead"
+    )]
     MembersComeAndGo,
     /// The write was applied, but the response doesn't match the operation.
     #[error("internal error: see the log of this member, and report it")]

@@ -64,13 +64,32 @@ impl Compactor {
     /// archive waits for the lineage, which begins with a change of the members in a new cluster.
     pub(crate) fn signal() -> Signal {
         Signal::new(|effect| {
-            matches!(effect, Effect::Compacted | Effect::LineageBegun | Effect::MembersChanged | Effect::StoreReplaced)
+            matches!(
+                effect,
+                Effect::Compacted
+                    | Effect::LineageBegun
+                    | Effect::MembersChanged
+                    | Effect::StoreReplaced
+            )
         })
     }
 
-    pub(crate) fn new(local: Arc<LocalState>, writes: Arc<Writes>, compacted: Arc<Signal>) -> Compactor {
-        let reclaimed = watch::Sender::new(Reclaimed { finished: local.store.compaction_finished(), blocker: None });
-        Compactor { local, writes, compacted, reclaimed, deleted: Notify::new() }
+    pub(crate) fn new(
+        local: Arc<LocalState>,
+        writes: Arc<Writes>,
+        compacted: Arc<Signal>,
+    ) -> Compactor {
+        let reclaimed = watch::Sender::new(Reclaimed {
+            finished: local.store.compaction_finished(),
+            blocker: None,
+        });
+        Compactor {
+            local,
+            writes,
+            compacted,
+            reclaimed,
+            deleted: Notify::new(),
+        }
     }
 
     /// Compacts history, and returns the current revision. A physical compaction waits until the space is reclaimed, or
@@ -96,10 +115,13 @@ impl Compactor {
                     bug!("history was compacted at revision {revision}");
                     return Err(ProposeError::Internal);
                 };
-                let ended = reclaimed.wait_for(|work| work.finished >= revision || work.blocker.is_some()).await;
+                let ended = reclaimed
+                    .wait_for(|work| work.finished >= revision || work.blocker.is_some())
+                    .await;
                 // The sender lives as long as `self`.
                 let ended = ended.map_err(|_| EtcdError::Stopped)?;
-                if let Some(blocker) = ended.blocker.as_ref().filter(|_| ended.finished < revision) {
+                if let Some(blocker) = ended.blocker.as_ref().filter(|_| ended.finished < revision)
+                {
                     return Err(blocker.clone());
                 }
             }
@@ -119,19 +141,23 @@ impl Compactor {
                 freed = leases.changed() => freed,
             };
             let view = self.local.view();
-            let is_free =
-                self.local.settings.quota.is_well_above(view.used_bytes()) && view.all_alarms().any(|a| a == own);
+            let is_free = self.local.settings.quota.is_well_above(view.used_bytes())
+                && view.all_alarms().any(|a| a == own);
             drop(view);
             if freed.is_ok() && is_free {
                 info!("space is available again: disarming the alarm");
-                self.writes.proposer.change_alarm(AlarmAction::Deactivate, own).await;
+                self.writes
+                    .proposer
+                    .change_alarm(AlarmAction::Deactivate, own)
+                    .await;
             }
         }
     }
 
     /// Records the error that keeps compactions from reclaiming space.
     fn compaction_stopped(&self, blocker: ProposeError) {
-        self.reclaimed.send_modify(|work| work.blocker = Some(blocker));
+        self.reclaimed
+            .send_modify(|work| work.blocker = Some(blocker));
     }
 
     /// Records that the space of all compactions up to `revision` is reclaimed.
@@ -146,7 +172,11 @@ impl Compactor {
     fn slow_writes(&self, rate: f64) {
         let members = self.local.other_members().len() + 1;
         let nanos_per_event = (1e9 * members as f64 / rate) as u64;
-        self.local.backpressure.report(Backlog { nanos_per_event, late_millis: u64::MAX, ..Backlog::default() });
+        self.local.backpressure.report(Backlog {
+            nanos_per_event,
+            late_millis: u64::MAX,
+            ..Backlog::default()
+        });
     }
 
     /// Reclaims the space of accepted compactions until stopped.
@@ -158,11 +188,24 @@ impl Compactor {
         let mut speed = Speed::default();
         while !stop.is_cancelled() {
             let begun = Instant::now();
-            let pause = match self.local.store.compact_step(self.local.settings.compaction_batch_limit) {
-                Ok(CompactionStep::Worked { scanned, deleted, lead }) => {
-                    let begin = || ProgressLog::new("freeing the space of compacted history", "changes", 0);
+            let pause = match self
+                .local
+                .store
+                .compact_step(self.local.settings.compaction_batch_limit)
+            {
+                Ok(CompactionStep::Worked {
+                    scanned,
+                    deleted,
+                    lead,
+                }) => {
+                    let begin =
+                        || ProgressLog::new("freeing the space of compacted history", "changes", 0);
                     progress.get_or_insert_with(begin).add(scanned as u64);
-                    self.local.metrics.mvcc.db_compaction_keys.inc_by(deleted as u64);
+                    self.local
+                        .metrics
+                        .mvcc
+                        .db_compaction_keys
+                        .inc_by(deleted as u64);
                     if let CompactionLead::Overtaken { revisions } = lead
                         && let Some(rate) = speed.add(revisions, begun.elapsed())
                     {
@@ -181,7 +224,11 @@ impl Compactor {
                     progress = None;
                     info!(revision = revision.get(), "finished scheduled compaction");
                     let now = self.local.clock.unix_ms() / 1000;
-                    self.local.metrics.mvcc.db_compaction_last.set(i64::try_from(now).unwrap_or(i64::MAX));
+                    self.local
+                        .metrics
+                        .mvcc
+                        .db_compaction_last
+                        .set(i64::try_from(now).unwrap_or(i64::MAX));
                     self.compaction_finished(revision);
                     self.deleted.notify_one();
                     Duration::ZERO
@@ -205,11 +252,24 @@ impl Compactor {
 
     /// Lets the log and the store's files shrink after each compaction, until stopped. Rewriting files can take minutes,
     /// and neither the next compaction nor the end of a NOSPACE alarm should wait for that.
-    pub(crate) async fn shrink_files(self: Arc<Self>, backend: Arc<dyn Backend>, stop: CancellationToken) {
-        while stop.run_until_cancelled(self.deleted.notified()).await.is_some() {
+    pub(crate) async fn shrink_files(
+        self: Arc<Self>,
+        backend: Arc<dyn Backend>,
+        stop: CancellationToken,
+    ) {
+        while stop
+            .run_until_cancelled(self.deleted.notified())
+            .await
+            .is_some()
+        {
             backend.purge_log();
             let store = self.local.store.clone();
-            let shrunk = self.local.environment.workers.blocking(move || store.shrink_files()).await;
+            let shrunk = self
+                .local
+                .environment
+                .workers
+                .blocking(move || store.shrink_files())
+                .await;
             // A shutdown interrupts the engine.
             if let Ok(Err(error)) = shrunk
                 && !stop.is_cancelled()
@@ -231,21 +291,31 @@ impl Compactor {
         loop {
             ticks.tick().await;
             let view = self.local.view();
-            let Some(revision) = policy.look(view.revision(), Instant::now()) else { continue };
+            let Some(revision) = policy.look(view.revision(), Instant::now()) else {
+                continue;
+            };
             if !self.local.is_leader() {
                 // Only the leader compacts. If it fails, this member should take over soon.
                 policy.leader_compacted(view.compacted().unwrap_or_default(), Instant::now());
                 continue;
             }
-            let request = CompactionRequest { revision: revision.get(), physical: false };
+            let request = CompactionRequest {
+                revision: revision.get(),
+                physical: false,
+            };
             let compacted = self.compact(&Caller::Member, request).await;
             // The revision may already have been compacted by another caller.
-            if matches!(compacted, Ok(_) | Err(ProposeError::Etcd(EtcdError::Compacted))) {
+            if matches!(
+                compacted,
+                Ok(_) | Err(ProposeError::Etcd(EtcdError::Compacted))
+            ) {
                 policy.done(Instant::now());
             }
             match compacted {
                 Ok(_) => info!(revision = revision.get(), "automatic compaction started"),
-                Err(error) => info!(revision = revision.get(), %error, "automatic compaction was refused"),
+                Err(error) => {
+                    info!(revision = revision.get(), %error, "automatic compaction was refused")
+                }
             }
         }
     }
@@ -289,7 +359,14 @@ enum Policy {
 impl Policy {
     fn periodic(retention: Duration) -> Policy {
         let period = retention.min(Duration::from_secs(3600));
-        Policy::Periodic { retention, period, seen: VecDeque::new(), old: None, before: None, last: None }
+        Policy::Periodic {
+            retention,
+            period,
+            seen: VecDeque::new(),
+            old: None,
+            before: None,
+            last: None,
+        }
     }
 
     fn look_every(&self) -> Duration {
@@ -307,7 +384,14 @@ impl Policy {
                 let keep = i64::try_from(*keep).unwrap_or(i64::MAX);
                 Revision::new(current.get() - keep).filter(|r| *r > Revision::ZERO)
             }
-            Policy::Periodic { retention, period, seen, old, before, last } => {
+            Policy::Periodic {
+                retention,
+                period,
+                seen,
+                old,
+                before,
+                last,
+            } => {
                 seen.push_back((now, current));
                 *before = *old;
                 while let Some(&(at, revision)) = seen.front() {
@@ -333,7 +417,10 @@ impl Policy {
     /// Records that the leader has compacted history up to `compacted`. Members take their samples at different times,
     /// so it is enough if the leader has reached the revision that was due at the previous check.
     fn leader_compacted(&mut self, compacted: Revision, now: Instant) {
-        if let Policy::Periodic { before: Some(before), .. } = self
+        if let Policy::Periodic {
+            before: Some(before),
+            ..
+        } = self
             && compacted >= *before
         {
             self.done(now);
@@ -387,13 +474,22 @@ mod tests {
                 }
             }
         }
-        assert_eq!(compactions, [(10, 1), (20, 601), (30, 1231), (40, 1831), (50, 2431)]);
+        assert_eq!(
+            compactions,
+            [(10, 1), (20, 601), (30, 1231), (40, 1831), (50, 2431)]
+        );
     }
 
     #[tokio::test(start_paused = true)]
     async fn revision_based_compaction_keeps_the_configured_number() {
         let mut policy = Policy::Revisions { keep: 100 };
-        assert_eq!(policy.look(Revision::new(100).unwrap(), Instant::now()), None);
-        assert_eq!(policy.look(Revision::new(150).unwrap(), Instant::now()), Revision::new(50));
+        assert_eq!(
+            policy.look(Revision::new(100).unwrap(), Instant::now()),
+            None
+        );
+        assert_eq!(
+            policy.look(Revision::new(150).unwrap(), Instant::now()),
+            Revision::new(50)
+        );
     }
 }

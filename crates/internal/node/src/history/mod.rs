@@ -11,7 +11,9 @@ use std::time::Duration;
 
 use futures::future::BoxFuture;
 use stentor_mvcc::engine::EngineError;
-use stentor_mvcc::history::{Archive, ArchiveDisk, CLOCK_TOLERANCE_MS, Error, Resolved, Step, Timeline};
+use stentor_mvcc::history::{
+    Archive, ArchiveDisk, CLOCK_TOLERANCE_MS, Error, Resolved, Step, Timeline,
+};
 use stentor_mvcc::internal::ProgressLog;
 use stentor_proto::{EtcdError, Revision};
 use stentor_state::View;
@@ -56,19 +58,28 @@ impl History {
         let mut archiver = None;
         if let Some(retention) = local.settings.history_retention {
             let archive = Archive::new(local.store.mvcc(), disk, retention)?;
-            archiver = Some(Archiver { archive, ready_for: watch::Sender::default() });
+            archiver = Some(Archiver {
+                archive,
+                ready_for: watch::Sender::default(),
+            });
         } else if disk.exists() {
             warn!(
                 "compacted history was kept, but --history-retention is not set. To continue it, restart with that \
                  flag before the next compaction. Otherwise, delete `history` in the data directory"
             );
         }
-        Ok(History { local, reads, archiver })
+        Ok(History {
+            local,
+            reads,
+            archiver,
+        })
     }
 
     /// Copies compacted history and removes old history until stopped. Ends at once if there is no archive.
     pub(crate) async fn run_archiver(self: Arc<Self>, compacted: Arc<Signal>) {
-        let Some(Archiver { archive, ready_for }) = &self.archiver else { return };
+        let Some(Archiver { archive, ready_for }) = &self.archiver else {
+            return;
+        };
         let metrics = &self.local.metrics.history;
         let mut compactions = compacted.subscribe();
         // A store that was restored or salvaged has a new log. A forced one continues its own history.
@@ -89,14 +100,19 @@ impl History {
                 _ if end >= compacted => progress = None,
                 None => {
                     let revisions = compacted.get().abs_diff(end.get());
-                    progress = Some(ProgressLog::new("archiving compacted history", "revisions", revisions));
+                    progress = Some(ProgressLog::new(
+                        "archiving compacted history",
+                        "revisions",
+                        revisions,
+                    ));
                 }
                 Some(progress) if end > before => progress.add(end.get().abs_diff(before.get())),
                 Some(_) => {}
             }
             match step {
                 Ok(Step::Worked) => yield_now().await,
-                Ok(Step::Ahead) => match self.reads.read(Consistency::Linearizable).await.map(drop) {
+                Ok(Step::Ahead) => match self.reads.read(Consistency::Linearizable).await.map(drop)
+                {
                     Ok(()) => archive.store_has_caught_up(),
                     Err(_) => sleep(self.local.settings.heartbeat_interval).await,
                 },
@@ -109,7 +125,9 @@ impl History {
                     metrics.discarded();
                 }
                 Ok(Step::Removed) => {
-                    warn!("the disk is nearly full: compacted history was removed, so that writes can continue");
+                    warn!(
+                        "the disk is nearly full: compacted history was removed, so that writes can continue"
+                    );
                     metrics.discarded();
                 }
                 Ok(Step::Idle { oldest, bytes }) => {
@@ -150,8 +168,12 @@ impl History {
                     if copied >= compacted {
                         break;
                     }
-                    let advances = until(archiver.ready_for.subscribe(), move |revision| *revision > copied);
-                    timeout(self.local.settings.time_limit(), advances).await.map_err(|_| EtcdError::Timeout)?;
+                    let advances = until(archiver.ready_for.subscribe(), move |revision| {
+                        *revision > copied
+                    });
+                    timeout(self.local.settings.time_limit(), advances)
+                        .await
+                        .map_err(|_| EtcdError::Timeout)?;
                 }
             }
             Ok(view)
@@ -162,11 +184,23 @@ impl History {
     ///
     /// # Errors
     /// Returns the errors of [`Timeline::revision_at`].
-    pub fn revision_at(&self, view: &View, timeline: &Timeline<'_>, unix_ms: u64) -> Result<Resolved, Error> {
-        let Resolved { revision, is_reliable } = timeline.revision_at(unix_ms, view.clock_jumps())?;
+    pub fn revision_at(
+        &self,
+        view: &View,
+        timeline: &Timeline<'_>,
+        unix_ms: u64,
+    ) -> Result<Resolved, Error> {
+        let Resolved {
+            revision,
+            is_reliable,
+        } = timeline.revision_at(unix_ms, view.clock_jumps())?;
         let clock = &self.local.clock;
-        let is_stuck = view.latest_unix_ms() > clock.unix_ms().saturating_add_signed(CLOCK_TOLERANCE_MS);
-        Ok(Resolved { revision, is_reliable: is_reliable && !clock.is_doubtful() && !is_stuck })
+        let is_stuck =
+            view.latest_unix_ms() > clock.unix_ms().saturating_add_signed(CLOCK_TOLERANCE_MS);
+        Ok(Resolved {
+            revision,
+            is_reliable: is_reliable && !clock.is_doubtful() && !is_stuck,
+        })
     }
 
     /// Reads the history of a view, including compacted history if it is kept. Blocks while it reads from disk.

@@ -27,14 +27,25 @@ impl Checker {
     /// Polls the voters, and reports the result as evidence. Returns false if it is inconclusive: no voter differs, but
     /// neither a majority nor the leader agrees. Cancel safe.
     pub(crate) async fn compare_checksums(&self) -> bool {
-        let Checker { local, integrity, replication, .. } = self;
-        let Some(own) = integrity.checksums.newest() else { return false };
+        let Checker {
+            local,
+            integrity,
+            replication,
+            ..
+        } = self;
+        let Some(own) = integrity.checksums.newest() else {
+            return false;
+        };
         let id = local.id();
         let index = own.index;
         let members = local.view().members().clone();
         let mut poll = Poll::new(&members, id, own.checksum);
         let ask = |voter| async move { (voter, replication.backend.checksum(voter, index).await) };
-        let mut responses: FuturesUnordered<_> = members.voters().filter(|voter| *voter != id).map(ask).collect();
+        let mut responses: FuturesUnordered<_> = members
+            .voters()
+            .filter(|voter| *voter != id)
+            .map(ask)
+            .collect();
         let deadline = Instant::now() + 2 * local.settings.election_timeout;
         while matches!(poll.tally(), Tally::Open | Tally::Disputed(_))
             && let Ok(Some((voter, response))) = timeout_at(deadline, responses.next()).await
@@ -47,13 +58,22 @@ impl Checker {
         if !differing.is_empty() {
             local.metrics.corruption.different.inc();
             if poll.tally() == Tally::Confirmed {
-                warn!(index, members = ids(&differing), "other members have different data than the majority");
+                warn!(
+                    index,
+                    members = ids(&differing),
+                    "other members have different data than the majority"
+                );
             }
         }
         integrity.observe(Evidence::Checksums(index, poll.tally()));
         if integrity.is_disputed() {
             integrity.checksums.mismatch.notify_one();
         }
-        poll.tally() != Tally::Open || local.raft_status.borrow().leader.is_some_and(|leader| poll.agrees(leader))
+        poll.tally() != Tally::Open
+            || local
+                .raft_status
+                .borrow()
+                .leader
+                .is_some_and(|leader| poll.agrees(leader))
     }
 }

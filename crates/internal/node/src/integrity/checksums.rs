@@ -62,8 +62,17 @@ impl Checksums {
         let newest = self.newest.load(Acquire);
         let before = self.slot(newest).load(Acquire);
         for index in newest + 1..=mark.index {
-            let checksum = if index == mark.index { mark.checksum } else { before };
-            self.set(Mark { index, checksum }, self.oldest.load(Acquire).max(index.saturating_sub(KEPT - 1)));
+            let checksum = if index == mark.index {
+                mark.checksum
+            } else {
+                before
+            };
+            self.set(
+                Mark { index, checksum },
+                self.oldest
+                    .load(Acquire)
+                    .max(index.saturating_sub(KEPT - 1)),
+            );
         }
     }
 
@@ -86,7 +95,10 @@ impl Checksums {
     /// Returns the newest checksum, or `None` if the member has no data yet.
     pub(crate) fn newest(&self) -> Option<Mark> {
         let index = Some(self.applied()).filter(|index| *index > 0)?;
-        Some(Mark { index, checksum: self.at(index)? })
+        Some(Mark {
+            index,
+            checksum: self.at(index)?,
+        })
     }
 
     /// Compares the checksum that another member has sent. If that member is ahead, `waiting` keeps one of its marks
@@ -98,7 +110,9 @@ impl Checksums {
             waiting.get_or_insert(mark);
             self.applied_elsewhere.fetch_max(mark.index, Release);
         }
-        let differs = |mark: Mark| mark.index > 0 && self.at(mark.index).is_some_and(|own| own != mark.checksum);
+        let differs = |mark: Mark| {
+            mark.index > 0 && self.at(mark.index).is_some_and(|own| own != mark.checksum)
+        };
         if differs(mark) || reached.is_some_and(differs) {
             self.mismatch.notify_one();
         }
@@ -119,11 +133,20 @@ mod tests {
     fn only_recent_entries_have_a_checksum() {
         let checksums = Checksums::new(mark(5, 50));
         checksums.add(mark(7, 70));
-        assert_eq!([4, 5, 6, 7, 8].map(|index| checksums.at(index)), [None, Some(50), Some(50), Some(70), None]);
+        assert_eq!(
+            [4, 5, 6, 7, 8].map(|index| checksums.at(index)),
+            [None, Some(50), Some(50), Some(70), None]
+        );
         checksums.add(mark(KEPT + 6, 1));
-        assert_eq!([6, 7, KEPT + 6].map(|index| checksums.at(index)), [None, Some(70), Some(1)]);
+        assert_eq!(
+            [6, 7, KEPT + 6].map(|index| checksums.at(index)),
+            [None, Some(70), Some(1)]
+        );
         checksums.restart_at(mark(KEPT + 8, 2));
-        assert_eq!((checksums.at(KEPT + 7), checksums.newest()), (None, Some(mark(KEPT + 8, 2))));
+        assert_eq!(
+            (checksums.at(KEPT + 7), checksums.newest()),
+            (None, Some(mark(KEPT + 8, 2)))
+        );
     }
 
     #[test]
@@ -135,7 +158,10 @@ mod tests {
                 checksums.add(mark(index, 10));
                 checksums.compare(mark(index + 3, theirs), &mut waiting);
             }
-            assert_eq!(checksums.mismatch.notified().now_or_never().is_some(), is_mismatch);
+            assert_eq!(
+                checksums.mismatch.notified().now_or_never().is_some(),
+                is_mismatch
+            );
         }
     }
 }

@@ -134,7 +134,11 @@ pub(crate) struct FaultDetector {
 impl FaultDetector {
     /// Creates the detector of member `id`, whose election timeout has `election_ticks` heartbeat intervals.
     pub(crate) fn new(id: u64, election_ticks: usize) -> FaultDetector {
-        FaultDetector { id, head_start: election_ticks.saturating_mul(HEAD_START_TIMEOUTS), ..FaultDetector::default() }
+        FaultDetector {
+            id,
+            head_start: election_ticks.saturating_mul(HEAD_START_TIMEOUTS),
+            ..FaultDetector::default()
+        }
     }
 
     /// Takes a piece of evidence into account.
@@ -143,11 +147,17 @@ impl FaultDetector {
             Evidence::Damage(damage) => self.set_damage(damage),
             Evidence::Checksums(index, Tally::Outvoted(majority)) => {
                 let what = format!("running checksum after log entry {index}");
-                self.set_damage(Damage::Diverged { what, majority: ids(&majority) });
+                self.set_damage(Damage::Diverged {
+                    what,
+                    majority: ids(&majority),
+                });
             }
             Evidence::Hashes(revision, Tally::Outvoted(majority)) => {
                 let what = format!("hash of the history up to revision {revision}");
-                self.set_damage(Damage::Diverged { what, majority: ids(&majority) });
+                self.set_damage(Damage::Diverged {
+                    what,
+                    majority: ids(&majority),
+                });
             }
             Evidence::Checksums(_, Tally::Disputed(voters)) => self.dispute = Some(voters),
             Evidence::Checksums(_, Tally::Confirmed) => self.dispute = None,
@@ -166,10 +176,14 @@ impl FaultDetector {
                 self.empty.remove(&peer);
             }
             Evidence::FloorStored => {
-                self.repaired_loss = self.loss.take().map_or(self.repaired_loss, |loss| loss.index)
+                self.repaired_loss = self
+                    .loss
+                    .take()
+                    .map_or(self.repaired_loss, |loss| loss.index)
             }
             Evidence::Tick => {
-                let can_elect = self.loss.is_none() && self.is_majority(|voter| self.is_present(voter));
+                let can_elect =
+                    self.loss.is_none() && self.is_majority(|voter| self.is_present(voter));
                 self.head_start = self.head_start.saturating_sub(can_elect.into());
             }
         }
@@ -183,10 +197,14 @@ impl FaultDetector {
     fn add_report(&mut self, peer: u64, report: PeerReport) {
         // An entry that exists only in an abandoned history is not lost. A member that has joined a term shares its
         // leader's history, so it trusts only the leader.
-        let is_credible = !report.conflicts && (!self.has_joined || report.replica.leader == Some(peer));
+        let is_credible =
+            !report.conflicts && (!self.has_joined || report.replica.leader == Some(peer));
         let known = self.loss.map_or(self.repaired_loss, |loss| loss.index);
         if is_credible && report.durable_index > known && self.own.lacks(report.durable_index) {
-            self.loss = Some(Loss { peer, index: report.durable_index });
+            self.loss = Some(Loss {
+                peer,
+                index: report.durable_index,
+            });
             // If a whole virtual machine was rolled back, the reports in its memory predate the lost votes and entries.
             self.reports.clear();
             self.empty.clear();
@@ -194,12 +212,19 @@ impl FaultDetector {
         self.empty.remove(&peer);
         self.reports.insert(peer, report);
         let has_majority = |leader: u64, state: &ReplicaState| {
-            let follows = |other: &PeerReport| other.replica.leader == Some(leader) && other.replica.term == state.term;
-            is_majority(&state.voters, |voter| self.reports.get(&voter).is_some_and(follows))
+            let follows = |other: &PeerReport| {
+                other.replica.leader == Some(leader) && other.replica.term == state.term
+            };
+            is_majority(&state.voters, |voter| {
+                self.reports.get(&voter).is_some_and(follows)
+            })
         };
         // Keep running until the majority has begun a new lineage. This member's log is their only proof that they need
         // one.
-        let mut diverged = self.reports.iter().filter(|(_, peer)| peer.conflicts && !self.shares_lineage(peer));
+        let mut diverged = self
+            .reports
+            .iter()
+            .filter(|(_, peer)| peer.conflicts && !self.shares_lineage(peer));
         if let Some((&leader, _)) = diverged.find(|(id, peer)| has_majority(**id, &peer.replica)) {
             self.set_damage(Damage::Conflict { leader });
         }
@@ -233,9 +258,9 @@ impl FaultDetector {
     /// Returns whether the other members should be asked again, because new reports may change the decision.
     pub(crate) fn needs_reports(&self) -> bool {
         let is_suspect = |voter| {
-            self.reports
-                .get(voter)
-                .is_some_and(|peer| peer.conflicts || peer.is_outdated || peer.replica.is_below_floor())
+            self.reports.get(voter).is_some_and(|peer| {
+                peer.conflicts || peer.is_outdated || peer.replica.is_below_floor()
+            })
         };
         !self.has_joined || self.is_outdated() || self.voters().iter().any(is_suspect)
     }
@@ -247,9 +272,18 @@ impl FaultDetector {
     /// the whole log is required, and later only its committed part.
     pub(crate) fn required_log(&self) -> LogPosition {
         if self.is_outdated() {
-            return LogPosition { term: u64::MAX, index: u64::MAX };
+            return LogPosition {
+                term: u64::MAX,
+                index: u64::MAX,
+            };
         }
-        let required = |peer: &ReplicaState| if self.head_start > 0 { peer.last } else { peer.committed };
+        let required = |peer: &ReplicaState| {
+            if self.head_start > 0 {
+                peer.last
+            } else {
+                peer.committed
+            }
+        };
         let others = self.candidates().filter(|_| !self.has_joined);
         others.map(required).max().unwrap_or_default()
     }
@@ -258,7 +292,11 @@ impl FaultDetector {
     /// and the empty disks may yet turn out to be unmounted ones.
     pub(crate) fn has_all_reports(&self) -> bool {
         let can_elect = self.empty.is_empty() || self.is_majority(|voter| self.is_present(voter));
-        can_elect && self.voters().iter().all(|voter| self.is_present(*voter) || self.empty.contains(voter))
+        can_elect
+            && self
+                .voters()
+                .iter()
+                .all(|voter| self.is_present(*voter) || self.empty.contains(voter))
     }
 
     /// Returns upper bounds for what this outdated member may have promised, if all voters have reported and there is
@@ -268,13 +306,23 @@ impl FaultDetector {
     /// lost](FaultDetector::has_lost_writes).
     pub(crate) fn promises(&self) -> Option<Promises> {
         let is_ready = |voter: &u64| {
-            let waits = |peer: &PeerReport| peer.has_all_reports && peer.replica.leader != Some(*voter);
+            let waits =
+                |peer: &PeerReport| peer.has_all_reports && peer.replica.leader != Some(*voter);
             self.reports.get(voter).is_none_or(waits)
         };
-        (self.is_outdated() && self.has_all_reports() && self.voters().iter().all(is_ready)).then(|| Promises {
-            floor: self.other_voters().map(|(_, peer)| peer.last).fold(self.own.last, Ord::max),
-            term: self.reports.values().map(|peer| peer.replica.term).fold(self.own.term, Ord::max),
-        })
+        (self.is_outdated() && self.has_all_reports() && self.voters().iter().all(is_ready)).then(
+            || Promises {
+                floor: self
+                    .other_voters()
+                    .map(|(_, peer)| peer.last)
+                    .fold(self.own.last, Ord::max),
+                term: self
+                    .reports
+                    .values()
+                    .map(|peer| peer.replica.term)
+                    .fold(self.own.term, Ord::max),
+            },
+        )
     }
 
     /// Returns whether the lineage may have lost acknowledged writes: it has two histories, or most voters are outdated
@@ -289,7 +337,11 @@ impl FaultDetector {
         };
         // Once there is a leader, reports from before its election must not end the new lineage as well.
         let is_mostly_outdated = self.own.leader.is_none() && self.is_majority(is_outdated);
-        is_mostly_outdated || self.reports.values().any(|peer| peer.conflicts && self.shares_lineage(peer))
+        is_mostly_outdated
+            || self
+                .reports
+                .values()
+                .any(|peer| peer.conflicts && self.shares_lineage(peer))
     }
 
     fn shares_lineage(&self, with: &PeerReport) -> bool {
@@ -298,7 +350,10 @@ impl FaultDetector {
 
     /// Returns the other members whose logs don't conflict with this member's.
     fn agreeing(&self) -> impl Iterator<Item = (u64, &ReplicaState)> {
-        self.reports.iter().filter(|(_, peer)| !peer.conflicts).map(|(id, peer)| (*id, &peer.replica))
+        self.reports
+            .iter()
+            .filter(|(_, peer)| !peer.conflicts)
+            .map(|(id, peer)| (*id, &peer.replica))
     }
 
     fn other_voters(&self) -> impl Iterator<Item = (u64, &ReplicaState)> {
@@ -307,13 +362,17 @@ impl FaultDetector {
 
     /// Returns the other voters that know themselves to be voters, and so may campaign.
     fn candidates(&self) -> impl Iterator<Item = &ReplicaState> {
-        self.other_voters().filter(|(id, peer)| peer.voters.contains(id)).map(|(_, peer)| peer)
+        self.other_voters()
+            .filter(|(id, peer)| peer.voters.contains(id))
+            .map(|(_, peer)| peer)
     }
 
     /// Returns the newest known voters. An older copy has an older membership too.
     fn voters(&self) -> &[u64] {
         let replicas = self.agreeing().map(|(_, peer)| peer).chain([&self.own]);
-        let newest = replicas.filter(|replica| !replica.voters.is_empty()).max_by_key(|replica| replica.committed);
+        let newest = replicas
+            .filter(|replica| !replica.voters.is_empty())
+            .max_by_key(|replica| replica.committed);
         newest.map_or(&[], |replica| &replica.voters)
     }
 

@@ -27,7 +27,10 @@ const MAX_SLOWDOWN: u32 = 10;
 ///
 /// # Errors
 /// Returns the errors of `Maintenance::hash_report`, and `Compacted` if the revision was compacted meanwhile.
-pub(super) async fn compare_hashes(checker: &Checker, at: Option<Revision>) -> Result<(Revision, Poll), Error> {
+pub(super) async fn compare_hashes(
+    checker: &Checker,
+    at: Option<Revision>,
+) -> Result<(Revision, Poll), Error> {
     let (at, applied) = {
         let view = checker.local.view();
         (at.unwrap_or(view.revision()), view.applied().index)
@@ -39,18 +42,32 @@ pub(super) async fn compare_hashes(checker: &Checker, at: Option<Revision>) -> R
             .local
             .other_members()
             .into_iter()
-            .map(|id| (id, checker.replication.backend.hash_report(id, at.get(), applied).boxed()))
+            .map(|id| {
+                (
+                    id,
+                    checker
+                        .replication
+                        .backend
+                        .hash_report(id, at.get(), applied)
+                        .boxed(),
+                )
+            })
             .collect(),
     )
     .await?;
     let hash = own.hash.ok_or(EtcdError::Compacted)?;
     let revision = at.get();
-    let mut poll = Poll::new(checker.local.view().members(), checker.local.id(), hash.into());
+    let mut poll = Poll::new(
+        checker.local.view().members(),
+        checker.local.id(),
+        hash.into(),
+    );
     for (id, response) in responses {
         let why = match &response {
-            Some(Ok(HashKvResponse { hash: Some(hash), compact_revision }))
-                if *compact_revision == own.compact_revision =>
-            {
+            Some(Ok(HashKvResponse {
+                hash: Some(hash),
+                compact_revision,
+            })) if *compact_revision == own.compact_revision => {
                 poll.add(id, (*hash).into());
                 continue;
             }
@@ -58,9 +75,14 @@ pub(super) async fn compare_hashes(checker: &Checker, at: Option<Revision>) -> R
             Some(Err(status)) => status.message(),
             None => "no response in time",
         };
-        info!(member = ids(&[id]), revision, why, "can't compare the hash of a member");
+        info!(
+            member = ids(&[id]),
+            revision, why, "can't compare the hash of a member"
+        );
     }
-    checker.integrity.observe(Evidence::Hashes(revision, poll.tally()));
+    checker
+        .integrity
+        .observe(Evidence::Hashes(revision, poll.tally()));
     Ok((at, poll))
 }
 
@@ -75,18 +97,33 @@ async fn gather(
     let begun = Instant::now();
     let too_late = &CancellationToken::new();
     let (ids, responses): (Vec<_>, Vec<_>) = others.into_iter().unzip();
-    let responses =
-        join_all(responses.into_iter().map(|response| too_late.run_until_cancelled(response)).collect::<Vec<_>>());
+    let responses = join_all(
+        responses
+            .into_iter()
+            .map(|response| too_late.run_until_cancelled(response))
+            .collect::<Vec<_>>(),
+    );
     let mut responses = pin!(maybe_done(responses));
     let own = match select(own, &mut responses).await {
         Either::Left((own, _)) => own?,
         Either::Right(((), own)) => own.await?,
     };
-    if timeout(HASH_TIMEOUT + begun.elapsed() * (MAX_SLOWDOWN - 1), &mut responses).await.is_err() {
+    if timeout(
+        HASH_TIMEOUT + begun.elapsed() * (MAX_SLOWDOWN - 1),
+        &mut responses,
+    )
+    .await
+    .is_err()
+    {
         too_late.cancel();
         (&mut responses).await;
     }
-    Ok((own, ids.into_iter().zip(responses.take_output().unwrap_or_default()).collect()))
+    Ok((
+        own,
+        ids.into_iter()
+            .zip(responses.take_output().unwrap_or_default())
+            .collect(),
+    ))
 }
 
 #[cfg(test)]
@@ -95,11 +132,19 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn the_timeout_for_peers_grows_with_the_duration_of_the_local_hash() {
-        let report = HashKvResponse { hash: Some(1), compact_revision: -1 };
+        let report = HashKvResponse {
+            hash: Some(1),
+            compact_revision: -1,
+        };
         let minutes = |minutes: u64| tokio::time::sleep(Duration::from_secs(60 * minutes));
         let others = [1, 30, 60].map(|id| (id, minutes(id).map(move |()| Ok(report)).boxed()));
-        let (_, responses) = gather(minutes(5).map(move |()| Ok(report)).boxed(), others.into()).await.unwrap();
-        let responded: Vec<_> = responses.iter().map(|(id, response)| (*id, response.is_some())).collect();
+        let (_, responses) = gather(minutes(5).map(move |()| Ok(report)).boxed(), others.into())
+            .await
+            .unwrap();
+        let responded: Vec<_> = responses
+            .iter()
+            .map(|(id, response)| (*id, response.is_some()))
+            .collect();
         assert_eq!(responded, [(1, true), (30, true), (60, false)]);
     }
 }

@@ -39,13 +39,20 @@ impl Checker {
         info!("starting initial corruption check");
         let (at, poll) = match compare_hashes(self, None).await {
             Err(stentor_mvcc::Error::Refused(EtcdError::Compacted)) => {
-                info!("skipped the initial corruption check, because this member has compacted the revision meanwhile");
+                info!(
+                    "skipped the initial corruption check, because this member has compacted the revision meanwhile"
+                );
                 return Ok(());
             }
             compared => compared?,
         };
         match poll.tally() {
-            Tally::Disputed(members) => return Err(InitialCheckError::Differs { at, members: ids(&members) }),
+            Tally::Disputed(members) => {
+                return Err(InitialCheckError::Differs {
+                    at,
+                    members: ids(&members),
+                });
+            }
             Tally::Outvoted(_) => {}
             Tally::Confirmed | Tally::Open => {
                 info!(

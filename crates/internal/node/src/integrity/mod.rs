@@ -61,13 +61,22 @@ pub(crate) struct Checker {
 
 impl Integrity {
     /// Status of calls to a damaged member. With this code, clients try another member.
-    pub const REFUSAL: (Code, &str) = (Code::Unavailable, "stentor: the data of this member is damaged");
+    pub const REFUSAL: (Code, &str) = (
+        Code::Unavailable,
+        "stentor: the data of this member is damaged",
+    );
 
     /// Status of calls for keys while the data is [disputed](Integrity::is_disputed).
-    pub const DISPUTE: (Code, &str) =
-        (Code::Unavailable, "stentor: the members have different data, and no majority shows which is right");
+    pub const DISPUTE: (Code, &str) = (
+        Code::Unavailable,
+        "stentor: the members have different data, and no majority shows which is right",
+    );
 
-    pub(crate) fn new(detector: FaultDetector, applied: Mark, metrics: &CorruptionMetrics) -> Integrity {
+    pub(crate) fn new(
+        detector: FaultDetector,
+        applied: Mark,
+        metrics: &CorruptionMetrics,
+    ) -> Integrity {
         metrics.damaged.set(0);
         metrics.disputed.set(0);
         Integrity {
@@ -90,7 +99,8 @@ impl Integrity {
             let before = discriminant(&detector.decision());
             detector.observe(evidence);
             let decision = detector.decision();
-            self.is_damaged.set(matches!(decision, Decision::Damaged(_) | Decision::Outdated(_)).into());
+            self.is_damaged
+                .set(matches!(decision, Decision::Damaged(_) | Decision::Outdated(_)).into());
             self.is_disputed.set(detector.is_disputed().into());
             let is_new = discriminant(&decision) != before;
             if is_new {
@@ -124,7 +134,8 @@ impl Integrity {
     /// # Errors
     /// Returns [`Halt::Damaged`] if damage was reported.
     pub fn check(&self) -> Result<(), Halt> {
-        self.damage().map_or(Ok(()), |damage| Err(Halt::Damaged(damage)))
+        self.damage()
+            .map_or(Ok(()), |damage| Err(Halt::Damaged(damage)))
     }
 
     /// Returns the damage, if any was reported.
@@ -134,13 +145,17 @@ impl Integrity {
 
     /// Waits until damage is reported. Cancel safe.
     pub fn damaged(&self) -> impl Future<Output = Damage> + Send + use<> {
-        until_found(self.detector.subscribe(), |detector| detector.damage().cloned())
+        until_found(self.detector.subscribe(), |detector| {
+            detector.damage().cloned()
+        })
     }
 }
 
 fn log(decision: Decision) {
     match decision {
-        Decision::Healthy => info!("the data of this member is no longer in question: it takes part again"),
+        Decision::Healthy => {
+            info!("the data of this member is no longer in question: it takes part again")
+        }
         Decision::Disputed(members) => error!(
             members = ids(&members),
             "this member has different data than others, and no majority shows which is right: it serves no keys until \
@@ -155,6 +170,8 @@ fn log(decision: Decision) {
             "this member has an older copy of its data: it catches up once the others have a leader, or all voters \
              respond"
         ),
-        Decision::Damaged(damage) => error!(error = %damage, "the data of this member is damaged: it stops serving"),
+        Decision::Damaged(damage) => {
+            error!(error = %damage, "the data of this member is damaged: it stops serving")
+        }
     }
 }

@@ -77,12 +77,20 @@ async fn check(checker: &Checker, at: Option<Revision>) -> bool {
     let differing = poll.differing();
     if differing.is_empty() {
         let is_complete = poll.len() > others;
-        let result = if is_complete { &metrics.equal } else { &metrics.incomplete };
+        let result = if is_complete {
+            &metrics.equal
+        } else {
+            &metrics.incomplete
+        };
         result.inc();
         return is_complete;
     }
     metrics.different.inc();
-    error!(members = ids(&differing), revision = revision.get(), "found hash mismatch");
+    error!(
+        members = ids(&differing),
+        revision = revision.get(),
+        "found hash mismatch"
+    );
     match poll.tally() {
         Tally::Confirmed => {
             for member in differing {
@@ -91,7 +99,14 @@ async fn check(checker: &Checker, at: Option<Revision>) -> bool {
             }
         }
         Tally::Disputed(_) => {
-            checker.replication.proposer.raise_alarm(Alarm { member_id: NO_MEMBER, kind: AlarmKind::Corrupt }).await
+            checker
+                .replication
+                .proposer
+                .raise_alarm(Alarm {
+                    member_id: NO_MEMBER,
+                    kind: AlarmKind::Corrupt,
+                })
+                .await
         }
         Tally::Outvoted(_) | Tally::Open => {}
     }

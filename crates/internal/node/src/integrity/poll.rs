@@ -28,7 +28,11 @@ pub(crate) enum Tally {
 impl Poll {
     /// Begins a poll with the value of this member, which has the id `id`.
     pub(crate) fn new(members: &Members, id: u64, own: u64) -> Poll {
-        Poll { own, voters: members.voters().collect(), by_member: [(id, own)].into() }
+        Poll {
+            own,
+            voters: members.voters().collect(),
+            by_member: [(id, own)].into(),
+        }
     }
 
     pub(crate) fn add(&mut self, member: u64, value: u64) {
@@ -47,30 +51,50 @@ impl Poll {
 
     /// Returns the members that differ from this one, including learners.
     pub(crate) fn differing(&self) -> Vec<u64> {
-        self.by_member.iter().filter(|(_, value)| **value != self.own).map(|(member, _)| *member).collect()
+        self.by_member
+            .iter()
+            .filter(|(_, value)| **value != self.own)
+            .map(|(member, _)| *member)
+            .collect()
     }
 
     /// Counts the voters by their values. Learners don't count, since each of them may be
     /// a copy of the same wrong leader.
     pub(crate) fn tally(&self) -> Tally {
         let voters_with = |is_wanted: &dyn Fn(u64) -> bool| -> Vec<u64> {
-            let has_it = |voter: &u64| self.by_member.get(voter).is_some_and(|value| is_wanted(*value));
+            let has_it = |voter: &u64| {
+                self.by_member
+                    .get(voter)
+                    .is_some_and(|value| is_wanted(*value))
+            };
             self.voters.iter().copied().filter(has_it).collect()
         };
         for &value in self.by_member.values() {
             let agreeing = voters_with(&|other| other == value);
             if agreeing.len() > self.voters.len() / 2 {
-                return if value == self.own { Tally::Confirmed } else { Tally::Outvoted(agreeing) };
+                return if value == self.own {
+                    Tally::Confirmed
+                } else {
+                    Tally::Outvoted(agreeing)
+                };
             }
         }
         let differing = voters_with(&|other| other != self.own);
-        if differing.is_empty() { Tally::Open } else { Tally::Disputed(differing) }
+        if differing.is_empty() {
+            Tally::Open
+        } else {
+            Tally::Disputed(differing)
+        }
     }
 }
 
 /// Formats the ids of members as a list.
 pub(crate) fn ids(members: &[u64]) -> String {
-    members.iter().map(|member| format!("{member:x}")).collect::<Vec<_>>().join(", ")
+    members
+        .iter()
+        .map(|member| format!("{member:x}"))
+        .collect::<Vec<_>>()
+        .join(", ")
 }
 
 #[cfg(test)]
@@ -79,8 +103,12 @@ mod tests {
 
     /// Returns the tally for member 1. Members are numbered in the order of their values, and the first ones vote.
     fn tally(voters: u64, values: &[u64]) -> Tally {
-        Poll { own: values[0], voters: (1..=voters).collect(), by_member: (1..).zip(values.iter().copied()).collect() }
-            .tally()
+        Poll {
+            own: values[0],
+            voters: (1..=voters).collect(),
+            by_member: (1..).zip(values.iter().copied()).collect(),
+        }
+        .tally()
     }
 
     #[test]

@@ -30,12 +30,18 @@ pub(crate) async fn run(local: Arc<LocalState>, stop: CancellationToken) {
     let mut begun = Instant::now();
     while stop.run_until_cancelled(sleep(pause)).await.is_some() {
         let engine = local.store.engine();
-        let step = move || -> (Result<bool, Error>, Scrub) { (scrub.step(&*engine, STEP_BYTES), scrub) };
-        let Ok((has_more, rest)) = local.environment.workers.blocking(step).await else { return };
+        let step =
+            move || -> (Result<bool, Error>, Scrub) { (scrub.step(&*engine, STEP_BYTES), scrub) };
+        let Ok((has_more, rest)) = local.environment.workers.blocking(step).await else {
+            return;
+        };
         (scrub, pause) = match has_more {
             Ok(true) => (rest, STEP_PAUSE),
             Ok(false) => {
-                info!(took_s = begun.elapsed().as_secs(), "scrubbed the store and found no damage");
+                info!(
+                    took_s = begun.elapsed().as_secs(),
+                    "scrubbed the store and found no damage"
+                );
                 begun = Instant::now() + PASS_PAUSE;
                 (Scrub::default(), PASS_PAUSE)
             }

@@ -17,7 +17,11 @@ impl Leadership {
     /// Reacts to leader changes until stopped.
     pub(crate) async fn watch_changes(self: Arc<Self>, lessor: Arc<Lessor>) {
         let mut raft_status = self.local.raft_status.clone();
-        let mut last = RaftStatus { leader: None, role: Role::Follower, ..*raft_status.borrow() };
+        let mut last = RaftStatus {
+            leader: None,
+            role: Role::Follower,
+            ..*raft_status.borrow()
+        };
         let mut since = Instant::now();
         loop {
             let now = *raft_status.borrow_and_update();
@@ -76,11 +80,19 @@ impl Leadership {
             // The write failure that caused this was already logged.
             Some(LeaderChange::LostMajority) if self.local.health.failure().is_some() => {}
             Some(LeaderChange::LostMajority) => {
-                let no_majority = || format!("no response from a majority, {}", self.describe_voters());
-                warn!("stopped leading at term {term}: {}", self.backend.outage().unwrap_or_else(no_majority));
+                let no_majority =
+                    || format!("no response from a majority, {}", self.describe_voters());
+                warn!(
+                    "stopped leading at term {term}: {}",
+                    self.backend.outage().unwrap_or_else(no_majority)
+                );
             }
-            Some(LeaderChange::Replaced) => info!("stopped leading: another member stands for election at term {term}"),
-            Some(LeaderChange::StandsForElection) => info!("no leader known, standing for election"),
+            Some(LeaderChange::Replaced) => {
+                info!("stopped leading: another member stands for election at term {term}")
+            }
+            Some(LeaderChange::StandsForElection) => {
+                info!("no leader known, standing for election")
+            }
             None => {}
         }
     }
@@ -108,7 +120,9 @@ impl LeaderChange {
             Some(_) if !is_new => None,
             Some(_) if now.role == Role::Leader => Some(LeaderChange::Leads),
             Some(leader) => Some(LeaderChange::Follows(leader)),
-            None if last.role == Role::Leader && now.term == last.term => Some(LeaderChange::LostMajority),
+            None if last.role == Role::Leader && now.term == last.term => {
+                Some(LeaderChange::LostMajority)
+            }
             None if last.role == Role::Leader => Some(LeaderChange::Replaced),
             None if now.role == Role::Candidate && last.role != Role::Candidate => {
                 Some(LeaderChange::StandsForElection)
@@ -135,12 +149,24 @@ mod tests {
             (leader, follower(6, None), Some(LeaderChange::Replaced)),
             (leader, follower(6, Some(2)), Some(LeaderChange::Follows(2))),
             (follower(6, Some(2)), follower(6, Some(2)), None),
-            (follower(6, Some(2)), follower(7, Some(2)), Some(LeaderChange::Follows(2))),
-            (follower(5, Some(2)), candidate, Some(LeaderChange::StandsForElection)),
+            (
+                follower(6, Some(2)),
+                follower(7, Some(2)),
+                Some(LeaderChange::Follows(2)),
+            ),
+            (
+                follower(5, Some(2)),
+                candidate,
+                Some(LeaderChange::StandsForElection),
+            ),
             (candidate, status(7, None, Role::Candidate), None),
             (candidate, follower(7, None), None),
         ] {
-            assert_eq!(LeaderChange::between(last, now), expected, "{last:?} to {now:?}");
+            assert_eq!(
+                LeaderChange::between(last, now),
+                expected,
+                "{last:?} to {now:?}"
+            );
         }
     }
 }

@@ -59,7 +59,9 @@ impl LeaderWatch {
 
     /// Returns whether there is a leader now, and this member can follow it.
     pub fn has_leader(&self) -> bool {
-        self.raft_status.borrow().leader.is_some() && !*self.is_hung.borrow() && !*self.lacks_source.borrow()
+        self.raft_status.borrow().leader.is_some()
+            && !*self.is_hung.borrow()
+            && !*self.lacks_source.borrow()
     }
 
     /// Returns once there has been no leader for three election timeouts, this member has hung for as long, or a relay has
@@ -117,9 +119,21 @@ pub struct Leadership {
 }
 
 impl Leadership {
-    pub(crate) fn new(local: Arc<LocalState>, checker: Arc<Checker>, replication: &Handle) -> Leadership {
-        let Handle { barrier, backend, .. } = replication.clone();
-        Leadership { local, checker, barrier, backend, leaderless: watch::Sender::new(false) }
+    pub(crate) fn new(
+        local: Arc<LocalState>,
+        checker: Arc<Checker>,
+        replication: &Handle,
+    ) -> Leadership {
+        let Handle {
+            barrier, backend, ..
+        } = replication.clone();
+        Leadership {
+            local,
+            checker,
+            barrier,
+            backend,
+            leaderless: watch::Sender::new(false),
+        }
     }
 
     /// Returns the newest term that this member knows.
@@ -161,7 +175,11 @@ impl Leadership {
     /// Counts the voting members that are connected, including this one, and all voting members.
     fn reachable_voters(&self) -> (usize, usize) {
         let view = self.local.view();
-        let reachable = view.members().voters().filter(|id| self.backend.is_active(*id)).count();
+        let reachable = view
+            .members()
+            .voters()
+            .filter(|id| self.backend.is_active(*id))
+            .count();
         (reachable, view.members().voters().count())
     }
 
@@ -178,7 +196,10 @@ impl Leadership {
         Box::pin(async move {
             let mut passed = pin!(async {
                 self.barrier.pass_eventually().await?;
-                until(self.local.lineage_status.subscribe(), |status| status.has_begun && status.may_serve()).await;
+                until(self.local.lineage_status.subscribe(), |status| {
+                    status.has_begun && status.may_serve()
+                })
+                .await;
                 Ok::<_, EtcdError>(())
             });
             loop {
@@ -194,7 +215,9 @@ impl Leadership {
                         let progress = &self.local.progress;
                         let applied = progress.applied();
                         let committed = progress.committed();
-                        info!("catching up before serving clients: applied {applied} of {committed} log entries");
+                        info!(
+                            "catching up before serving clients: applied {applied} of {committed} log entries"
+                        );
                     }
                     Err(_) => {}
                 }
@@ -203,7 +226,9 @@ impl Leadership {
             let needs_confirmation = !self.local.is_on_journal();
             while !self.checker.compare_checksums().await && needs_confirmation {
                 self.checker.integrity.check()?;
-                info!("can't compare the data with the leader's yet: retrying before serving clients");
+                info!(
+                    "can't compare the data with the leader's yet: retrying before serving clients"
+                );
                 sleep(self.local.settings.election_timeout).await;
             }
             self.checker.integrity.check()
@@ -212,7 +237,10 @@ impl Leadership {
 
     /// Returns once there is a leader. Cancel safe.
     pub(crate) async fn wait_for_leader(&self) {
-        until(self.local.raft_status.clone(), |status| status.leader.is_some()).await;
+        until(self.local.raft_status.clone(), |status| {
+            status.leader.is_some()
+        })
+        .await;
     }
 
     /// Returns the index of the last log entry that was deleted. The log starts after it.
@@ -230,7 +258,13 @@ impl Leadership {
             if !self.local.is_leader() {
                 return Err(EtcdError::NotLeader);
             }
-            if !self.local.view().members().voters().any(|voter| voter == to) {
+            if !self
+                .local
+                .view()
+                .members()
+                .voters()
+                .any(|voter| voter == to)
+            {
                 return Err(EtcdError::BadLeaderTransferee);
             }
             if to == self.local.id() {
@@ -284,7 +318,9 @@ impl Leadership {
         while let Some(next) = successors.next() {
             self.backend.transfer_leadership(next).await.ok()?;
             let taken = async {
-                let taken = raft_status.wait_for(|status| status.leader.is_some_and(|leader| leader != own)).await;
+                let taken = raft_status
+                    .wait_for(|status| status.leader.is_some_and(|leader| leader != own))
+                    .await;
                 taken.ok().and_then(|status| status.leader)
             };
             if successors.peek().is_none() {
@@ -299,7 +335,9 @@ impl Leadership {
 
     /// Returns the voters that can take over, the most suitable one first.
     async fn successors(&self) -> Vec<u64> {
-        let Ok(ProgressResponse { mut followers, .. }) = self.backend.followers().await else { return Vec::new() };
+        let Ok(ProgressResponse { mut followers, .. }) = self.backend.followers().await else {
+            return Vec::new();
+        };
         let view = self.local.view();
         let votes = |id| view.members().voters().any(|voter| voter == id);
         followers.retain(|follower| votes(follower.id) && self.backend.is_active(follower.id));

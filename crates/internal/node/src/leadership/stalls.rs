@@ -18,14 +18,20 @@ impl Leadership {
         let mut last = Progress::default();
         loop {
             let pause = self.local.settings.election_timeout * STALLED_AFTER;
-            if timeout(pause, self.local.health.wait_for_exhausted_store()).await.is_ok() {
+            if timeout(pause, self.local.health.wait_for_exhausted_store())
+                .await
+                .is_ok()
+            {
                 self.transfer(self.local.settings.election_timeout).await;
                 // Retried if no other member took over.
                 sleep(pause).await;
                 continue;
             }
             let progress = &self.local.progress;
-            let now = Progress { applied: progress.applied(), committed: progress.committed() };
+            let now = Progress {
+                applied: progress.applied(),
+                committed: progress.committed(),
+            };
             if now.has_stalled_since(last) && self.local.is_leader() {
                 warn!(
                     applied = now.applied,
@@ -62,8 +68,14 @@ mod tests {
     fn only_continuous_waiting_counts_as_a_stall() {
         let progress = |applied, committed| Progress { applied, committed };
         assert!(progress(5, 9).has_stalled_since(progress(5, 6)));
-        assert!(!progress(5, 9).has_stalled_since(progress(5, 5)), "the entry was committed only now");
-        assert!(!progress(6, 9).has_stalled_since(progress(5, 9)), "a slow store is not stalled");
+        assert!(
+            !progress(5, 9).has_stalled_since(progress(5, 5)),
+            "the entry was committed only now"
+        );
+        assert!(
+            !progress(6, 9).has_stalled_since(progress(5, 9)),
+            "a slow store is not stalled"
+        );
         assert!(!progress(5, 5).has_stalled_since(progress(0, 0)));
     }
 }

@@ -22,7 +22,11 @@ impl Leadership {
         loop {
             // Counting checks instead of time keeps a pause of the whole process from looking like a hang.
             sleep(local.settings.election_timeout).await;
-            let has_other_voters = local.view().members().voters().any(|voter| voter != local.id());
+            let has_other_voters = local
+                .view()
+                .members()
+                .voters()
+                .any(|voter| voter != local.id());
             let is_hung = watchdog.is_hung(Sample {
                 ticks: (has_other_voters && !local.is_on_journal()).then(|| local.progress.ticks()),
                 committed: local.progress.committed(),
@@ -30,11 +34,16 @@ impl Leadership {
                 applied_elsewhere: self.checker.integrity.checksums.applied_elsewhere(),
             });
             // Publish before logging, which may block on the same disk.
-            if !local.is_hung.send_if_modified(|was_hung| std::mem::replace(was_hung, is_hung) != is_hung) {
+            if !local
+                .is_hung
+                .send_if_modified(|was_hung| std::mem::replace(was_hung, is_hung) != is_hung)
+            {
                 continue;
             }
             if is_hung {
-                warn!("this member makes no progress, so it refuses calls that require a leader: check its disk");
+                warn!(
+                    "this member makes no progress, so it refuses calls that require a leader: check its disk"
+                );
             } else {
                 info!("this member makes progress again");
             }
@@ -71,7 +80,11 @@ impl Watchdog {
         let has_ticked = now.ticks.is_none() || now.ticks != last.ticks;
         let is_left_behind = awaited.is_some_and(|awaited| now.applied_elsewhere >= awaited);
         let is_current = has_applied || (has_ticked && !is_left_behind);
-        self.missed = if is_current { 0 } else { self.missed.saturating_add(1) };
+        self.missed = if is_current {
+            0
+        } else {
+            self.missed.saturating_add(1)
+        };
         self.missed >= EXPIRY
     }
 }
@@ -83,26 +96,53 @@ mod tests {
     /// Returns the checks, out of ten, at which the member counts as hung.
     fn hung_at(sample: impl Fn(u64) -> Sample) -> Vec<u64> {
         let mut watchdog = Watchdog::default();
-        (0..10).filter(|check| watchdog.is_hung(sample(*check))).collect()
+        (0..10)
+            .filter(|check| watchdog.is_hung(sample(*check)))
+            .collect()
     }
 
     fn idle(check: u64) -> Sample {
-        Sample { ticks: Some(check), committed: 5, applied: 5, applied_elsewhere: 5 }
+        Sample {
+            ticks: Some(check),
+            committed: 5,
+            applied: 5,
+            applied_elsewhere: 5,
+        }
     }
 
     #[test]
     fn a_member_hangs_while_its_driver_or_its_applier_does() {
         assert_eq!(hung_at(|n| idle(n / 6)), [3, 4, 5, 9]);
-        let left_behind = |n| Sample { committed: 6 + n, applied_elsewhere: 6 + n, applied: 5 + n / 7, ..idle(n) };
+        let left_behind = |n| Sample {
+            committed: 6 + n,
+            applied_elsewhere: 6 + n,
+            applied: 5 + n / 7,
+            ..idle(n)
+        };
         assert_eq!(hung_at(left_behind), [3, 4, 5, 6]);
     }
 
     #[test]
     fn an_idle_or_busy_member_does_not_hang() {
-        let alone = |_| Sample { ticks: None, ..idle(0) };
-        let far_behind = |n| Sample { committed: 900 * n, applied_elsewhere: 900 * n, applied: n / 2, ..idle(n) };
-        let all_at_a_slow_entry = |n| Sample { committed: 7 + n, applied_elsewhere: 6, ..idle(n) };
-        let forged_claim = |n| Sample { applied_elsewhere: u64::MAX, ..idle(n) };
+        let alone = |_| Sample {
+            ticks: None,
+            ..idle(0)
+        };
+        let far_behind = |n| Sample {
+            committed: 900 * n,
+            applied_elsewhere: 900 * n,
+            applied: n / 2,
+            ..idle(n)
+        };
+        let all_at_a_slow_entry = |n| Sample {
+            committed: 7 + n,
+            applied_elsewhere: 6,
+            ..idle(n)
+        };
+        let forged_claim = |n| Sample {
+            applied_elsewhere: u64::MAX,
+            ..idle(n)
+        };
         for sample in [idle, alone, far_behind, all_at_a_slow_entry, forged_claim] {
             assert!(hung_at(sample).is_empty());
         }

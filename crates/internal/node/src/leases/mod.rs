@@ -75,8 +75,16 @@ impl Leases {
         lessor: Arc<Lessor>,
         replication: &Handle,
     ) -> Leases {
-        let Handle { barrier, backend, .. } = replication.clone();
-        Leases { local, writes, lessor, barrier, backend }
+        let Handle {
+            barrier, backend, ..
+        } = replication.clone();
+        Leases {
+            local,
+            writes,
+            lessor,
+            barrier,
+            backend,
+        }
     }
 
     /// Grants a lease. With `id` 0, the member chooses the id.
@@ -95,13 +103,24 @@ impl Leases {
             if ttl_seconds > MAX_TTL_SECONDS {
                 return Err(EtcdError::LeaseTTLTooLarge.into());
             }
-            let ttl_seconds = ttl_seconds.max(min_ttl_seconds(self.local.settings.election_timeout));
+            let ttl_seconds =
+                ttl_seconds.max(min_ttl_seconds(self.local.settings.election_timeout));
             match self
                 .writes
-                .write(caller, Op::LeaseGrant(LeaseGrantRequest { id: id.get(), ttl: ttl_seconds }))
+                .write(
+                    caller,
+                    Op::LeaseGrant(LeaseGrantRequest {
+                        id: id.get(),
+                        ttl: ttl_seconds,
+                    }),
+                )
                 .await?
             {
-                ApplyResponse::LeaseGrant(revision) => Ok(Granted { id, ttl_seconds, revision }),
+                ApplyResponse::LeaseGrant(revision) => Ok(Granted {
+                    id,
+                    ttl_seconds,
+                    revision,
+                }),
                 other => Err(ProposeError::unexpected(&other)),
             }
         })
@@ -110,16 +129,26 @@ impl Leases {
     /// Returns a random id that no lease has.
     fn free_lease_id(&self) -> LeaseId {
         let view = self.local.view();
-        free_id((self.local.environment.random)(), |id| view.leases().get(id).is_some())
+        free_id((self.local.environment.random)(), |id| {
+            view.leases().get(id).is_some()
+        })
     }
 
     /// Revokes a lease and deletes its keys. Returns the revision of the store afterwards.
     ///
     /// # Errors
     /// Returns `LeaseNotFound` or another [`ProposeError`].
-    pub fn revoke<'a>(&'a self, caller: &'a Caller, id: i64) -> BoxFuture<'a, Result<Revision, ProposeError>> {
+    pub fn revoke<'a>(
+        &'a self,
+        caller: &'a Caller,
+        id: i64,
+    ) -> BoxFuture<'a, Result<Revision, ProposeError>> {
         Box::pin(async move {
-            match self.writes.write(caller, Op::LeaseRevoke(LeaseRevokeRequest { id })).await? {
+            match self
+                .writes
+                .write(caller, Op::LeaseRevoke(LeaseRevokeRequest { id }))
+                .await?
+            {
                 ApplyResponse::LeaseRevoke { revision, .. } => Ok(revision),
                 other => Err(ProposeError::unexpected(&other)),
             }
@@ -132,7 +161,10 @@ impl Leases {
     /// # Errors
     /// Returns `Timeout` if no leader responds in time, or the failure of this member if it can't continue.
     pub fn renew<'a>(&'a self, ids: &'a [i64]) -> BoxFuture<'a, Result<Vec<i64>, ProposeError>> {
-        Box::pin(self.by_leader(move || self.renew_here(ids), move |leader| self.backend.renew_leases(leader, ids)))
+        Box::pin(self.by_leader(
+            move || self.renew_here(ids),
+            move |leader| self.backend.renew_leases(leader, ids),
+        ))
     }
 
     /// Returns the remaining time of a lease, or `None` if it doesn't exist.
@@ -140,9 +172,10 @@ impl Leases {
     /// # Errors
     /// Returns the errors of [`Leases::renew`].
     pub fn time_left(&self, id: i64) -> BoxFuture<'_, Result<Option<Duration>, ProposeError>> {
-        Box::pin(
-            self.by_leader(move || self.time_left_here(id), move |leader| self.backend.lease_time_left(leader, id)),
-        )
+        Box::pin(self.by_leader(
+            move || self.time_left_here(id),
+            move |leader| self.backend.lease_time_left(leader, id),
+        ))
     }
 
     /// Like [`Leases::renew`], but only on the leader.
@@ -155,9 +188,15 @@ impl Leases {
         let ttls = self.lessor.renew(ids).await?;
         // Reset the checkpoints after the renewal, or a new one could record the old deadline. Reset them before
         // responding, or the next leader could end the lease earlier than the client was promised.
-        self.lessor.reset_checkpoints(ids, &self.writes.proposer).await?;
+        self.lessor
+            .reset_checkpoints(ids, &self.writes.proposer)
+            .await?;
         let view = self.local.view();
-        Ok(ids.iter().zip(ttls).map(|(id, ttl)| if exists(&view, *id) { ttl } else { 0 }).collect())
+        Ok(ids
+            .iter()
+            .zip(ttls)
+            .map(|(id, ttl)| if exists(&view, *id) { ttl } else { 0 })
+            .collect())
     }
 
     /// Records the remaining time of all leases before this member stops. Gives up after `within`.
@@ -177,17 +216,25 @@ impl Leases {
     /// Returns the errors of [`Leases::time_left`], and `NotLeader` if this member is not the leader.
     pub(crate) async fn time_left_here(&self, id: i64) -> Result<Option<Duration>, ProposeError> {
         self.confirm_leadership().await?;
-        Ok(self.lessor.remaining(id)?.filter(|_| exists(&self.local.view(), id)))
+        Ok(self
+            .lessor
+            .remaining(id)?
+            .filter(|_| exists(&self.local.view(), id)))
     }
 
     /// Returns the remaining time of each lease, which is zero if it has ended. Cancel safe.
     ///
     /// # Errors
     /// Returns `NotLeader` unless this member is the leader, and the errors of a linearizable read.
-    pub fn times_left_here<'a>(&'a self, ids: &'a [i64]) -> BoxFuture<'a, Result<Vec<Duration>, ProposeError>> {
+    pub fn times_left_here<'a>(
+        &'a self,
+        ids: &'a [i64],
+    ) -> BoxFuture<'a, Result<Vec<Duration>, ProposeError>> {
         Box::pin(async move {
             self.confirm_leadership().await?;
-            ids.iter().map(|id| Ok(self.lessor.remaining(*id)?.unwrap_or_default())).collect()
+            ids.iter()
+                .map(|id| Ok(self.lessor.remaining(*id)?.unwrap_or_default()))
+                .collect()
         })
     }
 
@@ -204,13 +251,22 @@ impl Leases {
     /// Returns `NotLeader` unless this member is the leader and its lessor has started the term.
     fn ensure_leads(&self) -> Result<(), EtcdError> {
         let raft_status = *self.local.raft_status.borrow();
-        let leads = raft_status.role == Role::Leader && self.lessor.term() == Some(raft_status.term);
-        if leads { Ok(()) } else { Err(EtcdError::NotLeader) }
+        let leads =
+            raft_status.role == Role::Leader && self.lessor.term() == Some(raft_status.term);
+        if leads {
+            Ok(())
+        } else {
+            Err(EtcdError::NotLeader)
+        }
     }
 
     /// Calls `here` if this member is the leader, and `there` with the leader's id otherwise. Tries again until the
     /// leader has responded or the time limit is over.
-    async fn by_leader<T, H, R>(&self, here: impl Fn() -> H, there: impl Fn(u64) -> R) -> Result<T, ProposeError>
+    async fn by_leader<T, H, R>(
+        &self,
+        here: impl Fn() -> H,
+        there: impl Fn(u64) -> R,
+    ) -> Result<T, ProposeError>
     where
         H: Future<Output = Result<T, ProposeError>>,
         R: Future<Output = Result<T, Status>>,

@@ -31,7 +31,11 @@ pub(crate) enum Trust {
 
 impl Trust {
     pub(crate) fn doubtful_if(condition: bool) -> Trust {
-        if condition { Trust::Doubtful } else { Trust::Confirmed }
+        if condition {
+            Trust::Doubtful
+        } else {
+            Trust::Confirmed
+        }
     }
 }
 
@@ -48,12 +52,19 @@ impl Clock {
     pub(crate) fn new(system_unix_ms: Arc<dyn Fn() -> u64 + Send + Sync>) -> Clock {
         let origin = AtomicI64::new(UNSET);
         let is_doubtful = AtomicBool::new(true);
-        Clock { system_unix_ms, started: Instant::now(), origin, is_doubtful, was_set: CancellationToken::new() }
+        Clock {
+            system_unix_ms,
+            started: Instant::now(),
+            origin,
+            is_doubtful,
+            was_set: CancellationToken::new(),
+        }
     }
 
     /// Returns the cluster time, or the system's until this clock is set.
     pub(crate) fn unix_ms(&self) -> u64 {
-        self.at(Instant::now()).unwrap_or_else(|| (self.system_unix_ms)())
+        self.at(Instant::now())
+            .unwrap_or_else(|| (self.system_unix_ms)())
     }
 
     /// Returns the time of this machine. Credentials depend on it: the cluster time follows a correction only after a
@@ -80,7 +91,11 @@ impl Clock {
     /// Returns what this member tells the others.
     pub(crate) fn report(&self) -> Clocks {
         let cluster_unix_ms = self.at(Instant::now());
-        Clocks { system_unix_ms: (self.system_unix_ms)(), cluster_unix_ms, doubtful: self.is_doubtful() }
+        Clocks {
+            system_unix_ms: (self.system_unix_ms)(),
+            cluster_unix_ms,
+            doubtful: self.is_doubtful(),
+        }
     }
 
     pub(crate) fn origin(&self) -> Option<i64> {
@@ -89,7 +104,8 @@ impl Clock {
 
     pub(crate) fn set(&self, origin: i64, trust: Trust) {
         self.origin.store(origin, Ordering::Relaxed);
-        self.is_doubtful.store(trust == Trust::Doubtful, Ordering::Relaxed);
+        self.is_doubtful
+            .store(trust == Trust::Doubtful, Ordering::Relaxed);
         self.was_set.cancel();
     }
 
@@ -101,7 +117,10 @@ impl Clock {
     /// Returns the origin of a clock that has shown this time at some moment of `period`.
     pub(crate) fn origin_within(&self, unix_ms: u64, period: &Range<Instant>) -> Bounds {
         let time = unix_ms.min(MAX_MS) as i64;
-        Bounds { low: time - self.running_ms(period.end), high: time - self.running_ms(period.start) }
+        Bounds {
+            low: time - self.running_ms(period.end),
+            high: time - self.running_ms(period.start),
+        }
     }
 
     /// Returns the origin of this member's system clock.
@@ -131,10 +150,14 @@ impl Bounds {
     /// Returns the bounds of the median of a number of clocks, of which only some are known. The others could show
     /// anything, so there are no bounds unless most are known.
     pub(crate) fn median(known: &[Bounds], clocks: usize) -> Option<Bounds> {
-        let (mut lows, mut highs): (Vec<_>, Vec<_>) = known.iter().map(|bounds| (bounds.low, bounds.high)).unzip();
+        let (mut lows, mut highs): (Vec<_>, Vec<_>) =
+            known.iter().map(|bounds| (bounds.low, bounds.high)).unzip();
         lows.sort_unstable_by(|a, b| b.cmp(a));
         highs.sort_unstable();
-        Some(Bounds { low: *lows.get(clocks / 2)?, high: *highs.get(clocks / 2)? })
+        Some(Bounds {
+            low: *lows.get(clocks / 2)?,
+            high: *highs.get(clocks / 2)?,
+        })
     }
 
     /// Returns the origin within the bounds that is nearest to this one.
@@ -160,7 +183,13 @@ mod tests {
     #[test]
     fn the_median_is_bounded_by_what_a_majority_shows() {
         let median = |known: &[i64], clocks| {
-            let known: Vec<_> = known.iter().map(|&origin| Bounds { low: origin, high: origin }).collect();
+            let known: Vec<_> = known
+                .iter()
+                .map(|&origin| Bounds {
+                    low: origin,
+                    high: origin,
+                })
+                .collect();
             Bounds::median(&known, clocks).map(|bounds| (bounds.low, bounds.high))
         };
         assert_eq!(median(&[5], 1), Some((5, 5)));

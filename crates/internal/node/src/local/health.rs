@@ -38,7 +38,9 @@ pub(crate) enum Part {
 
 impl Condition {
     fn blocker(&self) -> Option<&Halt> {
-        self.failed.as_ref().or_else(|| self.waiting.iter().flatten().next())
+        self.failed
+            .as_ref()
+            .or_else(|| self.waiting.iter().flatten().next())
     }
 }
 
@@ -65,7 +67,10 @@ impl WriteHealth {
 
     /// Waits until the store lacks disk space or file descriptors. Cancel safe.
     pub(crate) async fn wait_for_exhausted_store(&self) {
-        until(self.0.subscribe(), |condition| condition.waiting[Part::Store as usize].is_some()).await;
+        until(self.0.subscribe(), |condition| {
+            condition.waiting[Part::Store as usize].is_some()
+        })
+        .await;
     }
 
     /// Records a permanent failure. The first one is kept as the cause.
@@ -108,18 +113,36 @@ pub(crate) struct Retry {
 
 impl Retry {
     /// Schedules the next attempt. `retry` is the schedule so far, `None` after the first failure.
-    pub(crate) fn schedule(retry: Option<Retry>, part: Part, halt: &Halt, health: &WriteHealth) -> Retry {
+    pub(crate) fn schedule(
+        retry: Option<Retry>,
+        part: Part,
+        halt: &Halt,
+        health: &WriteHealth,
+    ) -> Retry {
         let now = Instant::now();
         let Some(retry) = retry else {
             match part {
-                Part::Log => error!(error = %halt, "can't write to the log: retrying until it works"),
-                Part::Store => error!(error = %halt, "can't apply writes to the store: retrying until it works"),
+                Part::Log => {
+                    error!(error = %halt, "can't write to the log: retrying until it works")
+                }
+                Part::Store => {
+                    error!(error = %halt, "can't apply writes to the store: retrying until it works")
+                }
             }
             health.set_waiting(part, Some(halt.clone()));
-            return Retry { part, since: now, pause: FIRST_PAUSE, at: now + FIRST_PAUSE };
+            return Retry {
+                part,
+                since: now,
+                pause: FIRST_PAUSE,
+                at: now + FIRST_PAUSE,
+            };
         };
         let pause = (2 * retry.pause).min(LONGEST_PAUSE);
-        Retry { pause, at: now + pause, ..retry }
+        Retry {
+            pause,
+            at: now + pause,
+            ..retry
+        }
     }
 
     /// Records that an attempt succeeded.

@@ -85,7 +85,13 @@ impl LocalState {
     /// # Errors
     /// Returns `InvalidAuthToken` if it has, unless authentication is disabled by now.
     pub fn ensure_unexpired(&self, caller: &Caller) -> Result<(), EtcdError> {
-        let Caller::User(UserIdentity { expires_unix_ms: Some(expiry), .. }) = caller else { return Ok(()) };
+        let Caller::User(UserIdentity {
+            expires_unix_ms: Some(expiry),
+            ..
+        }) = caller
+        else {
+            return Ok(());
+        };
         if self.clock.system_unix_ms() >= *expiry && self.view().auth().is_enabled() {
             return Err(EtcdError::InvalidAuthToken);
         }
@@ -94,7 +100,10 @@ impl LocalState {
 
     /// Returns whether this member is a learner.
     pub fn is_learner(&self) -> bool {
-        self.view().members().get(self.identity.member_id).is_some_and(|member| member.is_learner)
+        self.view()
+            .members()
+            .get(self.identity.member_id)
+            .is_some_and(|member| member.is_learner)
     }
 
     /// Returns whether the log of this member is a journal in a database.
@@ -122,7 +131,10 @@ impl LocalState {
 
     /// Returns the alarm that this member raises when its store exceeds the quota.
     pub(crate) fn space_alarm(&self) -> Alarm {
-        Alarm { member_id: self.id(), kind: AlarmKind::NoSpace }
+        Alarm {
+            member_id: self.id(),
+            kind: AlarmKind::NoSpace,
+        }
     }
 
     /// Returns whether this member is the leader, as far as it knows.
@@ -132,7 +144,13 @@ impl LocalState {
 
     /// Returns the name and the id of a member for log lines.
     pub(crate) fn name_of(&self, id: u64) -> String {
-        match self.view().members().get(id).map(|member| &member.name).filter(|name| !name.is_empty()) {
+        match self
+            .view()
+            .members()
+            .get(id)
+            .map(|member| &member.name)
+            .filter(|name| !name.is_empty())
+        {
             Some(name) => format!("{name} ({id:x})"),
             None => format!("member {id:x}"),
         }
@@ -140,7 +158,12 @@ impl LocalState {
 
     /// Returns the ids of all other members.
     pub(crate) fn other_members(&self) -> Vec<u64> {
-        self.view().members().iter().map(|member| member.id).filter(|id| *id != self.identity.member_id).collect()
+        self.view()
+            .members()
+            .iter()
+            .map(|member| member.id)
+            .filter(|id| *id != self.identity.member_id)
+            .collect()
     }
 
     /// Makes this member report the status of a relay's source. Call it at most once.
@@ -152,7 +175,8 @@ impl LocalState {
 
     /// Reports whether a relay has lost its source. While it has, calls that require a leader fail, and such streams end.
     pub fn set_source_lost(&self, is_lost: bool) {
-        self.lacks_source.send_if_modified(|was_lost| std::mem::replace(was_lost, is_lost) != is_lost);
+        self.lacks_source
+            .send_if_modified(|was_lost| std::mem::replace(was_lost, is_lost) != is_lost);
     }
 
     /// Returns whether this member is a relay.
@@ -162,12 +186,16 @@ impl LocalState {
 
     /// Returns why writes and linearizable reads would fail, if the source is the reason.
     pub fn source_error(&self) -> Option<&'static str> {
-        (!self.source.get()?.upgrade()?.is_healthy()).then_some("the relay can't reach its source, or is far behind it")
+        (!self.source.get()?.upgrade()?.is_healthy())
+            .then_some("the relay can't reach its source, or is far behind it")
     }
 
     /// Returns a response header with this revision.
     pub fn header(&self, revision: Revision) -> ResponseHeader {
-        ResponseHeader { revision: revision.get(), ..self.header_without_revision() }
+        ResponseHeader {
+            revision: revision.get(),
+            ..self.header_without_revision()
+        }
     }
 
     /// Returns a response header with the current revision of this member.
@@ -188,7 +216,10 @@ impl LocalState {
     /// Returns the term for response headers. Clients may treat a lower term than before as a sign of a stale member,
     /// so a relay shows the term of the source.
     fn header_term(&self) -> u64 {
-        let of_source = self.source.get().and_then(|source| source.upgrade()?.term());
+        let of_source = self
+            .source
+            .get()
+            .and_then(|source| source.upgrade()?.term());
         of_source.unwrap_or_else(|| self.raft_status.borrow().term)
     }
 }

@@ -13,7 +13,10 @@ struct Milestone {
 
 impl Default for Milestone {
     fn default() -> Milestone {
-        Milestone { index: AtomicU64::new(u64::MAX), reached: Notify::new() }
+        Milestone {
+            index: AtomicU64::new(u64::MAX),
+            reached: Notify::new(),
+        }
     }
 }
 
@@ -50,7 +53,11 @@ pub(crate) struct Progress {
 
 impl Progress {
     pub(crate) fn new(applied: u64) -> Progress {
-        Progress { applied: applied.into(), committed: applied.into(), ..Progress::default() }
+        Progress {
+            applied: applied.into(),
+            committed: applied.into(),
+            ..Progress::default()
+        }
     }
 
     /// Returns the index of the last log entry that this member knows to be committed.

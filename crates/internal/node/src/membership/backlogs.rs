@@ -20,7 +20,10 @@ impl Membership {
         loop {
             let backlogs = self.local.backpressure.next_own(&mut sent_at).await;
             if !backlogs.is_empty() {
-                let request = Request::Backlogs(Backlogs { member: self.local.id(), backlogs });
+                let request = Request::Backlogs(Backlogs {
+                    member: self.local.id(),
+                    backlogs,
+                });
                 let send = |member| self.backend.call(member, request.clone());
                 let calls = join_all(self.local.other_members().into_iter().map(send));
                 // A member that misses this request gets the next one.

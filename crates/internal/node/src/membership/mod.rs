@@ -63,7 +63,9 @@ impl Membership {
         leadership: Arc<Leadership>,
         replication: &Handle,
     ) -> Membership {
-        let Handle { barrier, backend, .. } = replication.clone();
+        let Handle {
+            barrier, backend, ..
+        } = replication.clone();
         Membership {
             local,
             reads,
@@ -94,7 +96,10 @@ impl Membership {
         loop {
             sleep(PUBLISH_INTERVAL).await;
             let revision = self.local.view().revision();
-            if revision != published && !self.local.other_members().is_empty() && self.publish_now(0).await.is_ok() {
+            if revision != published
+                && !self.local.other_members().is_empty()
+                && self.publish_now(0).await.is_ok()
+            {
                 published = revision;
             }
         }
@@ -103,7 +108,12 @@ impl Membership {
     /// Begins the lineage if there is none, and announces the name, the client URLs and the version of this member.
     /// Returns false if that is not possible yet.
     async fn try_publish(&self) -> Result<bool, ProposeError> {
-        let LocalState { store, identity, environment, .. } = &*self.local;
+        let LocalState {
+            store,
+            identity,
+            environment,
+            ..
+        } = &*self.local;
         if self.barrier.pass().await.is_err() {
             return Ok(false);
         }
@@ -111,19 +121,34 @@ impl Membership {
         let members = store.view().members().clone();
         let lineage = store.view().lineage();
         // The store doesn't contain this member yet, or no longer does.
-        let Some(known) = members.get(identity.member_id) else { return Ok(false) };
-        let is_known = MemberRecord { durable_index: known.durable_index, ..self.own_record(known) } == *known;
+        let Some(known) = members.get(identity.member_id) else {
+            return Ok(false);
+        };
+        let is_known = MemberRecord {
+            durable_index: known.durable_index,
+            ..self.own_record(known)
+        } == *known;
         let has_returned = cluster::has_started(known) && members.iter().count() > 1;
-        if is_known && !has_returned && lineage.id != 0 && members.common_version() <= store.version() {
+        if is_known
+            && !has_returned
+            && lineage.id != 0
+            && members.common_version() <= store.version()
+        {
             return Ok(true);
         }
         if lineage.restore_id != 0 && !cluster::has_started(known) {
             // Flush the lineage first. If it were lost after the announcement, peers would assume a second restore.
             let store = store.clone();
             let flushed = environment.workers.blocking(move || store.flush()).await;
-            flushed.map_err(|_| EtcdError::Stopped)?.map_err(Halt::Store)?;
+            flushed
+                .map_err(|_| EtcdError::Stopped)?
+                .map_err(Halt::Store)?;
         }
-        let lineage_id = if lineage.id == 0 { cluster::new_lineage_id(environment) } else { 0 };
+        let lineage_id = if lineage.id == 0 {
+            cluster::new_lineage_id(environment)
+        } else {
+            0
+        };
         self.publish_now(lineage_id).await?;
         if has_returned {
             // Publish the index of the entry above, which no copy of the data from before this start contains.
@@ -146,8 +171,15 @@ impl Membership {
     }
 
     async fn publish_now(&self, lineage_id: u64) -> Result<(), ProposeError> {
-        let record = self.own_record(&MemberRecord { id: self.local.id(), ..MemberRecord::default() });
-        let change = MemberChange { change: Some(Change::Publish(record)), lineage_id, ..MemberChange::default() };
+        let record = self.own_record(&MemberRecord {
+            id: self.local.id(),
+            ..MemberRecord::default()
+        });
+        let change = MemberChange {
+            change: Some(Change::Publish(record)),
+            lineage_id,
+            ..MemberChange::default()
+        };
         self.change_members(&Caller::Member, change).await.map(drop)
     }
 
@@ -156,7 +188,11 @@ impl Membership {
         let settings = &self.local.settings;
         MemberRecord {
             name: settings.name.clone(),
-            client_urls: settings.advertise_client_urls.iter().map(ToString::to_string).collect(),
+            client_urls: settings
+                .advertise_client_urls
+                .iter()
+                .map(ToString::to_string)
+                .collect(),
             version: settings.supported_version,
             // Entries are applied only once they are committed, and in the log of this member.
             durable_index: self.local.view().applied().index,
@@ -179,8 +215,18 @@ impl Membership {
             let find_safe = |members: &Members| {
                 let now = self.local.clock.unix_ms() / 1000;
                 let is_taken = |id| members.get(id).is_some() || members.is_removed(id);
-                let id = cluster::new_member_id(&peer_urls, &self.local.settings.initial_cluster_token, now, is_taken);
-                let member = MemberRecord { id, peer_urls: peer_urls.clone(), is_learner, ..MemberRecord::default() };
+                let id = cluster::new_member_id(
+                    &peer_urls,
+                    &self.local.settings.initial_cluster_token,
+                    now,
+                    is_taken,
+                );
+                let member = MemberRecord {
+                    id,
+                    peer_urls: peer_urls.clone(),
+                    is_learner,
+                    ..MemberRecord::default()
+                };
                 let change = MemberChange {
                     change: Some(Change::Add(member)),
                     max_learners: self.local.settings.max_learners,
@@ -197,7 +243,10 @@ impl Membership {
                 bug!("a member was added by another change: {change:?}");
                 return Err(ProposeError::Internal);
             };
-            info!(member = format!("{:x}", member.id), is_learner, "a member was added");
+            info!(
+                member = format!("{:x}", member.id),
+                is_learner, "a member was added"
+            );
             Ok((member, members))
         })
     }
@@ -206,10 +255,17 @@ impl Membership {
     ///
     /// # Errors
     /// Returns the errors of [`Membership::add`].
-    pub fn remove<'a>(&'a self, caller: &'a Caller, id: u64) -> BoxFuture<'a, Result<Vec<MemberRecord>, ProposeError>> {
+    pub fn remove<'a>(
+        &'a self,
+        caller: &'a Caller,
+        id: u64,
+    ) -> BoxFuture<'a, Result<Vec<MemberRecord>, ProposeError>> {
         Box::pin(async move {
             let find_safe = |members: &Members| {
-                let change = MemberChange { change: Some(Change::Remove(id)), ..MemberChange::default() };
+                let change = MemberChange {
+                    change: Some(Change::Remove(id)),
+                    ..MemberChange::default()
+                };
                 members.check(&change)?;
                 if self.local.settings.strict_reconfig_check {
                     may_remove(members, id, |id| self.backend.is_active(id))?;
@@ -234,21 +290,43 @@ impl Membership {
     ) -> BoxFuture<'a, Result<Vec<MemberRecord>, ProposeError>> {
         Box::pin(async move {
             self.backend.check_reconfiguration()?;
-            let ProgressResponse { committed, followers } = self.progress_of_all().await?;
+            let ProgressResponse {
+                committed,
+                followers,
+            } = self.progress_of_all().await?;
             let find_safe = |members: &Members| {
-                let may = may_promote(members, id, committed, &followers, self.local.settings.strict_reconfig_check);
+                let may = may_promote(
+                    members,
+                    id,
+                    committed,
+                    &followers,
+                    self.local.settings.strict_reconfig_check,
+                );
                 if may == Err(EtcdError::LearnerNotReady) {
                     let learner = followers.iter().find(|follower| follower.id == id);
-                    let (matched, recent) = learner.map_or((0, false), |learner| (learner.matched, learner.recent));
+                    let (matched, recent) =
+                        learner.map_or((0, false), |learner| (learner.matched, learner.recent));
                     let member = format!("{id:x}");
-                    info!(member, matched, committed, recent, "learner can't be promoted before it has caught up");
+                    info!(
+                        member,
+                        matched,
+                        committed,
+                        recent,
+                        "learner can't be promoted before it has caught up"
+                    );
                 }
                 may?;
-                Ok(MemberChange { change: Some(Change::Promote(id)), ..MemberChange::default() })
+                Ok(MemberChange {
+                    change: Some(Change::Promote(id)),
+                    ..MemberChange::default()
+                })
             };
             let (_, members) = self.change_voters(caller, &find_safe).await?;
             self.local.metrics.server.learner_promote_successes.inc();
-            info!(member = format!("{id:x}"), "learner was promoted to a voter");
+            info!(
+                member = format!("{id:x}"),
+                "learner was promoted to a voter"
+            );
             Ok(members)
         })
     }
@@ -265,8 +343,15 @@ impl Membership {
     ) -> BoxFuture<'a, Result<Vec<MemberRecord>, ProposeError>> {
         Box::pin(async move {
             self.backend.check_reconfiguration()?;
-            let member = MemberRecord { id, peer_urls, ..MemberRecord::default() };
-            let change = MemberChange { change: Some(Change::UpdatePeerUrls(member)), ..MemberChange::default() };
+            let member = MemberRecord {
+                id,
+                peer_urls,
+                ..MemberRecord::default()
+            };
+            let change = MemberChange {
+                change: Some(Change::UpdatePeerUrls(member)),
+                ..MemberChange::default()
+            };
             self.change_members(caller, change).await
         })
     }
@@ -277,11 +362,20 @@ impl Membership {
         if leader == self.local.id() {
             return self.backend.followers().await;
         }
-        let asked = timeout(self.local.settings.time_limit(), self.backend.progress(leader)).await;
-        asked.unwrap_or_else(|_| Err(EtcdError::Timeout.into())).map_err(|error| {
-            warn!(error = error.message(), "learner can't be promoted: its progress is unknown");
-            EtcdError::LearnerNotReady
-        })
+        let asked = timeout(
+            self.local.settings.time_limit(),
+            self.backend.progress(leader),
+        )
+        .await;
+        asked
+            .unwrap_or_else(|_| Err(EtcdError::Timeout.into()))
+            .map_err(|error| {
+                warn!(
+                    error = error.message(),
+                    "learner can't be promoted: its progress is unknown"
+                );
+                EtcdError::LearnerNotReady
+            })
     }
 
     /// Makes a change that affects voting. `find_safe` checks the change against the current members. A request to
@@ -331,17 +425,36 @@ impl Membership {
                 }
             };
             // The wait is limited, since the other members may be gone permanently.
-            let _ = timeout(self.local.settings.election_timeout * REMOVAL_TIMEOUT, known).await;
+            let _ = timeout(
+                self.local.settings.election_timeout * REMOVAL_TIMEOUT,
+                known,
+            )
+            .await;
         })
     }
 
     async fn is_removal_known(&self) -> bool {
         let own = self.local.id();
-        let others: Vec<u64> = self.local.view().members().voters().filter(|id| *id != own).collect();
-        let asked = others.iter().map(|id| timeout(self.local.settings.election_timeout, self.backend.members(*id)));
+        let others: Vec<u64> = self
+            .local
+            .view()
+            .members()
+            .voters()
+            .filter(|id| *id != own)
+            .collect();
+        let asked = others.iter().map(|id| {
+            timeout(
+                self.local.settings.election_timeout,
+                self.backend.members(*id),
+            )
+        });
         let responses = futures::future::join_all(asked).await;
-        let known =
-            responses.into_iter().flatten().flatten().filter(|response| response.removed.contains(&own)).count();
+        let known = responses
+            .into_iter()
+            .flatten()
+            .flatten()
+            .filter(|response| response.removed.contains(&own))
+            .count();
         known > others.len() / 2
     }
 }

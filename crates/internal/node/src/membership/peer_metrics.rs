@@ -27,11 +27,21 @@ impl Membership {
     async fn measure(&self, comparisons: &mut Comparisons) {
         let others = self.local.other_members();
         let leads = self.local.is_leader() && !others.is_empty();
-        let ProgressResponse { committed, followers } =
-            if leads { self.backend.followers().await.unwrap_or_default() } else { Default::default() };
+        let ProgressResponse {
+            committed,
+            followers,
+        } = if leads {
+            self.backend.followers().await.unwrap_or_default()
+        } else {
+            Default::default()
+        };
         self.local.metrics.followers.set(committed, &followers);
         let readings = join_all(others.into_iter().map(|other| self.probe(other))).await;
-        self.compare_clocks(&readings.into_iter().flatten().collect::<Vec<_>>(), comparisons).await;
+        self.compare_clocks(
+            &readings.into_iter().flatten().collect::<Vec<_>>(),
+            comparisons,
+        )
+        .await;
     }
 
     /// Reads the clocks of another member.
@@ -40,6 +50,11 @@ impl Membership {
         let origin = |unix_ms| self.local.clock.origin_within(unix_ms, &read);
         let system = origin(clocks.system_unix_ms);
         let cluster = clocks.cluster_unix_ms.map(origin);
-        Some(Reading { member, system, cluster, is_doubtful: clocks.doubtful })
+        Some(Reading {
+            member,
+            system,
+            cluster,
+            is_doubtful: clocks.doubtful,
+        })
     }
 }

@@ -39,7 +39,10 @@ impl Membership {
             let reachable = join_all(members.iter().map(|member| self.is_reachable(member.id)));
             let (reachable, progress) = join(reachable, self.progress_at(leader)).await;
             let lag = |id| {
-                let ProgressResponse { committed, followers } = progress.as_ref()?;
+                let ProgressResponse {
+                    committed,
+                    followers,
+                } = progress.as_ref()?;
                 let follower = followers.iter().find(|follower| follower.id == id);
                 Some(follower.map_or(0, |follower| committed.saturating_sub(follower.matched)))
             };
@@ -56,14 +59,24 @@ impl Membership {
     }
 
     async fn is_reachable(&self, id: u64) -> bool {
-        id == self.local.id() || matches!(timeout(RESPONSE_TIMEOUT, self.backend.members(id)).await, Ok(Ok(_)))
+        id == self.local.id()
+            || matches!(
+                timeout(RESPONSE_TIMEOUT, self.backend.members(id)).await,
+                Ok(Ok(_))
+            )
     }
 
     /// Returns the leader's commit index and the progress of its followers.
     async fn progress_at(&self, leader: Option<u64>) -> Option<ProgressResponse> {
         match leader? {
-            own if own == self.local.id() => timeout(RESPONSE_TIMEOUT, self.backend.followers()).await.ok()?.ok(),
-            other => timeout(RESPONSE_TIMEOUT, self.backend.progress(other)).await.ok()?.ok(),
+            own if own == self.local.id() => timeout(RESPONSE_TIMEOUT, self.backend.followers())
+                .await
+                .ok()?
+                .ok(),
+            other => timeout(RESPONSE_TIMEOUT, self.backend.progress(other))
+                .await
+                .ok()?
+                .ok(),
         }
     }
 }

@@ -11,7 +11,8 @@ use super::Membership;
 pub const MAX_ASK_BYTES: usize = 256 << 10;
 
 /// Handles another member's query.
-pub type QueryHandler = Box<dyn Fn(Bytes) -> BoxFuture<'static, Result<Bytes, Status>> + Send + Sync>;
+pub type QueryHandler =
+    Box<dyn Fn(Bytes) -> BoxFuture<'static, Result<Bytes, Status>> + Send + Sync>;
 
 impl Membership {
     /// Sends a query to another member, without retries or a timeout. Cancel safe.
@@ -36,7 +37,10 @@ impl Membership {
 
     /// Passes another member's query to the handler.
     pub(crate) async fn handle_query(&self, query: Bytes) -> Result<Bytes, Status> {
-        let handler = self.query_handler.get().ok_or_else(|| Status::unavailable("the member is starting"))?;
+        let handler = self
+            .query_handler
+            .get()
+            .ok_or_else(|| Status::unavailable("the member is starting"))?;
         handler(query).await
     }
 }

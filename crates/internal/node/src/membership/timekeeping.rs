@@ -46,7 +46,8 @@ impl Membership {
             self.leadership.wait_for_leader().await;
             if self.local.is_leader() {
                 // Members that start together need a moment to reach each other.
-                let at = may_guess_at.get_or_insert(Instant::now() + self.local.settings.election_timeout);
+                let at = may_guess_at
+                    .get_or_insert(Instant::now() + self.local.settings.election_timeout);
                 self.choose_time(Instant::now() >= *at).await;
             } else if let Some(leader) = self.leadership.leader()
                 && let Some(reading) = self.probe(leader).await
@@ -65,7 +66,12 @@ impl Membership {
         let clock = &self.local.clock;
         // On a journal, a running member counts for the median before it is listed. After a restore, nobody is listed until
         // the clock is set, so asking only the listed members would wait forever.
-        let mut others = BTreeSet::from_iter(self.local.other_members().into_iter().chain(self.backend.timekeepers()));
+        let mut others = BTreeSet::from_iter(
+            self.local
+                .other_members()
+                .into_iter()
+                .chain(self.backend.timekeepers()),
+        );
         others.remove(&self.local.id());
         let mut probes: FuturesUnordered<_> = others.into_iter().map(|id| self.probe(id)).collect();
         let mut readings = Vec::new();
@@ -77,18 +83,35 @@ impl Membership {
             }
             readings.extend(reading);
         }
-        let Some(median) = self.median(&readings).filter(|median| median.is_narrow() || may_guess) else { return };
+        let Some(median) = self
+            .median(&readings)
+            .filter(|median| median.is_narrow() || may_guess)
+        else {
+            return;
+        };
         // If the clocks disagree, take the earliest. A time before the newest change can't be right, though.
         let origin = median.low.max(self.origin_of_newest_change());
-        clock.set(origin, Trust::doubtful_if(!median.is_narrow() || origin - median.high > CLOCK_TOLERANCE_MS));
+        clock.set(
+            origin,
+            Trust::doubtful_if(!median.is_narrow() || origin - median.high > CLOCK_TOLERANCE_MS),
+        );
     }
 
     /// Takes the cluster time from another member. Returns false if that member doesn't know it either.
     fn follow(&self, reading: &Reading) -> bool {
-        let Some(theirs) = reading.cluster else { return false };
-        let own = self.local.clock.origin().filter(|own| theirs.nearest(*own) == *own);
+        let Some(theirs) = reading.cluster else {
+            return false;
+        };
+        let own = self
+            .local
+            .clock
+            .origin()
+            .filter(|own| theirs.nearest(*own) == *own);
         // Being behind does less harm than being ahead, since the times of changes never decrease.
-        self.local.clock.set(own.unwrap_or(theirs.low), Trust::doubtful_if(reading.is_doubtful));
+        self.local.clock.set(
+            own.unwrap_or(theirs.low),
+            Trust::doubtful_if(reading.is_doubtful),
+        );
         true
     }
 
@@ -98,7 +121,10 @@ impl Membership {
             Some(median) => self.follow_median(median, comparisons).await,
             None => {
                 comparisons.jumps_at = None;
-                if let Some(leader) = readings.iter().find(|reading| Some(reading.member) == self.leadership.leader()) {
+                if let Some(leader) = readings
+                    .iter()
+                    .find(|reading| Some(reading.member) == self.leadership.leader())
+                {
                     self.follow(leader);
                 }
             }
@@ -114,46 +140,86 @@ impl Membership {
         let to = median.nearest(own);
         if (to - from).abs() <= CLOCK_TOLERANCE_MS {
             comparisons.jumps_at = None;
-            return clock.set(to, Trust::doubtful_if(clock.is_doubtful() && !median.is_narrow()));
+            return clock.set(
+                to,
+                Trust::doubtful_if(clock.is_doubtful() && !median.is_narrow()),
+            );
         }
         // A change from the future keeps the times of all later ones from advancing.
         let is_stuck = newest_change - own > CLOCK_TOLERANCE_MS;
         // A guess is the earliest of the clocks, so it can only be behind.
         let was_guessed = clock.is_doubtful() && to > from;
-        let delay = if was_guessed { Duration::ZERO } else { JUMP_DELAY };
-        if !is_stuck && *comparisons.jumps_at.get_or_insert(Instant::now() + delay) > Instant::now() {
+        let delay = if was_guessed {
+            Duration::ZERO
+        } else {
+            JUMP_DELAY
+        };
+        if !is_stuck && *comparisons.jumps_at.get_or_insert(Instant::now() + delay) > Instant::now()
+        {
             return clock.set(own, Trust::Doubtful);
         }
         // The clock is set first, so that no change with the old time follows the jump in the log.
         clock.set(to, Trust::Doubtful);
-        let [from_unix_ms, to_unix_ms] = [from, to].map(|origin| clock.time_of(origin, Instant::now()));
-        let jump = ClockJump { from_unix_ms, to_unix_ms, ..ClockJump::default() };
-        if self.writes.write(&Caller::Member, Op::ClockJump(jump)).await.is_err() {
+        let [from_unix_ms, to_unix_ms] =
+            [from, to].map(|origin| clock.time_of(origin, Instant::now()));
+        let jump = ClockJump {
+            from_unix_ms,
+            to_unix_ms,
+            ..ClockJump::default()
+        };
+        if self
+            .writes
+            .write(&Caller::Member, Op::ClockJump(jump))
+            .await
+            .is_err()
+        {
             // The next comparison tries again.
             return clock.set(own, Trust::Doubtful);
         }
-        warn!(by_ms = to - from, "the cluster time has jumped: earlier revisions can't be found reliably by time");
+        warn!(
+            by_ms = to - from,
+            "the cluster time has jumped: earlier revisions can't be found reliably by time"
+        );
         comparisons.jumps_at = None;
         clock.set(to, Trust::doubtful_if(!median.is_narrow()));
     }
 
     fn report_drift(&self, readings: &[Reading], comparisons: &mut Comparisons) {
-        let (system, Some(cluster)) = (self.local.clock.system_origin(), self.local.clock.origin()) else { return };
-        let ahead_ms = system.ahead_of(Bounds { low: cluster, high: cluster });
-        self.local.metrics.clock_offset_seconds.set(ahead_ms as f64 / 1_000.0);
-        if comparisons.warned_at.is_some_and(|at| at.elapsed() < WARNING_PERIOD) {
+        let (system, Some(cluster)) = (self.local.clock.system_origin(), self.local.clock.origin())
+        else {
+            return;
+        };
+        let ahead_ms = system.ahead_of(Bounds {
+            low: cluster,
+            high: cluster,
+        });
+        self.local
+            .metrics
+            .clock_offset_seconds
+            .set(ahead_ms as f64 / 1_000.0);
+        if comparisons
+            .warned_at
+            .is_some_and(|at| at.elapsed() < WARNING_PERIOD)
+        {
             return;
         }
         if ahead_ms.abs() > CLOCK_TOLERANCE_MS {
             comparisons.warned_at = Some(Instant::now());
-            warn!(ahead_ms, "high clock drift: this machine's clock differs from the cluster time; check NTP");
+            warn!(
+                ahead_ms,
+                "high clock drift: this machine's clock differs from the cluster time; check NTP"
+            );
         }
         for reading in readings {
             let ahead_ms = reading.system.ahead_of(system);
             if ahead_ms.abs() > CLOCK_TOLERANCE_MS {
                 comparisons.warned_at = Some(Instant::now());
                 let member = format!("{:x}", reading.member);
-                warn!(member, ahead_ms, "high clock drift: another member's clock differs from this one; check NTP");
+                warn!(
+                    member,
+                    ahead_ms,
+                    "high clock drift: another member's clock differs from this one; check NTP"
+                );
             }
         }
     }
@@ -163,13 +229,22 @@ impl Membership {
         let voters = self.backend.timekeepers();
         let clock_of = |voter: &u64| match *voter == self.local.id() {
             true => Some(self.local.clock.system_origin()),
-            false => readings.iter().find(|reading| reading.member == *voter).map(|reading| reading.system),
+            false => readings
+                .iter()
+                .find(|reading| reading.member == *voter)
+                .map(|reading| reading.system),
         };
-        Bounds::median(&voters.iter().filter_map(clock_of).collect::<Vec<_>>(), voters.len())
+        Bounds::median(
+            &voters.iter().filter_map(clock_of).collect::<Vec<_>>(),
+            voters.len(),
+        )
     }
 
     /// Returns the origin of a clock that now shows the time of the newest change.
     fn origin_of_newest_change(&self) -> i64 {
-        self.local.clock.origin_of(self.local.view().latest_unix_ms(), Instant::now()).low
+        self.local
+            .clock
+            .origin_of(self.local.view().latest_unix_ms(), Instant::now())
+            .low
     }
 }

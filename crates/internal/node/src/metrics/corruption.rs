@@ -72,7 +72,10 @@ impl CorruptionMetrics {
         self.alarms.clear();
         for alarm in alarms {
             let kind = alarm.kind.to_wire().as_str_name().to_owned();
-            let labels = [("server_id", format!("{:x}", alarm.member_id)), ("alarm_type", kind)];
+            let labels = [
+                ("server_id", format!("{:x}", alarm.member_id)),
+                ("alarm_type", kind),
+            ];
             self.alarms.get_or_create(&labels).set(1);
         }
     }

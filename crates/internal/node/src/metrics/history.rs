@@ -36,7 +36,8 @@ impl HistoryMetrics {
 
     pub(crate) fn set(&self, oldest: Stamp, bytes: u64) {
         self.bytes.set(i64::try_from(bytes).unwrap_or(i64::MAX));
-        self.oldest_seconds.set(i64::try_from(oldest.unix_ms / 1000).unwrap_or(i64::MAX));
+        self.oldest_seconds
+            .set(i64::try_from(oldest.unix_ms / 1000).unwrap_or(i64::MAX));
     }
 
     pub(crate) fn failed(&self) {

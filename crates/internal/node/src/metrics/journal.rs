@@ -35,28 +35,47 @@ impl JournalMetrics {
                 "stentor_journal_lost",
                 "1 while this member exits because the database has lost acknowledged writes",
             ),
-            position: registry.add("stentor_journal_position", "Position of the last row that this member has read"),
-            bytes_since_snapshot: registry
-                .add("stentor_journal_bytes_since_snapshot", "Size of the rows after the newest snapshot"),
-            exchanges: registry
-                .add("stentor_journal_exchanges", "Number of attempts to poll or append to the journal (exchanges)"),
-            failed_exchanges: registry
-                .add("stentor_journal_failed_exchanges", "Number of exchanges that have failed or timed out"),
-            appended_rows: registry
-                .add("stentor_journal_appended_rows", "Number of rows that this member has appended"),
-            appended_bytes: registry
-                .add("stentor_journal_appended_bytes", "Size of the rows that this member has appended"),
+            position: registry.add(
+                "stentor_journal_position",
+                "Position of the last row that this member has read",
+            ),
+            bytes_since_snapshot: registry.add(
+                "stentor_journal_bytes_since_snapshot",
+                "Size of the rows after the newest snapshot",
+            ),
+            exchanges: registry.add(
+                "stentor_journal_exchanges",
+                "Number of attempts to poll or append to the journal (exchanges)",
+            ),
+            failed_exchanges: registry.add(
+                "stentor_journal_failed_exchanges",
+                "Number of exchanges that have failed or timed out",
+            ),
+            appended_rows: registry.add(
+                "stentor_journal_appended_rows",
+                "Number of rows that this member has appended",
+            ),
+            appended_bytes: registry.add(
+                "stentor_journal_appended_bytes",
+                "Size of the rows that this member has appended",
+            ),
             append_duration: registry.add_with(
                 from_1_ms(),
                 "stentor_journal_append_duration_seconds",
                 "Latency of a successful append to the journal",
             ),
-            snapshots: registry
-                .add("stentor_journal_snapshots", "Number of snapshots that this member has written to the database"),
-            failed_snapshots: registry
-                .add("stentor_journal_failed_snapshots", "Number of failed attempts to write or load a snapshot"),
-            loaded_snapshots: registry
-                .add("stentor_journal_loaded_snapshots", "Number of snapshots that this member has loaded"),
+            snapshots: registry.add(
+                "stentor_journal_snapshots",
+                "Number of snapshots that this member has written to the database",
+            ),
+            failed_snapshots: registry.add(
+                "stentor_journal_failed_snapshots",
+                "Number of failed attempts to write or load a snapshot",
+            ),
+            loaded_snapshots: registry.add(
+                "stentor_journal_loaded_snapshots",
+                "Number of snapshots that this member has loaded",
+            ),
         }
     }
 }

@@ -31,7 +31,8 @@ impl NetworkMetrics {
 
     /// Returns the counter of bytes received from a member.
     pub(crate) fn incoming(&self, from: u64) -> Counter {
-        self.peer_received_bytes.get_or_create_owned(&[("From", format!("{from:x}"))])
+        self.peer_received_bytes
+            .get_or_create_owned(&[("From", format!("{from:x}"))])
     }
 
     /// Publishes whether each of these members can be reached, and removes the metrics of all others.
@@ -42,19 +43,25 @@ impl NetworkMetrics {
             let labels = [("Local", format!("{own:x}")), ("Remote", format!("{id:x}"))];
             self.known_peers.get_or_create(&labels).set(1);
             if id != own {
-                self.active_peers.get_or_create(&labels).set(is_active.into());
+                self.active_peers
+                    .get_or_create(&labels)
+                    .set(is_active.into());
             }
         }
     }
 
     /// Records the round-trip time of a call to another member.
     pub(crate) fn round_trip(&self, to: u64, took: Duration) {
-        self.peer_round_trip_time.get_or_create(&[("To", format!("{to:x}"))]).observe(took.as_secs_f64());
+        self.peer_round_trip_time
+            .get_or_create(&[("To", format!("{to:x}"))])
+            .observe(took.as_secs_f64());
     }
 
     /// Counts a rejected message from another member.
     pub(crate) fn rejected(&self, reason: &'static str) {
-        self.rejected_peer_messages.get_or_create(&[("reason", reason)]).inc();
+        self.rejected_peer_messages
+            .get_or_create(&[("reason", reason)])
+            .inc();
     }
 }
 
@@ -85,14 +92,21 @@ impl FollowerMetrics {
     pub(crate) fn set(&self, committed: u64, followers: &[FollowerProgress]) {
         let label = |id: u64| [("member", format!("{id:x}"))];
         let mut shown = self.shown.lock();
-        for gone in shown.iter().filter(|id| !followers.iter().any(|follower| follower.id == **id)) {
+        for gone in shown
+            .iter()
+            .filter(|id| !followers.iter().any(|follower| follower.id == **id))
+        {
             self.matched.remove(&label(*gone));
             self.missing.remove(&label(*gone));
         }
         for follower in followers {
-            self.matched.get_or_create(&label(follower.id)).set(follower.matched as i64);
+            self.matched
+                .get_or_create(&label(follower.id))
+                .set(follower.matched as i64);
             let missing = committed.saturating_sub(follower.matched);
-            self.missing.get_or_create(&label(follower.id)).set(missing as i64);
+            self.missing
+                .get_or_create(&label(follower.id))
+                .set(missing as i64);
         }
         *shown = followers.iter().map(|follower| follower.id).collect();
     }
@@ -106,13 +120,24 @@ mod tests {
     #[test]
     fn only_existing_members_have_metrics() {
         let (registry, metrics) = metrics();
-        let follower = |id, matched| FollowerProgress { id, matched, recent: true };
-        metrics.followers.set(9, &[follower(0xa, 4), follower(0xb, 10)]);
+        let follower = |id, matched| FollowerProgress {
+            id,
+            matched,
+            recent: true,
+        };
+        metrics
+            .followers
+            .set(9, &[follower(0xa, 4), follower(0xb, 10)]);
         metrics.followers.set(9, &[follower(0xb, 10)]);
         let text = text(&registry);
-        let shown: Vec<_> = text.lines().filter(|line| line.starts_with("stentor_follower_")).collect();
-        let expected =
-            ["stentor_follower_matched_index{member=\"b\"} 10", "stentor_follower_missing_entries{member=\"b\"} 0"];
+        let shown: Vec<_> = text
+            .lines()
+            .filter(|line| line.starts_with("stentor_follower_"))
+            .collect();
+        let expected = [
+            "stentor_follower_matched_index{member=\"b\"} 10",
+            "stentor_follower_missing_entries{member=\"b\"} 0",
+        ];
         assert_eq!(shown, expected);
     }
 }

@@ -96,15 +96,30 @@ impl Metrics {
     #[doc(hidden)]
     pub fn add_examples(&self) {
         self.server.set_id(1);
-        self.corruption.set_alarms([Alarm { member_id: 1, kind: AlarmKind::Corrupt }].into_iter());
+        self.corruption.set_alarms(
+            [Alarm {
+                member_id: 1,
+                kind: AlarmKind::Corrupt,
+            }]
+            .into_iter(),
+        );
         self.network.outgoing(2);
         self.network.incoming(2);
         self.network.set_members(1, [(2, true)].into_iter());
         self.network.round_trip(2, Duration::ZERO);
         self.network.rejected("example");
-        self.followers.set(0, &[FollowerProgress { id: 2, matched: 0, recent: true }]);
-        self.requests.completed(RequestKind::Put, true, Duration::ZERO);
-        self.requests.applied(RequestKind::Put, true, Duration::ZERO);
+        self.followers.set(
+            0,
+            &[FollowerProgress {
+                id: 2,
+                matched: 0,
+                recent: true,
+            }],
+        );
+        self.requests
+            .completed(RequestKind::Put, true, Duration::ZERO);
+        self.requests
+            .applied(RequestKind::Put, true, Duration::ZERO);
     }
 }
 
@@ -147,7 +162,9 @@ pub struct ServerMetrics {
 impl ServerMetrics {
     /// Publishes the id of this member.
     pub fn set_id(&self, member_id: u64) {
-        self.id.get_or_create(&[("server_id", format!("{member_id:x}"))]).set(1);
+        self.id
+            .get_or_create(&[("server_id", format!("{member_id:x}"))])
+            .set(1);
     }
 }
 
@@ -384,9 +401,14 @@ fn mvcc(registry: &mut Registry) -> MvccMetrics {
 fn lease(registry: &mut Registry) -> LeaseMetrics {
     LeaseMetrics {
         granted: registry.add("etcd_debugging_lease_granted", "Number of granted leases"),
-        revoked: registry.add("etcd_debugging_lease_revoked", "Number of revoked leases, including expired ones"),
-        renewed: registry
-            .add("etcd_debugging_lease_renewed", "Number of lease renewals while this member was the leader"),
+        revoked: registry.add(
+            "etcd_debugging_lease_revoked",
+            "Number of revoked leases, including expired ones",
+        ),
+        renewed: registry.add(
+            "etcd_debugging_lease_renewed",
+            "Number of lease renewals while this member was the leader",
+        ),
         ttl: registry.add_with(
             doubling(1.0, 24),
             "etcd_debugging_lease_ttl_total",
@@ -411,10 +433,14 @@ fn logins(registry: &mut Registry) -> LoginMetrics {
 
 fn network(registry: &mut Registry) -> NetworkMetrics {
     NetworkMetrics {
-        peer_sent_bytes: registry
-            .add("etcd_network_peer_sent_bytes", "Bytes of Raft messages and snapshots sent to each member"),
-        peer_received_bytes: registry
-            .add("etcd_network_peer_received_bytes", "Bytes of Raft messages and snapshots received from each member"),
+        peer_sent_bytes: registry.add(
+            "etcd_network_peer_sent_bytes",
+            "Bytes of Raft messages and snapshots sent to each member",
+        ),
+        peer_received_bytes: registry.add(
+            "etcd_network_peer_received_bytes",
+            "Bytes of Raft messages and snapshots received from each member",
+        ),
         peer_sent_failures: registry.add(
             "etcd_network_peer_sent_failures",
             "Number of Raft messages to each member that were dropped before sending",
@@ -424,13 +450,18 @@ fn network(registry: &mut Registry) -> NetworkMetrics {
             "etcd_network_peer_round_trip_time_seconds",
             "Round-trip time to each member (Raft only)",
         ),
-        known_peers: registry.add("etcd_network_known_peers", "Members that this member knows; always 1"),
+        known_peers: registry.add(
+            "etcd_network_known_peers",
+            "Members that this member knows; always 1",
+        ),
         active_peers: registry.add(
             "etcd_network_active_peers",
             "Whether each other member is connected or, on PostgreSQL, active: 1 or 0",
         ),
-        rejected_peer_messages: registry
-            .add("stentor_peer_rejected_messages", "Number of invalid messages received on the peer port, by reason"),
+        rejected_peer_messages: registry.add(
+            "stentor_peer_rejected_messages",
+            "Number of invalid messages received on the peer port, by reason",
+        ),
     }
 }
 

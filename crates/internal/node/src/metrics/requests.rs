@@ -90,9 +90,14 @@ impl RequestMetrics {
             "Duration of reading from the store for a Range call",
         );
         RequestMetrics {
-            completed: ByKind::new(completed, |kind, success| [("type", kind), ("success", success)]),
-            applied: ByKind::new(applied, |kind, success| [("version", "v3"), ("op", kind), ("success", success)]),
-            ranges: ["false", "true"].map(|success| ranges.get_or_create_owned(&[("success", success)])),
+            completed: ByKind::new(completed, |kind, success| {
+                [("type", kind), ("success", success)]
+            }),
+            applied: ByKind::new(applied, |kind, success| {
+                [("version", "v3"), ("op", kind), ("success", success)]
+            }),
+            ranges: ["false", "true"]
+                .map(|success| ranges.get_or_create_owned(&[("success", success)])),
         }
     }
 
@@ -127,14 +132,23 @@ struct ByKind<const N: usize> {
 }
 
 impl<const N: usize> ByKind<N> {
-    fn new(family: Family<Labels<N>, Durations>, labels: fn(&'static str, &'static str) -> Labels<N>) -> ByKind<N> {
-        ByKind { family, labels, series: Default::default() }
+    fn new(
+        family: Family<Labels<N>, Durations>,
+        labels: fn(&'static str, &'static str) -> Labels<N>,
+    ) -> ByKind<N> {
+        ByKind {
+            family,
+            labels,
+            series: Default::default(),
+        }
     }
 
     fn observe(&self, kind: RequestKind, is_ok: bool, took: Duration) {
         let labels = || (self.labels)(KINDS[kind as usize], if is_ok { "true" } else { "false" });
         let series = &self.series[kind as usize][usize::from(is_ok)];
-        series.get_or_init(|| self.family.get_or_create_owned(&labels())).observe(took);
+        series
+            .get_or_init(|| self.family.get_or_create_owned(&labels()))
+            .observe(took);
     }
 }
 
@@ -147,8 +161,12 @@ mod tests {
     fn request_durations_match_etcds_labels_and_buckets() {
         let (registry, metrics) = metrics();
         assert!(!text(&registry).contains("etcd_server_apply_duration_seconds_count"));
-        metrics.requests.completed(RequestKind::Range, true, Duration::from_millis(3));
-        metrics.requests.applied(RequestKind::LeaseGrant, false, Duration::from_micros(150));
+        metrics
+            .requests
+            .completed(RequestKind::Range, true, Duration::from_millis(3));
+        metrics
+            .requests
+            .applied(RequestKind::LeaseGrant, false, Duration::from_micros(150));
         metrics.requests.range_read(true, Duration::from_secs(60));
         let text = text(&registry);
         for line in [
@@ -158,7 +176,10 @@ mod tests {
             r#"etcd_server_range_duration_seconds_bucket{le="52.4288",success="true"} 0"#,
             r#"etcd_server_range_duration_seconds_bucket{le="+Inf",success="true"} 1"#,
         ] {
-            assert!(text.lines().any(|found| found == line), "{line} is missing in\n{text}");
+            assert!(
+                text.lines().any(|found| found == line),
+                "{line} is missing in\n{text}"
+            );
         }
     }
 }

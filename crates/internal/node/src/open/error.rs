@@ -25,7 +25,9 @@ pub enum StartError {
     #[error("can't use the store received from another member: {0}")]
     Received(#[source] EngineError),
     /// A later version has written the archive of compacted history.
-    #[error("can't open the compacted history: {0}. To start without it, move `history` out of the data directory")]
+    #[error(
+        "can't open the compacted history: {0}. To start without it, move `history` out of the data directory"
+    )]
     Archive(#[source] EngineError),
     /// A thread can't be started.
     #[error("can't start a thread: {0}")]
@@ -80,6 +82,7 @@ impl From<log::LogError> for StartError {
 
 impl From<Halt> for StartError {
     fn from(halt: Halt) -> StartError {
-        halt.damage().map_or(StartError::Halted(halt), StartError::Damaged)
+        halt.damage()
+            .map_or(StartError::Halted(halt), StartError::Damaged)
     }
 }

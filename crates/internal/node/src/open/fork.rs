@@ -41,8 +41,18 @@ pub(super) fn fork_if_needed(
         || view.members().voters().any(|voter| voter != id)
         || may_add_voter(log, view.applied().index, id);
     let known = view.members().get(id).cloned();
-    let own = MemberRecord { is_learner: false, durable_index: 0, ..known.unwrap_or_else(|| own(settings, id)) };
-    store.fork(own, ForkRecord { id: new_lineage_id(environment), needs_bump })?;
+    let own = MemberRecord {
+        is_learner: false,
+        durable_index: 0,
+        ..known.unwrap_or_else(|| own(settings, id))
+    };
+    store.fork(
+        own,
+        ForkRecord {
+            id: new_lineage_id(environment),
+            needs_bump,
+        },
+    )?;
     if settings.force_new_cluster {
         warn!(
             member = format!("{id:x}"),
@@ -56,7 +66,9 @@ pub(super) fn fork_if_needed(
 fn may_add_voter(log: &Log, applied: u64, id: u64) -> bool {
     let mut next = applied + 1;
     while next <= log.last().index {
-        let Ok(entries) = log.entries(next, log.last().index + 1, READ_BYTES) else { return true };
+        let Ok(entries) = log.entries(next, log.last().index + 1, READ_BYTES) else {
+            return true;
+        };
         next += entries.len() as u64;
         let adds = |entry| match Payload::of(entry) {
             Ok(Payload::Change(Change::AddVoter(voter), _)) => voter != id,

@@ -36,7 +36,11 @@ pub(crate) fn open(
     environment: &Environment,
 ) -> Result<(Arc<Store>, Log, Identity), StartError> {
     let cached_bytes = 2 * settings.memory.unit_bytes as u64;
-    let mut log_options = log::Options { cached_bytes, keeps_purged: settings.keeps_log, ..log::Options::default() };
+    let mut log_options = log::Options {
+        cached_bytes,
+        keeps_purged: settings.keeps_log,
+        ..log::Options::default()
+    };
     if settings.is_in_memory {
         log_options.segment_bytes = 1 << 20;
         log_options.cached_bytes = 1 << 20;
@@ -77,15 +81,27 @@ pub(crate) fn open_store(
     let delete_summary_bytes = settings.delete_summary_bytes;
     let stop = environment.stop_opening.clone();
     let is_stopping = Arc::new(move || stop.is_cancelled());
-    let options =
-        Options { durability, max_txn_ops, cache_bytes, delete_summary_bytes, is_stopping, ..Options::default() };
-    Ok(Arc::new(Store::open_supporting(engine, options, settings.supported_version)?))
+    let options = Options {
+        durability,
+        max_txn_ops,
+        cache_bytes,
+        delete_summary_bytes,
+        is_stopping,
+        ..Options::default()
+    };
+    Ok(Arc::new(Store::open_supporting(
+        engine,
+        options,
+        settings.supported_version,
+    )?))
 }
 
 /// Returns the store to use: a received one if the log was already reset to it, and the current one otherwise.
 fn choose_store(storage: &Storage, log: Option<&Log>) -> Result<Arc<dyn Engine>, StartError> {
     // Without a log, nothing tells which store is obsolete.
-    let Some(log) = log else { return Ok(storage.engine.clone()) };
+    let Some(log) = log else {
+        return Ok(storage.engine.clone());
+    };
     // Older received stores may remain if they were in use when the process ended.
     while let Some(received) = storage.received.find()? {
         let log_id = stentor_state::identity(&*received)?.and_then(|identity| identity.log_id);
@@ -111,7 +127,8 @@ pub fn diagnose(store: &Store, log: Option<&Log>, settings: &Settings) -> Result
     let identity = store.identity()?;
     let view = store.view();
     let applied = view.applied();
-    let is_unused = |log: &Log| (log.start(), log.last(), log.hard_state().term) == (applied, applied, 0);
+    let is_unused =
+        |log: &Log| (log.start(), log.last(), log.hard_state().term) == (applied, applied, 0);
     let damage = match (identity.map(|identity| identity.log_id), log) {
         (None | Some(None), None) => None,
         (None, Some(_)) if applied == LogPosition::default() => Some(Damage::StoreMissing),
@@ -120,16 +137,29 @@ pub fn diagnose(store: &Store, log: Option<&Log>, settings: &Settings) -> Result
         (Some(Some(_)), None) => Some(Damage::LogMissing),
         (Some(Some(id)), Some(log)) if id != log.id() => Some(Damage::ForeignLog),
         (Some(Some(_)), Some(log)) if log.term(applied.index) != Ok(applied.term) => {
-            Some(Damage::StoreOutsideLog { applied, start: log.start(), last: log.last() })
+            Some(Damage::StoreOutsideLog {
+                applied,
+                start: log.start(),
+                last: log.last(),
+            })
         }
-        (Some(Some(_)), Some(_)) => identity.and_then(|identity| foreign_data(view.members(), &identity, settings)),
+        (Some(Some(_)), Some(_)) => {
+            identity.and_then(|identity| foreign_data(view.members(), &identity, settings))
+        }
     };
     damage.map_or(Ok(()), |damage| Err(damage.into()))
 }
 
 /// Checks whether the flags describe another member than the owner of the data.
 fn foreign_data(members: &Members, identity: &Identity, settings: &Settings) -> Option<Damage> {
-    let owner = members.get(identity.member_id).filter(|owner| owner.name != settings.name)?;
-    let own = members.iter().find(|member| cluster::is_described(settings, member))?;
-    (!settings.force_new_cluster).then_some(Damage::ForeignData { owner: owner.id, own: own.id })
+    let owner = members
+        .get(identity.member_id)
+        .filter(|owner| owner.name != settings.name)?;
+    let own = members
+        .iter()
+        .find(|member| cluster::is_described(settings, member))?;
+    (!settings.force_new_cluster).then_some(Damage::ForeignData {
+        owner: owner.id,
+        own: own.id,
+    })
 }

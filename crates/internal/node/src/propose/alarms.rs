@@ -17,15 +17,22 @@ impl Proposer {
                 return;
             }
             let member = format!("{:x}", alarm.member_id);
-            warn!(member, alarm = alarm.kind.to_wire().as_str_name(), "raising an alarm");
+            warn!(
+                member,
+                alarm = alarm.kind.to_wire().as_str_name(),
+                "raising an alarm"
+            );
             self.change_alarm(AlarmAction::Activate, alarm).await;
         })
     }
 
     /// Activates or deactivates an alarm. A failure is only logged.
     pub(crate) async fn change_alarm(&self, action: AlarmAction, alarm: Alarm) {
-        let request =
-            AlarmRequest { action: action.into(), member_id: alarm.member_id, alarm: alarm.kind.to_wire().into() };
+        let request = AlarmRequest {
+            action: action.into(),
+            member_id: alarm.member_id,
+            alarm: alarm.kind.to_wire().into(),
+        };
         if let Err(error) = self.propose(0, Op::Alarm(request)).await {
             warn!(%error, "can't raise or disarm an alarm");
         }

@@ -53,8 +53,17 @@ pub(crate) struct Proposal {
 }
 
 impl Proposer {
-    pub(crate) fn new(local: Arc<LocalState>, queue: mpsc::Sender<Proposal>, pending: Arc<Pending>) -> Proposer {
-        Proposer { local, queue, room: Arc::new(Semaphore::new(QUEUED_BYTES)), pending }
+    pub(crate) fn new(
+        local: Arc<LocalState>,
+        queue: mpsc::Sender<Proposal>,
+        pending: Arc<Pending>,
+    ) -> Proposer {
+        Proposer {
+            local,
+            queue,
+            room: Arc::new(Semaphore::new(QUEUED_BYTES)),
+            pending,
+        }
     }
 
     /// Proposes a write on behalf of the member, and waits for its response. Unless `term` is 0, the write has an effect
@@ -64,8 +73,18 @@ impl Proposer {
     /// Returns `RequestTooLarge`, `RequestTooManyRequests`, `Timeout` (the write may still be applied) or `Stopped`,
     /// the error with which the store refuses the write, or the failure of a member that can't continue.
     pub(crate) async fn propose(&self, term: u64, op: Op) -> Result<ApplyResponse, ProposeError> {
-        let entry = LogEntry { only_in_term: term, by_member: true, op: Some(op), ..LogEntry::default() };
-        self.propose_until(Instant::now() + self.local.settings.time_limit(), Box::new(entry), &mut 0).await
+        let entry = LogEntry {
+            only_in_term: term,
+            by_member: true,
+            op: Some(op),
+            ..LogEntry::default()
+        };
+        self.propose_until(
+            Instant::now() + self.local.settings.time_limit(),
+            Box::new(entry),
+            &mut 0,
+        )
+        .await
     }
 
     /// Like [`Proposer::propose`], for any entry and with a `deadline`. If the entry was applied, `work` is set to
@@ -79,19 +98,27 @@ impl Proposer {
         let kind = entry.op.as_ref().and_then(RequestKind::of);
         let begun = Instant::now();
         let _pending = GaugeGuard::increment(&self.local.metrics.server.proposals_pending);
-        let response = timeout_at(deadline, self.propose_and_wait(begun, entry, work)).await.unwrap_or_else(|_| {
-            self.local.metrics.server.proposals_failed.inc();
-            Err(EtcdError::Timeout.into())
-        });
+        let response = timeout_at(deadline, self.propose_and_wait(begun, entry, work))
+            .await
+            .unwrap_or_else(|_| {
+                self.local.metrics.server.proposals_failed.inc();
+                Err(EtcdError::Timeout.into())
+            });
         if let Some(kind) = kind {
-            self.local.metrics.requests.completed(kind, response.is_ok(), begun.elapsed());
+            self.local
+                .metrics
+                .requests
+                .completed(kind, response.is_ok(), begun.elapsed());
         }
         response
     }
 
     /// Waits until this member knows the cluster time, if the entry needs it. Its own clock may be wrong.
     async fn wait_for_clock(&self, entry: &LogEntry) {
-        if let Some(Op::Put(_) | Op::DeleteRange(_) | Op::Txn(_) | Op::LeaseRevoke(_) | Op::Relayed(_)) = entry.op {
+        if let Some(
+            Op::Put(_) | Op::DeleteRange(_) | Op::Txn(_) | Op::LeaseRevoke(_) | Op::Relayed(_),
+        ) = entry.op
+        {
             tokio::select! {
                 biased;
                 () = self.local.clock.until_set() => {}
@@ -126,7 +153,12 @@ impl Proposer {
         let mut room = None;
         if bytes > SMALL_BYTES {
             // The semaphore is never closed.
-            room = self.room.clone().acquire_many_owned(bytes.min(QUEUED_BYTES) as u32).await.ok();
+            room = self
+                .room
+                .clone()
+                .acquire_many_owned(bytes.min(QUEUED_BYTES) as u32)
+                .await
+                .ok();
         }
         if time.is_none() {
             // Boxed, so that this rare case doesn't enlarge the future of every write.
@@ -144,7 +176,12 @@ impl Proposer {
         if let Some(halt) = self.local.health.blocker() {
             return Err(halt.into());
         }
-        slot.send(Proposal { id, change, data, _room: room });
+        slot.send(Proposal {
+            id,
+            change,
+            data,
+            _room: room,
+        });
         let (outcome, done) = applied.await.map_err(|_| EtcdError::Stopped)??;
         *work = done;
         Ok(outcome?)

@@ -50,12 +50,19 @@ impl Pending {
     /// Creates the table. The first proposal gets the number `first`; earlier runs of the member must not have used
     /// this number or any higher one.
     pub(crate) fn new(member_id: u64, first: u64) -> Pending {
-        Pending { member_id, next: AtomicU64::new(first), waiting: Mutex::default() }
+        Pending {
+            member_id,
+            next: AtomicU64::new(first),
+            waiting: Mutex::default(),
+        }
     }
 
     /// Returns the id of the next proposal.
     pub(crate) fn next_id(&self) -> ProposalId {
-        ProposalId { member_id: self.member_id, number: self.next.fetch_add(1, Ordering::Relaxed) }
+        ProposalId {
+            member_id: self.member_id,
+            number: self.next.fetch_add(1, Ordering::Relaxed),
+        }
     }
 
     /// Registers a waiting proposal.
@@ -65,11 +72,19 @@ impl Pending {
         entry: Box<LogEntry>,
         response: oneshot::Sender<Applied>,
     ) -> Ticket {
-        if self.waiting.lock().insert(id.number, Waiting { entry, response }).is_some() {
+        if self
+            .waiting
+            .lock()
+            .insert(id.number, Waiting { entry, response })
+            .is_some()
+        {
             // The earlier caller is told that the member is stopping.
             bug!("two proposals have the number {}", id.number);
         }
-        Ticket { pending: self.clone(), id }
+        Ticket {
+            pending: self.clone(),
+            id,
+        }
     }
 
     /// Returns whether a caller still waits for this proposal.
@@ -78,11 +93,22 @@ impl Pending {
     }
 
     /// Pairs each entry with its proposal, if a caller waits for it, and removes these proposals.
-    pub(crate) fn take<E>(&self, entries: Vec<E>, id_of: impl Fn(&E) -> ProposalId) -> Vec<(E, Option<Waiting>)> {
+    pub(crate) fn take<E>(
+        &self,
+        entries: Vec<E>,
+        id_of: impl Fn(&E) -> ProposalId,
+    ) -> Vec<(E, Option<Waiting>)> {
         let mut waiting = self.waiting.lock();
         let with_proposal = |entry| {
             let id = id_of(&entry);
-            (entry, if id.member_id == self.member_id { waiting.remove(&id.number) } else { None })
+            (
+                entry,
+                if id.member_id == self.member_id {
+                    waiting.remove(&id.number)
+                } else {
+                    None
+                },
+            )
         };
         entries.into_iter().map(with_proposal).collect()
     }
@@ -130,8 +156,14 @@ mod tests {
         let first = pending.wait(first, Box::default(), response);
         let (response, mut failed) = oneshot::channel();
         let second = pending.wait(second, Box::default(), response);
-        let of_another = ProposalId { member_id: 8, number: second.id.number };
-        assert!(matches!(pending.take(vec![of_another], |id| *id)[..], [(_, None)]));
+        let of_another = ProposalId {
+            member_id: 8,
+            number: second.id.number,
+        };
+        assert!(matches!(
+            pending.take(vec![of_another], |id| *id)[..],
+            [(_, None)]
+        ));
         let id = first.id;
         assert!(pending.has(id));
         drop(first);
@@ -139,6 +171,9 @@ mod tests {
         assert!(given_up.try_recv().is_err() && pending.waiting.lock().len() == 1);
         pending.fail(&Halt::Entry(LogEntryError::TooNew(9)));
         assert!(failed.try_recv().unwrap().is_err());
-        assert!(matches!(pending.take(vec![second.id], |id| *id)[..], [(_, None)]));
+        assert!(matches!(
+            pending.take(vec![second.id], |id| *id)[..],
+            [(_, None)]
+        ));
     }
 }

@@ -89,14 +89,23 @@ struct Feed {
 
 /// Connects the proposer, the barrier and the applier to a driver.
 fn connect(parts: Parts, backend: Arc<dyn Backend>) -> (Handle, Feed, Applier) {
-    let Parts { local, integrity, raft_status, received, mut subscribers, blocking_monitor, .. } = parts;
+    let Parts {
+        local,
+        integrity,
+        raft_status,
+        received,
+        mut subscribers,
+        blocking_monitor,
+        ..
+    } = parts;
     subscribers.push(backend.clone());
     // Proposal numbers start at random, so that an entry of an earlier run isn't mistaken for a proposal of this one.
     let pending = Arc::new(Pending::new(local.id(), (local.environment.random)()));
     let (queue, proposals) = mpsc::channel(MAX_PENDING);
     let (work_queue, work) = mpsc::unbounded_channel();
     let (changed, changes) = mpsc::unbounded_channel();
-    let (reads, barrier) = read_barrier::channel(local.settings.time_limit(), local.metrics.clone());
+    let (reads, barrier) =
+        read_barrier::channel(local.settings.time_limit(), local.metrics.clone());
     let proposer = Proposer::new(local.clone(), queue, pending.clone());
     let applier = Applier {
         local: local.clone(),
@@ -113,8 +122,24 @@ fn connect(parts: Parts, backend: Arc<dyn Backend>) -> (Handle, Feed, Applier) {
         next_index: local.progress.applied() + 1,
         prepared: None,
     };
-    let feed = Feed { local, proposals, reads, work: work_queue, changes, raft_status, pending };
-    (Handle { proposer, barrier, backend }, feed, applier)
+    let feed = Feed {
+        local,
+        proposals,
+        reads,
+        work: work_queue,
+        changes,
+        raft_status,
+        pending,
+    };
+    (
+        Handle {
+            proposer,
+            barrier,
+            backend,
+        },
+        feed,
+        applier,
+    )
 }
 
 impl Feed {
@@ -122,7 +147,9 @@ impl Feed {
     fn send(&self, work: Work) {
         if let Work::Apply(entries) = &work {
             // Count the bytes first. Otherwise the applier could subtract them before they are added.
-            self.local.progress.add_waiting(entries.iter().map(|entry| entry.payload.len()).sum());
+            self.local
+                .progress
+                .add_waiting(entries.iter().map(|entry| entry.payload.len()).sum());
         }
         // An error means that the applier has ended. Then the member stops.
         let _ = self.work.send(work);
@@ -131,11 +158,16 @@ impl Feed {
     /// Publishes the index of the last entry that is known to be committed.
     fn publish_committed(&self, index: u64) {
         self.local.progress.set_committed(index);
-        self.local.metrics.server.proposals_committed.set(index as i64);
+        self.local
+            .metrics
+            .server
+            .proposals_committed
+            .set(index as i64);
     }
 
     /// Publishes that this member is not the leader and knows none.
     fn publish_no_leader(&self) {
-        self.raft_status.send_modify(|status| (status.leader, status.role) = (None, Role::Follower));
+        self.raft_status
+            .send_modify(|status| (status.leader, status.role) = (None, Role::Follower));
     }
 }

@@ -28,7 +28,11 @@ type Chunks<'a> = BoxStream<'a, Result<Bytes, Status>>;
 
 async fn next(chunks: &mut Chunks<'_>) -> Result<Option<Bytes>, Status> {
     let next = timeout(CHUNK_TIMEOUT, chunks.try_next()).await;
-    next.unwrap_or_else(|_| Err(Status::deadline_exceeded("stentor: timed out waiting for the rest of the store")))
+    next.unwrap_or_else(|_| {
+        Err(Status::deadline_exceeded(
+            "stentor: timed out waiting for the rest of the store",
+        ))
+    })
 }
 
 /// Writes a received store to `engine`. When this returns, everything is on disk.
@@ -48,7 +52,14 @@ pub(crate) async fn receive(
     }
     let (sender, receiver) = mpsc::channel(MAX_WAITING_CHUNKS);
     let restoring = tokio::task::spawn_blocking(move || {
-        restore(&mut ChunkReader { receiver, chunk: Bytes::new() }, &*engine, &options)
+        restore(
+            &mut ChunkReader {
+                receiver,
+                chunk: Bytes::new(),
+            },
+            &*engine,
+            &options,
+        )
     });
     let feeding = async {
         while let Some(chunk) = next(&mut chunks).await? {
@@ -62,10 +73,14 @@ pub(crate) async fn receive(
     let fed = feeding.await;
     if fed.is_err() {
         // Without this error, an incomplete store could pass for a complete one.
-        let _ = sender.send(Err(io::ErrorKind::ConnectionAborted.into())).await;
+        let _ = sender
+            .send(Err(io::ErrorKind::ConnectionAborted.into()))
+            .await;
     }
     drop(sender);
-    let restored = restoring.await.map_err(|_| Status::unavailable("the member is stopping"))?;
+    let restored = restoring
+        .await
+        .map_err(|_| Status::unavailable("the member is stopping"))?;
     fed?;
     restored.map_err(refused)
 }

@@ -105,8 +105,15 @@ impl Disks {
 
     /// Combines a disk for the store and a disk for the log.
     pub fn of(engine: memory::Disk, log: Arc<dyn Clear>) -> Disks {
-        let engines = Engines { present: engine, received: None };
-        Disks { engine: Arc::new(Mutex::new(engines)), log, archive: MemoryDisk::default() }
+        let engines = Engines {
+            present: engine,
+            received: None,
+        };
+        Disks {
+            engine: Arc::new(Mutex::new(engines)),
+            log,
+            archive: MemoryDisk::default(),
+        }
     }
 
     /// Returns the disk of the current store.
@@ -139,14 +146,20 @@ impl Disks {
         let engine = MemoryEngine::open(&self.engine()).ok()?;
         let identity = stentor_state::identity(&engine).ok()??;
         let members = stentor_state::members(&engine).unwrap_or_default();
-        let others = members.iter().filter(|member| member.id != identity.member_id);
+        let others = members
+            .iter()
+            .filter(|member| member.id != identity.member_id);
         let lineage_id = stentor_state::lineage(&engine).map_or(0, |lineage| lineage.id);
         Some(Remembered {
             cluster_id: Some(identity.cluster_id),
             lineage_id: Some(lineage_id).filter(|id| *id != 0),
             member_id: Some(identity.member_id),
             peer_urls: others.flat_map(|member| member.peer_urls.clone()).collect(),
-            log: identity.log_id.map(|id| KeptLog { id, lineage_id, floor: cluster::floor(&identity) }),
+            log: identity.log_id.map(|id| KeptLog {
+                id,
+                lineage_id,
+                floor: cluster::floor(&identity),
+            }),
         })
     }
 

@@ -29,7 +29,13 @@ impl ReceivedStore {
         permit: OwnedSemaphorePermit,
         done: oneshot::Sender<()>,
     ) -> ReceivedStore {
-        ReceivedStore { engine, permit: Some(permit), received, done: Some(done), is_offered: false }
+        ReceivedStore {
+            engine,
+            permit: Some(permit),
+            received,
+            done: Some(done),
+            is_offered: false,
+        }
     }
 
     /// Marks the store as offered. Must be called before its message is passed to the replica.
@@ -75,7 +81,10 @@ mod tests {
         let engine = Arc::new(MemoryEngine::open(&Disk::new()).unwrap());
         let (done, is_done) = oneshot::channel();
         let permit = permits.clone().try_acquire_owned().unwrap();
-        (ReceivedStore::new(engine, Arc::new(Disks::new()), permit, done), is_done)
+        (
+            ReceivedStore::new(engine, Arc::new(Disks::new()), permit, done),
+            is_done,
+        )
     }
 
     #[test]
@@ -87,7 +96,14 @@ mod tests {
         assert_eq!(is_done.try_recv(), Ok(()));
         let (lost, mut is_done) = arrived(&permits);
         drop(lost.offered());
-        assert_eq!(is_done.try_recv(), Err(oneshot::error::TryRecvError::Closed));
-        assert_eq!(permits.available_permits(), 0, "another store would take the permit of this one");
+        assert_eq!(
+            is_done.try_recv(),
+            Err(oneshot::error::TryRecvError::Closed)
+        );
+        assert_eq!(
+            permits.available_permits(),
+            0,
+            "another store would take the permit of this one"
+        );
     }
 }

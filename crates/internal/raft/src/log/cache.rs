@@ -15,7 +15,11 @@ pub(super) struct Cache {
 impl Cache {
     /// Creates a cache of at most `max_bytes` bytes.
     pub(super) fn new(max_bytes: u64) -> Cache {
-        Cache { entries: VecDeque::new(), bytes: 0, max_bytes }
+        Cache {
+            entries: VecDeque::new(),
+            bytes: 0,
+            max_bytes,
+        }
     }
 
     /// Index of the first cached entry.
@@ -31,7 +35,11 @@ impl Cache {
     /// Appends entries, replacing all from the first new index on.
     pub(super) fn append(&mut self, entries: &[Entry]) {
         let Some(first) = entries.first() else { return };
-        while self.entries.back().is_some_and(|entry| entry.position.index >= first.position.index) {
+        while self
+            .entries
+            .back()
+            .is_some_and(|entry| entry.position.index >= first.position.index)
+        {
             self.bytes -= self.entries.pop_back().as_ref().map_or(0, weight);
         }
         for entry in entries {
@@ -84,7 +92,10 @@ mod tests {
         cache.append(&entries(5..10, 10));
         assert_eq!((cache.first(), cache.bytes), (Some(7), 3 * one));
         cache.append(&entries(8..9, 10));
-        assert_eq!((cache.first(), cache.bytes, cache.get(9)), (Some(7), 2 * one, None));
+        assert_eq!(
+            (cache.first(), cache.bytes, cache.get(9)),
+            (Some(7), 2 * one, None)
+        );
         cache.purge(7);
         assert_eq!((cache.first(), cache.bytes), (Some(8), one));
         // Exceeds the capacity.

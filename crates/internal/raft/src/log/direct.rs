@@ -50,8 +50,15 @@ impl DirectFile {
         use rustix::fs::OFlags;
 
         let flags = (OFlags::DIRECT | OFlags::DSYNC).bits() as i32;
-        let file = File::options().write(true).custom_flags(flags).open(path).ok()?;
-        Some(DirectFile { file, state: Mutex::default() })
+        let file = File::options()
+            .write(true)
+            .custom_flags(flags)
+            .open(path)
+            .ok()?;
+        Some(DirectFile {
+            file,
+            state: Mutex::default(),
+        })
     }
 
     #[cfg(not(target_os = "linux"))]
@@ -86,7 +93,9 @@ impl DirectFile {
             written => written?,
         }
         state.last_block.clear();
-        state.last_block.extend_from_slice(&blocks[length - length % BLOCK..length]);
+        state
+            .last_block
+            .extend_from_slice(&blocks[length - length % BLOCK..length]);
         state.end = Some(offset + bytes.len() as u64);
         Ok(true)
     }
@@ -95,7 +104,8 @@ impl DirectFile {
     pub(super) fn invalidate(&self, bytes: usize, offset: u64) {
         let state = &mut *self.state.lock();
         let last_block = state.end.map(|end| end - end % BLOCK as u64..end);
-        if last_block.is_some_and(|block| offset < block.end && offset + bytes as u64 > block.start) {
+        if last_block.is_some_and(|block| offset < block.end && offset + bytes as u64 > block.start)
+        {
             state.end = None;
         }
     }
@@ -122,7 +132,12 @@ mod tests {
     fn direct_and_cached_writes_can_be_mixed() {
         let folder = tempfile::tempdir().unwrap();
         let path = folder.path().join("file");
-        let file = File::options().read(true).write(true).create_new(true).open(&path).unwrap();
+        let file = File::options()
+            .read(true)
+            .write(true)
+            .create_new(true)
+            .open(&path)
+            .unwrap();
         let mut expected = vec![7; 1 << 20];
         file.write_all_at(&expected, 0).unwrap();
         let Some(direct) = DirectFile::open(&path) else {
@@ -160,6 +175,9 @@ mod tests {
             file.read_exact_at(&mut found, 0).unwrap();
             assert!(found == expected, "round {round}");
         }
-        assert!(appended > 300 && cached > 30, "{appended} appended, {cached} cached");
+        assert!(
+            appended > 300 && cached > 30,
+            "{appended} appended, {cached} cached"
+        );
     }
 }

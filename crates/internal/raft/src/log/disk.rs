@@ -138,29 +138,48 @@ impl SystemDisk {
     ///
     /// # Errors
     /// [`io::ErrorKind::ResourceBusy`] if it is in use, by this or another process; the directory can't be created.
-    pub fn new(path: impl Into<PathBuf>, marker_directory: impl Into<PathBuf>) -> io::Result<SystemDisk> {
+    pub fn new(
+        path: impl Into<PathBuf>,
+        marker_directory: impl Into<PathBuf>,
+    ) -> io::Result<SystemDisk> {
         let path = path.into();
         if !path.is_dir() {
             fs::create_dir_all(&path)?;
-            if let Some(parent) = path.parent().filter(|parent| !parent.as_os_str().is_empty()) {
+            if let Some(parent) = path
+                .parent()
+                .filter(|parent| !parent.as_os_str().is_empty())
+            {
                 fs::File::open(parent)?.sync_all()?;
             }
         }
         let directory = fs::File::open(&path)?;
-        let lock = fs::File::options().write(true).create(true).truncate(false).open(path.join(LOCK))?;
+        let lock = fs::File::options()
+            .write(true)
+            .create(true)
+            .truncate(false)
+            .open(path.join(LOCK))?;
         lock.try_lock().map_err(|error| match error {
-            fs::TryLockError::WouldBlock => {
-                io::Error::new(io::ErrorKind::ResourceBusy, "another process has opened this log")
-            }
+            fs::TryLockError::WouldBlock => io::Error::new(
+                io::ErrorKind::ResourceBusy,
+                "another process has opened this log",
+            ),
             fs::TryLockError::Error(error) => error,
         })?;
         let owned = Owned { lock, directory };
-        Ok(SystemDisk { path, marker_directory: marker_directory.into(), owned: Some(Arc::new(owned)) })
+        Ok(SystemDisk {
+            path,
+            marker_directory: marker_directory.into(),
+            owned: Some(Arc::new(owned)),
+        })
     }
 
     /// Opens an existing directory for a [`ReadOnlyLog`](super::ReadOnlyLog), without locking or writing.
     pub fn read_only(path: impl Into<PathBuf>, marker_directory: impl Into<PathBuf>) -> SystemDisk {
-        SystemDisk { path: path.into(), marker_directory: marker_directory.into(), owned: None }
+        SystemDisk {
+            path: path.into(),
+            marker_directory: marker_directory.into(),
+            owned: None,
+        }
     }
 
     fn opened(&self, name: &str, options: &mut fs::OpenOptions) -> io::Result<Arc<dyn File>> {
@@ -208,8 +227,10 @@ impl Disk for SystemDisk {
     }
 
     fn open_end_marker(&self) -> io::Result<Arc<dyn File>> {
-        let file =
-            fs::File::options().read(true).write(self.owned.is_some()).open(self.marker_directory.join(END_MARKER))?;
+        let file = fs::File::options()
+            .read(true)
+            .write(self.owned.is_some())
+            .open(self.marker_directory.join(END_MARKER))?;
         Ok(Arc::new(SystemFile { file, direct: None }))
     }
 
@@ -235,7 +256,9 @@ impl File for SystemFile {
     fn read(&self, buffer: &mut [u8], offset: u64) -> io::Result<()> {
         match self.file.read_exact_at(buffer, offset) {
             // Retry once, so that a transient error doesn't count as damage.
-            Err(error) if super::error::is_bad_sector(&error) => self.file.read_exact_at(buffer, offset),
+            Err(error) if super::error::is_bad_sector(&error) => {
+                self.file.read_exact_at(buffer, offset)
+            }
             read => read,
         }
     }
@@ -248,7 +271,9 @@ impl File for SystemFile {
     }
 
     fn write_through(&self, bytes: &[u8], offset: u64) -> io::Result<bool> {
-        self.direct.as_ref().map_or(Ok(false), |direct| direct.write(&self.file, bytes, offset))
+        self.direct
+            .as_ref()
+            .map_or(Ok(false), |direct| direct.write(&self.file, bytes, offset))
     }
 
     fn sync(&self) -> io::Result<()> {
@@ -266,8 +291,18 @@ mod tests {
         let first = SystemDisk::new(folder.path(), folder.path()).unwrap();
         let clone = first.clone();
         drop(first);
-        assert_eq!(SystemDisk::new(folder.path(), folder.path()).unwrap_err().kind(), io::ErrorKind::ResourceBusy);
-        assert_eq!(SystemDisk::read_only(folder.path(), folder.path()).list().unwrap(), [LOCK]);
+        assert_eq!(
+            SystemDisk::new(folder.path(), folder.path())
+                .unwrap_err()
+                .kind(),
+            io::ErrorKind::ResourceBusy
+        );
+        assert_eq!(
+            SystemDisk::read_only(folder.path(), folder.path())
+                .list()
+                .unwrap(),
+            [LOCK]
+        );
         drop(clone);
         SystemDisk::new(folder.path(), folder.path()).unwrap();
     }

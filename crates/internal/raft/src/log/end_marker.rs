@@ -55,7 +55,12 @@ impl End {
 
     fn decode(bytes: &[u8; BYTES]) -> Option<End> {
         let mut fields = Fields(bytes.strip_prefix(&MAGIC)?);
-        let end = End { salt: fields.u64()?, segment: fields.u64()?, sequence: fields.u64()?, crc: fields.u32()? };
+        let end = End {
+            salt: fields.u64()?,
+            segment: fields.u64()?,
+            sequence: fields.u64()?,
+            crc: fields.u32()?,
+        };
         (end.encode() == *bytes).then_some(end)
     }
 }
@@ -73,13 +78,18 @@ impl StoredMarker {
     pub(super) fn read(disk: &dyn Disk) -> Result<StoredMarker, LogError> {
         let file = match disk.open_end_marker() {
             Ok(file) => file,
-            Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(StoredMarker::Missing),
+            Err(error) if error.kind() == io::ErrorKind::NotFound => {
+                return Ok(StoredMarker::Missing);
+            }
             Err(error) => return Err(LogError::io("open", END_MARKER, error)),
         };
         // The marker may be the only evidence of damage. A power failure must not make a refused log look intact again.
         let _ = file.sync();
         let mut bytes = [0; BYTES];
-        let end = file.read(&mut bytes, 0).ok().and_then(|()| End::decode(&bytes));
+        let end = file
+            .read(&mut bytes, 0)
+            .ok()
+            .and_then(|()| End::decode(&bytes));
         Ok(end.map_or(StoredMarker::Unreadable, StoredMarker::End))
     }
 
@@ -109,7 +119,12 @@ impl EndMarker {
             opened => opened,
         };
         let file = file.map_err(|e| exhausted_or_io("open", END_MARKER, e))?;
-        Ok(EndMarker { file, written: 0, synced: 0, is_failing: false })
+        Ok(EndMarker {
+            file,
+            written: 0,
+            synced: 0,
+            is_failing: false,
+        })
     }
 
     pub(super) fn write(&mut self, end: End) {

@@ -67,6 +67,11 @@ pub struct Options {
 
 impl Default for Options {
     fn default() -> Options {
-        Options { segment_bytes: 64 << 20, cached_bytes: 16 << 20, preallocation_bytes: 256 << 10, keeps_purged: false }
+        Options {
+            segment_bytes: 64 << 20,
+            cached_bytes: 16 << 20,
+            preallocation_bytes: 256 << 10,
+            keeps_purged: false,
+        }
     }
 }

@@ -116,7 +116,11 @@ pub enum ReadError {
 impl LogError {
     /// Creates an error of the file system. An empty `file` means the directory.
     pub(super) fn io(action: &'static str, file: &str, source: io::Error) -> LogError {
-        LogError::Io { action, file: file.to_owned(), source }
+        LogError::Io {
+            action,
+            file: file.to_owned(),
+            source,
+        }
     }
 
     /// Creates the error for a failed read.
@@ -128,7 +132,11 @@ impl LogError {
     }
 
     pub(super) fn corrupt(file: &str, offset: usize, detail: &'static str) -> LogError {
-        LogError::Corrupt { file: file.to_owned(), offset: offset as u64, detail }
+        LogError::Corrupt {
+            file: file.to_owned(),
+            offset: offset as u64,
+            detail,
+        }
     }
 }
 
@@ -140,10 +148,16 @@ pub(super) fn failed_to(action: &'static str, file: &str) -> impl FnOnce(io::Err
 /// Returns true if the operation failed for lack of disk space, quota or file descriptors, and may succeed later.
 pub(super) fn is_exhausted(error: &io::Error) -> bool {
     #[cfg(unix)]
-    if matches!(Errno::from_io_error(error), Some(Errno::MFILE | Errno::NFILE)) {
+    if matches!(
+        Errno::from_io_error(error),
+        Some(Errno::MFILE | Errno::NFILE)
+    ) {
         return true;
     }
-    matches!(error.kind(), io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded)
+    matches!(
+        error.kind(),
+        io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded
+    )
 }
 
 /// Returns true if the disk can't deliver the data. [`SystemDisk`](super::SystemDisk) has tried twice by then.
@@ -166,7 +180,8 @@ fn help(error: &io::Error) -> String {
         }
         #[cfg(unix)]
         Some(Errno::NFILE) => {
-            "; the system has reached its limit of open files: raise the sysctl fs.file-max".to_owned()
+            "; the system has reached its limit of open files: raise the sysctl fs.file-max"
+                .to_owned()
         }
         _ => String::new(),
     }
@@ -179,9 +194,20 @@ mod tests {
     #[test]
     fn only_transient_errors_count_as_exhaustion() {
         let is_exhausted = |errno: Errno| is_exhausted(&errno.into());
-        assert!([Errno::NOSPC, Errno::DQUOT, Errno::MFILE, Errno::NFILE].into_iter().all(is_exhausted));
+        assert!(
+            [Errno::NOSPC, Errno::DQUOT, Errno::MFILE, Errno::NFILE]
+                .into_iter()
+                .all(is_exhausted)
+        );
         let error = LogError::Exhausted(Errno::MFILE.into()).to_string();
-        assert!(error.contains("has reached its limit of ") && error.contains("ulimit -n"), "{error}");
-        assert!(![Errno::IO, Errno::ROFS, Errno::FBIG, Errno::NOENT].into_iter().any(is_exhausted));
+        assert!(
+            error.contains("has reached its limit of ") && error.contains("ulimit -n"),
+            "{error}"
+        );
+        assert!(
+            ![Errno::IO, Errno::ROFS, Errno::FBIG, Errno::NOENT]
+                .into_iter()
+                .any(is_exhausted)
+        );
     }
 }

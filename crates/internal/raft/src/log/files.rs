@@ -81,7 +81,10 @@ impl Name {
 /// Lists the files that belong to the log.
 pub(super) fn list(disk: &dyn Disk) -> Result<Vec<(String, Name)>, LogError> {
     let names = disk.list().map_err(failed_to("list", ""))?;
-    Ok(names.into_iter().filter_map(|name| Name::of(&name).map(|kind| (name, kind))).collect())
+    Ok(names
+        .into_iter()
+        .filter_map(|name| Name::of(&name).map(|kind| (name, kind)))
+        .collect())
 }
 
 pub(super) fn segment_name(number: u64) -> String {
@@ -101,14 +104,23 @@ fn extend(file: &dyn File, from: u64, to: u64) -> io::Result<()> {
 
 impl Files {
     pub(super) fn new(disk: Arc<dyn Disk>, older: VecDeque<Segment>) -> Files {
-        Files { disk, older, spares: Vec::new() }
+        Files {
+            disk,
+            older,
+            spares: Vec::new(),
+        }
     }
 
     /// Registers the spare files that already exist.
     pub(super) fn find_spares(&mut self) -> Result<(), LogError> {
-        for (name, _) in list(&*self.disk)?.into_iter().filter(|(_, kind)| *kind == Name::Spare) {
+        for (name, _) in list(&*self.disk)?
+            .into_iter()
+            .filter(|(_, kind)| *kind == Name::Spare)
+        {
             if self.spares.len() == SPARES {
-                self.disk.remove(&name).map_err(failed_to("remove", &name))?;
+                self.disk
+                    .remove(&name)
+                    .map_err(failed_to("remove", &name))?;
                 continue;
             }
             let file = self.disk.open(&name).map_err(failed_to("open", &name))?;
@@ -120,7 +132,8 @@ impl Files {
 
     /// Total size of these files in bytes.
     pub(super) fn bytes(&self) -> u64 {
-        self.older.iter().map(|segment| segment.bytes).sum::<u64>() + self.spares.iter().map(|s| s.bytes).sum::<u64>()
+        self.older.iter().map(|segment| segment.bytes).sum::<u64>()
+            + self.spares.iter().map(|s| s.bytes).sum::<u64>()
     }
 
     /// Creates a segment of at least `bytes` bytes from a spare or a new file, and writes its header. Its name is
@@ -140,7 +153,12 @@ impl Files {
             Some(spare) => (spare.file, spare.bytes),
             None => (self.disk.create(&name)?, 0),
         };
-        let mut segment = Segment { number, file, bytes: length, mark: header.mark() };
+        let mut segment = Segment {
+            number,
+            file,
+            bytes: length,
+            mark: header.mark(),
+        };
         let discard = || self.disk.remove(&name).and_then(|()| self.disk.sync());
         if let Err(error) = segment.extend(bytes).and_then(|()| self.disk.sync()) {
             if let Err(error) = discard() {
@@ -159,18 +177,30 @@ impl Files {
 
     /// Recycles or removes the segments before `number`.
     pub(super) fn retire_before(&mut self, number: u64, segment_bytes: u64) {
-        let retired = self.older.partition_point(|segment| segment.number < number);
+        let retired = self
+            .older
+            .partition_point(|segment| segment.number < number);
         for segment in self.older.drain(..retired) {
             let from = segment.name();
             let to = spare_name(segment.number);
             let keep = self.spares.len() < SPARES
                 && segment.bytes / 2 <= segment_bytes
                 && self.spares.iter().all(|spare| spare.name != to);
-            let result = if keep { self.disk.rename(&from, &to) } else { self.disk.remove(&from) };
+            let result = if keep {
+                self.disk.rename(&from, &to)
+            } else {
+                self.disk.remove(&from)
+            };
             match result {
-                Ok(()) if keep => self.spares.push(Spare { name: to, file: segment.file, bytes: segment.bytes }),
+                Ok(()) if keep => self.spares.push(Spare {
+                    name: to,
+                    file: segment.file,
+                    bytes: segment.bytes,
+                }),
                 Ok(()) => {}
-                Err(error) => tracing::warn!(name = %from, %error, "can't remove or reuse an old log file"),
+                Err(error) => {
+                    tracing::warn!(name = %from, %error, "can't remove or reuse an old log file")
+                }
             }
         }
     }
@@ -181,18 +211,33 @@ impl Files {
     }
 
     /// Extends the next spare file by a piece, or creates one. Returns false if there is nothing to do.
-    pub(super) fn prepare_spare(&mut self, number: u64, piece: u64, segment_bytes: u64) -> Result<bool, LogError> {
+    pub(super) fn prepare_spare(
+        &mut self,
+        number: u64,
+        piece: u64,
+        segment_bytes: u64,
+    ) -> Result<bool, LogError> {
         if self.spares.is_empty() {
             let name = spare_name(number);
-            let file = self.disk.create(&name).map_err(|e| exhausted_or_io("create", &name, e))?;
-            self.spares.push(Spare { name, file, bytes: 0 });
+            let file = self
+                .disk
+                .create(&name)
+                .map_err(|e| exhausted_or_io("create", &name, e))?;
+            self.spares.push(Spare {
+                name,
+                file,
+                bytes: 0,
+            });
         }
-        let Some(spare) = self.spares.iter_mut().max_by_key(|spare| spare.bytes) else { return Ok(false) };
+        let Some(spare) = self.spares.iter_mut().max_by_key(|spare| spare.bytes) else {
+            return Ok(false);
+        };
         if spare.bytes >= segment_bytes {
             return Ok(false);
         }
         let bytes = (spare.bytes + piece).min(segment_bytes);
-        extend(&*spare.file, spare.bytes, bytes).map_err(|e| exhausted_or_io("write", &spare.name, e))?;
+        extend(&*spare.file, spare.bytes, bytes)
+            .map_err(|e| exhausted_or_io("write", &spare.name, e))?;
         spare.bytes = bytes;
         spare.file.sync().map_err(failed_to("sync", &spare.name))?;
         Ok(true)
@@ -201,7 +246,11 @@ impl Files {
 
 /// Converts an error that left the log unchanged: to [`LogError::Exhausted`] if a retry may succeed.
 pub(super) fn exhausted_or_io(action: &'static str, file: &str, error: io::Error) -> LogError {
-    if is_exhausted(&error) { LogError::Exhausted(error) } else { LogError::io(action, file, error) }
+    if is_exhausted(&error) {
+        LogError::Exhausted(error)
+    } else {
+        LogError::io(action, file, error)
+    }
 }
 
 #[cfg(test)]
@@ -212,8 +261,14 @@ mod tests {
     fn file_names_survive_parsing() {
         assert_eq!(Name::of(&segment_name(0x1f)), Some(Name::Segment(0x1f)));
         assert_eq!(Name::of(&spare_name(7)), Some(Name::Spare));
-        for other in ["1.log", "000000000000000G.log", "lost+found", "+000000000000001.log", "0000000000000001.tmp", ""]
-        {
+        for other in [
+            "1.log",
+            "000000000000000G.log",
+            "lost+found",
+            "+000000000000001.log",
+            "0000000000000001.tmp",
+            "",
+        ] {
             assert_eq!(Name::of(other), None, "{other}");
         }
     }

@@ -109,7 +109,10 @@ impl SegmentHeader {
         fields.put_slice(&SEGMENT_MAGIC);
         fields.put_u32_le(VERSION);
         fields.put_u32_le(0);
-        put_numbers(&mut fields, [self.salt, self.number, self.first_sequence, self.epoch]);
+        put_numbers(
+            &mut fields,
+            [self.salt, self.number, self.first_sequence, self.epoch],
+        );
         put_position(&mut fields, self.start);
         put_position(&mut fields, self.last);
         put_hard_state(&mut fields, self.hard_state);
@@ -141,11 +144,20 @@ impl SegmentHeader {
                 hard_state: fields.hard_state()?,
             })
         };
-        decoded().filter(SegmentHeader::is_possible).ok_or(NoHeader::Bad)
+        decoded()
+            .filter(SegmentHeader::is_possible)
+            .ok_or(NoHeader::Bad)
     }
 
     fn is_possible(&self) -> bool {
-        [self.number, self.first_sequence, self.last.index, self.epoch].iter().all(|number| *number < NUMBER_END)
+        [
+            self.number,
+            self.first_sequence,
+            self.last.index,
+            self.epoch,
+        ]
+        .iter()
+        .all(|number| *number < NUMBER_END)
             && self.number > 0
             && self.first_sequence > 0
             && self.start.index <= self.last.index
@@ -158,7 +170,10 @@ impl SegmentHeader {
 }
 
 fn header_crc(header: &[u8]) -> u32 {
-    crc32c::crc32c_append(crc32c::crc32c(&header[..SEGMENT_CRC]), &header[SEGMENT_CRC + 4..])
+    crc32c::crc32c_append(
+        crc32c::crc32c(&header[..SEGMENT_CRC]),
+        &header[SEGMENT_CRC + 4..],
+    )
 }
 
 pub(super) fn set_header_crc(header: &mut [u8; FIRST_FRAME]) {
@@ -195,7 +210,8 @@ impl Stamp {
         let mut first = None;
         for (nth, word) in bytes.as_chunks::<STAMP>().0.iter().enumerate() {
             let word = u64::from_le_bytes(*word);
-            let is_stamp = word & Stamp::KEY == self.0 && *first.get_or_insert(word >> 1) == word >> 1;
+            let is_stamp =
+                word & Stamp::KEY == self.0 && *first.get_or_insert(word >> 1) == word >> 1;
             if is_stamp && word & Stamp::LAST != 0 {
                 return true;
             }
@@ -225,7 +241,9 @@ pub(super) enum Kind {
 
 impl Kind {
     fn of(code: u32) -> Option<Kind> {
-        [Kind::Opening, Kind::Entries, Kind::Purge, Kind::Reset].into_iter().find(|kind| *kind as u32 == code)
+        [Kind::Opening, Kind::Entries, Kind::Purge, Kind::Reset]
+            .into_iter()
+            .find(|kind| *kind as u32 == code)
     }
 }
 
@@ -252,7 +270,10 @@ pub(super) struct Frame {
 
 /// Divides `length` bytes of a frame at offset `at` into the pieces between its stamps. Returns the range of each
 /// piece, and the number of bytes by which the stamps before it move it.
-fn pieces(length: usize, at: usize) -> impl DoubleEndedIterator<Item = (Range<usize>, usize)> + ExactSizeIterator {
+fn pieces(
+    length: usize,
+    at: usize,
+) -> impl DoubleEndedIterator<Item = (Range<usize>, usize)> + ExactSizeIterator {
     let first = PIECE - at % SECTOR;
     (0..(at % SECTOR + length).div_ceil(PIECE)).map(move |nth| {
         let end = first + nth * PIECE;
@@ -288,7 +309,16 @@ pub(super) fn seal(frame: &mut [u8], kind: Kind, order: Order, mark: Mark) -> u3
     header.put_u32_le(0);
     header.put_u32_le(length);
     header.put_u32_le(kind as u32);
-    put_numbers(&mut header, [mark.0, order.sequence, order.epoch, order.synced, order.synced_bytes]);
+    put_numbers(
+        &mut header,
+        [
+            mark.0,
+            order.sequence,
+            order.epoch,
+            order.synced,
+            order.synced_bytes,
+        ],
+    );
     let crc = crc32c::crc32c(&frame[8..]);
     frame[FRAME_CRC..FRAME_CRC + 4].copy_from_slice(&crc.to_le_bytes());
     crc
@@ -311,7 +341,13 @@ pub(super) fn stamp(frame: &mut Vec<u8>, at: usize, stamp: Stamp, failed_writes:
 /// Returns the offsets from `from` on at which a frame of any segment may start, each with the rest of the file.
 pub(super) fn candidates(file: &[u8], from: usize) -> impl Iterator<Item = (usize, &[u8])> {
     let offsets = (from..file.len()).step_by(ALIGNMENT);
-    offsets.filter_map(|at| Some((at, file.get(at..).filter(|rest| rest.starts_with(&FRAME_MAGIC))?)))
+    offsets.filter_map(|at| {
+        Some((
+            at,
+            file.get(at..)
+                .filter(|rest| rest.starts_with(&FRAME_MAGIC))?,
+        ))
+    })
 }
 
 /// Returns the header of the frame at the start of `bytes` if it belongs to this segment, without verifying the rest.
@@ -345,14 +381,26 @@ pub(super) fn frame(bytes: &[u8], at: usize, mark: Mark) -> Option<Frame> {
     let _length = fields.u32()?;
     let kind = Kind::of(fields.u32()?)?;
     let _mark = fields.u64()?;
-    let order =
-        Order { sequence: fields.u64()?, epoch: fields.u64()?, synced: fields.u64()?, synced_bytes: fields.u64()? };
-    let is_possible = [order.sequence, order.epoch, order.synced].iter().all(|number| *number < NUMBER_END);
+    let order = Order {
+        sequence: fields.u64()?,
+        epoch: fields.u64()?,
+        synced: fields.u64()?,
+        synced_bytes: fields.u64()?,
+    };
+    let is_possible = [order.sequence, order.epoch, order.synced]
+        .iter()
+        .all(|number| *number < NUMBER_END);
     if !is_possible || crc32c::crc32c(frame.get(8..)?) != crc {
         return None;
     }
     let bytes = stored_bytes(frame.len(), at);
-    Some(Frame { kind, order, crc, payload: Bytes::from(frame).slice(FRAME_HEADER..), bytes })
+    Some(Frame {
+        kind,
+        order,
+        crc,
+        payload: Bytes::from(frame).slice(FRAME_HEADER..),
+        bytes,
+    })
 }
 
 /// Decodes a frame like [`frame`], and returns its entries. Returns `None` if it is invalid or of another kind.
@@ -380,7 +428,10 @@ pub(super) fn payload(kind: Kind, bytes: &Bytes) -> Option<Payload> {
         Kind::Opening => Payload::Opening,
         Kind::Entries => return entries(bytes),
         Kind::Purge => Payload::Purge(fields.position()?),
-        Kind::Reset => Payload::Reset(fields.position().filter(is_countable)?, fields.hard_state()?),
+        Kind::Reset => Payload::Reset(
+            fields.position().filter(is_countable)?,
+            fields.hard_state()?,
+        ),
     };
     fields.0.is_empty().then_some(decoded)
 }
@@ -394,13 +445,20 @@ fn entries(bytes: &Bytes) -> Option<Payload> {
     let mut fields = Fields(bytes);
     let flags = fields.u32()?;
     let count = fields.u32()?;
-    let hard_state = if flags & WITH_HARD_STATE == 0 { None } else { Some(fields.hard_state()?) };
+    let hard_state = if flags & WITH_HARD_STATE == 0 {
+        None
+    } else {
+        Some(fields.hard_state()?)
+    };
     let first = fields.u64()?;
     // Don't allocate more than the payload can contain.
     let most = fields.0.len() / ENTRY_HEADER;
     let mut entries = Vec::with_capacity(most.min(usize::try_from(count).ok()?));
     for nth in 0..u64::from(count) {
-        let position = LogPosition { term: fields.u64()?, index: first.checked_add(nth)? };
+        let position = LogPosition {
+            term: fields.u64()?,
+            index: first.checked_add(nth)?,
+        };
         is_countable(&position).then_some(())?;
         let kind = match fields.u32()? {
             0 => EntryKind::Normal,
@@ -411,7 +469,12 @@ fn entries(bytes: &Bytes) -> Option<Payload> {
         let context = fields.u32()?;
         let data = fields.u32()?;
         let mut part = |length| Some(bytes.slice_ref(fields.bytes(usize::try_from(length).ok()?)?));
-        entries.push(Entry { position, kind, context: part(context)?, data: part(data)? });
+        entries.push(Entry {
+            position,
+            kind,
+            context: part(context)?,
+            data: part(data)?,
+        });
     }
     let whole = fields.0.is_empty() && flags & !WITH_HARD_STATE == 0 && first > 0;
     whole.then_some(Payload::Entries(hard_state, entries))
@@ -425,8 +488,17 @@ pub(super) fn entries_bytes(entries: &[Entry]) -> u64 {
 
 /// Encodes a hard state and consecutive entries. `next` is the index of the first entry, or of the next one if there
 /// are none.
-pub(super) fn put_entries(out: &mut Vec<u8>, hard_state: Option<HardState>, next: u64, entries: &[Entry]) {
-    let flags = if hard_state.is_some() { WITH_HARD_STATE } else { 0 };
+pub(super) fn put_entries(
+    out: &mut Vec<u8>,
+    hard_state: Option<HardState>,
+    next: u64,
+    entries: &[Entry],
+) {
+    let flags = if hard_state.is_some() {
+        WITH_HARD_STATE
+    } else {
+        0
+    };
     out.put_u32_le(flags);
     out.put_u32_le(entries.len() as u32);
     if let Some(hard_state) = hard_state {
@@ -474,10 +546,17 @@ impl<'a> Fields<'a> {
     }
 
     fn position(&mut self) -> Option<LogPosition> {
-        Some(LogPosition { term: self.u64()?, index: self.u64()? })
+        Some(LogPosition {
+            term: self.u64()?,
+            index: self.u64()?,
+        })
     }
 
     fn hard_state(&mut self) -> Option<HardState> {
-        Some(HardState { term: self.u64()?, vote: self.u64()?, commit: self.u64()? })
+        Some(HardState {
+            term: self.u64()?,
+            vote: self.u64()?,
+            commit: self.u64()?,
+        })
     }
 }

@@ -44,8 +44,18 @@ pub(super) struct Index {
 impl Index {
     /// Creates the index of a log before any frame was read.
     pub(super) fn new(start: LogPosition, last: LogPosition) -> Index {
-        let absent = if last.index > start.index { last.index } else { 0 };
-        Index { start, last, groups: VecDeque::new(), runs: VecDeque::new(), absent }
+        let absent = if last.index > start.index {
+            last.index
+        } else {
+            0
+        };
+        Index {
+            start,
+            last,
+            groups: VecDeque::new(),
+            runs: VecDeque::new(),
+            absent,
+        }
     }
 
     pub(super) fn start(&self) -> LogPosition {
@@ -78,19 +88,34 @@ impl Index {
 
     /// Returns the index of the last entry in a segment before this one, or the start if there is none.
     pub(super) fn last_before(&self, segment: u64) -> u64 {
-        let earlier = self.groups.partition_point(|group| group.location.segment < segment);
-        self.groups.get(earlier).map_or(self.last.index, |group| group.first - 1).max(self.start.index)
+        let earlier = self
+            .groups
+            .partition_point(|group| group.location.segment < segment);
+        self.groups
+            .get(earlier)
+            .map_or(self.last.index, |group| group.first - 1)
+            .max(self.start.index)
     }
 
     /// Adds consecutive entries of one frame, replacing all from the first index on. The first index must be accepted.
-    pub(super) fn append(&mut self, positions: impl Iterator<Item = LogPosition>, location: FrameLocation) {
+    pub(super) fn append(
+        &mut self,
+        positions: impl Iterator<Item = LogPosition>,
+        location: FrameLocation,
+    ) {
         for (nth, position) in positions.enumerate() {
             if nth == 0 {
                 self.truncate(position.index);
-                self.groups.push_back(Group { first: position.index, location });
+                self.groups.push_back(Group {
+                    first: position.index,
+                    location,
+                });
             }
             if self.runs.back().is_none_or(|run| run.term != position.term) {
-                self.runs.push_back(Run { first: position.index, term: position.term });
+                self.runs.push_back(Run {
+                    first: position.index,
+                    term: position.term,
+                });
             }
             self.last = position;
         }
@@ -112,10 +137,18 @@ impl Index {
         if self.last.index <= to.index {
             return self.reset(to);
         }
-        while self.groups.get(1).is_some_and(|group| group.first - 1 <= to.index) {
+        while self
+            .groups
+            .get(1)
+            .is_some_and(|group| group.first - 1 <= to.index)
+        {
             self.groups.pop_front();
         }
-        while self.runs.get(1).is_some_and(|run| run.first - 1 <= to.index) {
+        while self
+            .runs
+            .get(1)
+            .is_some_and(|run| run.first - 1 <= to.index)
+        {
             self.runs.pop_front();
         }
     }
@@ -148,8 +181,14 @@ impl Index {
     pub(super) fn find(&self, index: u64) -> Result<(FrameLocation, Range<u64>), Unavailable> {
         self.check(index)?;
         let after = self.groups.partition_point(|group| group.first <= index);
-        let group = after.checked_sub(1).and_then(|at| self.groups.get(at)).ok_or(Unavailable::Purged)?;
-        let end = self.groups.get(after).map_or(self.last.index.saturating_add(1), |next| next.first);
+        let group = after
+            .checked_sub(1)
+            .and_then(|at| self.groups.get(at))
+            .ok_or(Unavailable::Purged)?;
+        let end = self
+            .groups
+            .get(after)
+            .map_or(self.last.index.saturating_add(1), |next| next.first);
         Ok((group.location, group.first..end))
     }
 }
@@ -163,7 +202,11 @@ mod tests {
     }
 
     fn location(segment: u64) -> FrameLocation {
-        FrameLocation { segment, offset: 0, bytes: 1 }
+        FrameLocation {
+            segment,
+            offset: 0,
+            bytes: 1,
+        }
     }
 
     #[test]
@@ -172,15 +215,27 @@ mod tests {
         index.append([at(1, 11), at(2, 12), at(2, 13)].into_iter(), location(1));
         index.append([at(2, 14)].into_iter(), location(2));
         index.append([at(3, 13), at(3, 14), at(4, 15)].into_iter(), location(3));
-        assert_eq!([10, 11, 12, 13, 14, 15].map(|n| index.term(n)), [Ok(1), Ok(1), Ok(2), Ok(3), Ok(3), Ok(4)]);
-        assert_eq!((index.term(9), index.term(16)), (Err(Unavailable::Purged), Err(Unavailable::Beyond)));
+        assert_eq!(
+            [10, 11, 12, 13, 14, 15].map(|n| index.term(n)),
+            [Ok(1), Ok(1), Ok(2), Ok(3), Ok(3), Ok(4)]
+        );
+        assert_eq!(
+            (index.term(9), index.term(16)),
+            (Err(Unavailable::Purged), Err(Unavailable::Beyond))
+        );
         assert_eq!(index.find(12), Ok((location(1), 11..13)));
         assert_eq!(index.find(15), Ok((location(3), 13..16)));
         index.purge(at(2, 12));
-        assert_eq!((index.first_segment(), index.term(12), index.term(13)), (Some(3), Ok(2), Ok(3)));
+        assert_eq!(
+            (index.first_segment(), index.term(12), index.term(13)),
+            (Some(3), Ok(2), Ok(3))
+        );
         assert!(index.accepts(13) && index.accepts(16) && !index.accepts(12) && !index.accepts(17));
         index.purge(at(4, 15));
-        assert_eq!((index.first_segment(), index.start(), index.last()), (None, at(4, 15), at(4, 15)));
+        assert_eq!(
+            (index.first_segment(), index.start(), index.last()),
+            (None, at(4, 15), at(4, 15))
+        );
     }
 
     #[test]

@@ -42,11 +42,21 @@ impl Clear for Disk {
 
 impl super::Disk for Disk {
     fn list(&self) -> io::Result<Vec<String>> {
-        Ok(self.0.lock().keys().filter(|name| *name != END_MARKER).cloned().collect())
+        Ok(self
+            .0
+            .lock()
+            .keys()
+            .filter(|name| *name != END_MARKER)
+            .cloned()
+            .collect())
     }
 
     fn open(&self, name: &str) -> io::Result<Arc<dyn File>> {
-        self.0.lock().get(name).cloned().ok_or(ErrorKind::NotFound.into())
+        self.0
+            .lock()
+            .get(name)
+            .cloned()
+            .ok_or(ErrorKind::NotFound.into())
     }
 
     fn create(&self, name: &str) -> io::Result<Arc<dyn File>> {
@@ -59,7 +69,11 @@ impl super::Disk for Disk {
     }
 
     fn remove(&self, name: &str) -> io::Result<()> {
-        self.0.lock().remove(name).map(drop).ok_or(ErrorKind::NotFound.into())
+        self.0
+            .lock()
+            .remove(name)
+            .map(drop)
+            .ok_or(ErrorKind::NotFound.into())
     }
 
     fn sync(&self) -> io::Result<()> {

@@ -126,10 +126,18 @@ impl Log {
     /// [`LogError::Exists`] if there is a log. Files left by an interrupted creation are removed instead.
     /// [`LogError::Corrupt`] and [`LogError::Version`] if the existing log can't be opened. [`LogError::Misplaced`] for
     /// an index of 2^62 or more. Errors of the file system.
-    pub fn create(disk: Arc<dyn Disk>, start: LogPosition, options: Options) -> Result<Log, LogError> {
+    pub fn create(
+        disk: Arc<dyn Disk>,
+        start: LogPosition,
+        options: Options,
+    ) -> Result<Log, LogError> {
         let options = checked(options);
         if !format::is_countable(&start) {
-            return Err(LogError::Misplaced { index: start.index, first: 0, last: 0 });
+            return Err(LogError::Misplaced {
+                index: start.index,
+                first: 0,
+                last: 0,
+            });
         }
         if recovery::find(&*disk, Scope::Log)?.is_some() {
             return Err(LogError::Exists);
@@ -152,7 +160,12 @@ impl Log {
         let current = files
             .take(&header, options.preallocation_bytes)
             .map_err(|e| files::exhausted_or_io("create", &segment_name(1), e))?;
-        let mut log = Log::of(files, current, Replay::new(&header, Scope::Log, None), options);
+        let mut log = Log::of(
+            files,
+            current,
+            Replay::new(&header, Scope::Log, None),
+            options,
+        );
         // Sync the header, the first frame and the end marker in this order. Recovery treats a later one without the
         // earlier ones as damage, and would refuse to start after an interrupted creation.
         log.sync_file()?;
@@ -172,11 +185,16 @@ impl Log {
     /// Errors of the file system.
     pub fn open(disk: Arc<dyn Disk>, options: Options) -> Result<Option<Log>, LogError> {
         let options = checked(options);
-        let Some(found) = recovery::find(&*disk, Scope::Log)? else { return Ok(None) };
+        let Some(found) = recovery::find(&*disk, Scope::Log)? else {
+            return Ok(None);
+        };
         if let Some((name, offset)) = &found.state.torn {
             tracing::warn!(%name, offset, "truncated an incomplete append at the end of the log");
         }
-        let is_marker_foreign = found.marker.end().is_some_and(|end| end.salt != found.state.salt);
+        let is_marker_foreign = found
+            .marker
+            .end()
+            .is_some_and(|end| end.salt != found.state.salt);
         let problem = match found.marker {
             StoredMarker::Missing => Some("is missing"),
             StoredMarker::Unreadable => Some("is unreadable"),
@@ -194,9 +212,17 @@ impl Log {
         }
         let (offset, possibly_unsynced) = found.possibly_unsynced;
         let newest_epoch = found.state.newest_epoch;
-        let mut log = Log::of(Files::new(disk, found.older), found.current, found.state, options);
+        let mut log = Log::of(
+            Files::new(disk, found.older),
+            found.current,
+            found.state,
+            options,
+        );
         for name in &leftovers {
-            log.files.disk.remove(name).map_err(failed_to("remove", name))?;
+            log.files
+                .disk
+                .remove(name)
+                .map_err(failed_to("remove", name))?;
         }
         log.files.find_spares()?;
         log.files.disk.sync().map_err(failed_to("sync", ""))?;
@@ -204,7 +230,8 @@ impl Log {
             // Do this before writing the frame of the new epoch, which must not survive if an earlier one is lost.
             let file = &log.current.file;
             let name = log.current.name();
-            file.write(&possibly_unsynced, offset).map_err(failed_to("write", &name))?;
+            file.write(&possibly_unsynced, offset)
+                .map_err(failed_to("write", &name))?;
             file.sync().map_err(failed_to("sync", &name))?;
             log.synced_bytes = log.current.bytes;
         }
@@ -289,7 +316,9 @@ impl Log {
             kept += segment.bytes;
             kept >= bytes
         });
-        oldest_kept.map_or(self.start().index, |segment| self.index.last_before(segment.number))
+        oldest_kept.map_or(self.start().index, |segment| {
+            self.index.last_before(segment.number)
+        })
     }
 
     /// Creates the header for a segment that continues here.
@@ -308,7 +337,8 @@ impl Log {
     /// Starts a new epoch, so that frames discarded by an earlier one never reappear.
     fn begin_epoch(&mut self, epoch: u64) -> Result<(), LogError> {
         self.epoch = epoch;
-        self.write(Kind::Opening, Durability::Synced, |_| {}).map(drop)
+        self.write(Kind::Opening, Durability::Synced, |_| {})
+            .map(drop)
     }
 }
 
@@ -320,6 +350,12 @@ pub fn is_log_file(name: &str) -> bool {
 /// Ensures that a segment has room for its header.
 fn checked(options: Options) -> Options {
     let segment_bytes = options.segment_bytes.max(SEGMENT_MIN);
-    let preallocation_bytes = options.preallocation_bytes.clamp(FIRST_FRAME as u64, segment_bytes);
-    Options { segment_bytes, preallocation_bytes, ..options }
+    let preallocation_bytes = options
+        .preallocation_bytes
+        .clamp(FIRST_FRAME as u64, segment_bytes);
+    Options {
+        segment_bytes,
+        preallocation_bytes,
+        ..options
+    }
 }

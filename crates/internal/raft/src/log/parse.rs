@@ -11,8 +11,13 @@ pub fn name_of(segment: &[u8]) -> String {
 /// Returns the segment with corrected checksums of header and frames.
 pub fn with_right_checksums(segment: &[u8]) -> Vec<u8> {
     let mut segment = segment.to_vec();
-    segment.first_chunk_mut().into_iter().for_each(format::set_header_crc);
-    let Ok(header) = SegmentHeader::decode(&segment) else { return segment };
+    segment
+        .first_chunk_mut()
+        .into_iter()
+        .for_each(format::set_header_crc);
+    let Ok(header) = SegmentHeader::decode(&segment) else {
+        return segment;
+    };
     let mut at = FIRST_FRAME;
     while let Some(frame) = format::unstamped(&segment[at..], at, header.mark()) {
         let field = at + FRAME_CRC + if at % SECTOR == PIECE { STAMP } else { 0 };

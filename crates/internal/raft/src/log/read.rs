@@ -49,7 +49,10 @@ impl Log {
             let (last, _) = index.find(to.min(cached) - 1)?;
             let entries = self.read(&mut part, location, indexes.start, last)?;
             let end = indexes.end.min(to);
-            for entry in entries.into_iter().filter(|entry| (next..end).contains(&entry.position.index)) {
+            for entry in entries
+                .into_iter()
+                .filter(|entry| (next..end).contains(&entry.position.index))
+            {
                 if is_beyond_limit(&entry) {
                     return Ok(taken);
                 }
@@ -76,22 +79,42 @@ impl Log {
         first: u64,
         last: FrameLocation,
     ) -> Result<Vec<Entry>, ReadError> {
-        let corrupt = || ReadError::Corrupt { file: segment_name(location.segment), offset: location.offset };
+        let corrupt = || ReadError::Corrupt {
+            file: segment_name(location.segment),
+            offset: location.offset,
+        };
         let segment = self.segment(location.segment).ok_or_else(corrupt)?;
         if part.get(location).is_none() {
-            let end = if last.segment == location.segment { last.offset + last.bytes as u64 } else { segment.bytes };
-            let following = usize::try_from(end.saturating_sub(location.offset)).unwrap_or(READ_AT_ONCE);
+            let end = if last.segment == location.segment {
+                last.offset + last.bytes as u64
+            } else {
+                segment.bytes
+            };
+            let following =
+                usize::try_from(end.saturating_sub(location.offset)).unwrap_or(READ_AT_ONCE);
             let mut bytes = vec![0; following.min(READ_AT_ONCE).max(location.bytes)];
-            segment.file.read(&mut bytes, location.offset).map_err(|source| match source.kind() {
-                io::ErrorKind::UnexpectedEof => corrupt(),
-                _ if super::error::is_bad_sector(&source) => corrupt(),
-                _ => ReadError::Io { file: segment.name(), source },
-            })?;
-            *part = Part { segment: location.segment, offset: location.offset, bytes };
+            segment
+                .file
+                .read(&mut bytes, location.offset)
+                .map_err(|source| match source.kind() {
+                    io::ErrorKind::UnexpectedEof => corrupt(),
+                    _ if super::error::is_bad_sector(&source) => corrupt(),
+                    _ => ReadError::Io {
+                        file: segment.name(),
+                        source,
+                    },
+                })?;
+            *part = Part {
+                segment: location.segment,
+                offset: location.offset,
+                bytes,
+            };
         }
         let bytes = part.get(location).ok_or_else(corrupt)?;
         let entries = format::entries_of(bytes, location.offset as usize, segment.mark);
-        entries.filter(|entries| entries.first().is_some_and(|e| e.position.index == first)).ok_or_else(corrupt)
+        entries
+            .filter(|entries| entries.first().is_some_and(|e| e.position.index == first))
+            .ok_or_else(corrupt)
     }
 
     fn segment(&self, number: u64) -> Option<&Segment> {
@@ -99,7 +122,9 @@ impl Log {
             return Some(&self.current);
         }
         let first = self.files.older.front()?.number;
-        self.files.older.get(usize::try_from(number.checked_sub(first)?).ok()?)
+        self.files
+            .older
+            .get(usize::try_from(number.checked_sub(first)?).ok()?)
     }
 }
 
@@ -116,6 +141,8 @@ impl Part {
     fn get(&self, location: FrameLocation) -> Option<&[u8]> {
         let from = usize::try_from(location.offset.checked_sub(self.offset)?).ok()?;
         let end = from.checked_add(location.bytes)?;
-        self.bytes.get(from..end).filter(|_| location.segment == self.segment)
+        self.bytes
+            .get(from..end)
+            .filter(|_| location.segment == self.segment)
     }
 }

@@ -33,7 +33,12 @@ pub struct Span {
 impl Span {
     fn new(index: Index, last: u64, commit: u64) -> Option<Span> {
         let first = index.first_present();
-        (first <= last).then_some(Span { index, first, last, commit })
+        (first <= last).then_some(Span {
+            index,
+            first,
+            last,
+            commit,
+        })
     }
 
     /// The index of the first entry.
@@ -60,11 +65,19 @@ impl ReadOnlyLog {
     /// [`LogError::Corrupt`] if synced data is corrupt, [`LogError::Version`] if a newer version has written it; errors
     /// of the file system.
     pub fn open(disk: Arc<dyn Disk>) -> Result<Option<ReadOnlyLog>, LogError> {
-        let Some(mut found) = recovery::find(&*disk, Scope::Files)? else { return Ok(None) };
+        let Some(mut found) = recovery::find(&*disk, Scope::Files)? else {
+            return Ok(None);
+        };
         let torn = found.state.torn.take();
         let history = found.state.history.take();
-        let log = Log::of(Files::new(disk, found.older), found.current, found.state, Options::default());
-        let spans = history.map_or_else(Vec::new, |history| spans(history, log.hard_state().commit));
+        let log = Log::of(
+            Files::new(disk, found.older),
+            found.current,
+            found.state,
+            Options::default(),
+        );
+        let spans =
+            history.map_or_else(Vec::new, |history| spans(history, log.hard_state().commit));
         Ok(Some(ReadOnlyLog { log, spans, torn }))
     }
 
@@ -83,7 +96,9 @@ impl ReadOnlyLog {
     /// Returns the file name and offset in bytes of an append that was interrupted by a crash or a disk failure. It was
     /// never acknowledged, and is not part of the log.
     pub fn torn(&self) -> Option<(&str, u64)> {
-        self.torn.as_ref().map(|(file, offset)| (file.as_str(), *offset))
+        self.torn
+            .as_ref()
+            .map(|(file, offset)| (file.as_str(), *offset))
     }
 
     /// Returns entries of a span starting with index `from`, up to `max_bytes` bytes, but at least one. Returns none
@@ -92,7 +107,8 @@ impl ReadOnlyLog {
     /// # Errors
     /// [`ReadError`].
     pub fn entries(&self, span: &Span, from: u64, max_bytes: u64) -> Result<Vec<Entry>, ReadError> {
-        self.log.entries_of(&span.index, from, span.last.saturating_add(1), max_bytes)
+        self.log
+            .entries_of(&span.index, from, span.last.saturating_add(1), max_bytes)
     }
 }
 
@@ -103,5 +119,7 @@ fn spans(history: History, commit: u64) -> Vec<Span> {
         Span::new(before.index, last, before.commit)
     });
     let last = history.since.last().index;
-    before.chain(Span::new(history.since, last, commit)).collect()
+    before
+        .chain(Span::new(history.since, last, commit))
+        .collect()
 }

@@ -9,7 +9,9 @@ use super::disk::{Disk, File};
 use super::end_marker::{End, StoredMarker};
 use super::error::failed_to;
 use super::files::{Name, Segment, list, segment_name};
-use super::format::{self, FIRST_FRAME, Frame, Kind, Mark, NoHeader, Payload, SegmentHeader, Stamp};
+use super::format::{
+    self, FIRST_FRAME, Frame, Kind, Mark, NoHeader, Payload, SegmentHeader, Stamp,
+};
 use super::index::{FrameLocation, Index};
 use super::{HardState, LogError};
 
@@ -76,7 +78,10 @@ pub(super) fn find(disk: &dyn Disk, scope: Scope) -> Result<Option<RecoveredLog>
     // them. Whether a gap matters shows only after the purges were replayed.
     let mut chain = VecDeque::new();
     let mut number = candidates.last_key_value().map_or(0, |(number, _)| *number);
-    while let Some(segment) = candidates.get(&number).and_then(|candidate| candidate.as_segment(number)) {
+    while let Some(segment) = candidates
+        .get(&number)
+        .and_then(|candidate| candidate.as_segment(number))
+    {
         candidates.remove(&number);
         chain.push_front(segment);
         number -= 1;
@@ -91,7 +96,11 @@ pub(super) fn find(disk: &dyn Disk, scope: Scope) -> Result<Option<RecoveredLog>
             ),
         });
     };
-    let mut state = Replay::new(&first, scope, marker.end().filter(|end| end.salt == first.salt));
+    let mut state = Replay::new(
+        &first,
+        scope,
+        marker.end().filter(|end| end.salt == first.salt),
+    );
     let (older, current, possibly_unsynced) = replay(chain, &mut state)?;
     if !state.index.is_complete() {
         return Err(match candidates.get(&number) {
@@ -103,10 +112,20 @@ pub(super) fn find(disk: &dyn Disk, scope: Scope) -> Result<Option<RecoveredLog>
     for Candidate { name, header, .. } in candidates.into_values() {
         match header {
             Some(_) => purged.push(name),
-            None => tracing::warn!(%name, "the log doesn't need this unreadable file: it can be removed"),
+            None => {
+                tracing::warn!(%name, "the log doesn't need this unreadable file: it can be removed")
+            }
         }
     }
-    Ok(Some(RecoveredLog { older, current, state, possibly_unsynced, unfinished, purged, marker }))
+    Ok(Some(RecoveredLog {
+        older,
+        current,
+        state,
+        possibly_unsynced,
+        unfinished,
+        purged,
+        marker,
+    }))
 }
 
 impl Candidate {
@@ -114,31 +133,47 @@ impl Candidate {
         let file = disk.open(&name).map_err(failed_to("open", &name))?;
         let mut first = [0; FIRST_FRAME];
         if file.bytes().map_err(|e| LogError::read(&name, e))? >= FIRST_FRAME as u64 {
-            file.read(&mut first, 0).map_err(|e| LogError::read(&name, e))?;
+            file.read(&mut first, 0)
+                .map_err(|e| LogError::read(&name, e))?;
         }
         match SegmentHeader::decode(&first) {
-            Err(NoHeader::Newer(found)) => Err(LogError::Version { file: name, found, supported: format::VERSION }),
-            header => Ok(Candidate { name, file, header: header.ok() }),
+            Err(NoHeader::Newer(found)) => Err(LogError::Version {
+                file: name,
+                found,
+                supported: format::VERSION,
+            }),
+            header => Ok(Candidate {
+                name,
+                file,
+                header: header.ok(),
+            }),
         }
     }
 
     /// Returns `None` if the file has no header with this number.
     fn as_segment(&self, number: u64) -> Option<OpenSegment> {
         let header = self.header.filter(|header| header.number == number)?;
-        Some(OpenSegment { header, name: self.name.clone(), file: self.file.clone() })
+        Some(OpenSegment {
+            header,
+            name: self.name.clone(),
+            file: self.file.clone(),
+        })
     }
 }
 
 /// Returns whether these files are only what an interrupted creation leaves behind. A log exists once its first frame
 /// is written.
 fn was_never_created(candidates: &BTreeMap<u64, Candidate>) -> Result<bool, LogError> {
-    let (1, Some(first)) = (candidates.len(), candidates.get(&1)) else { return Ok(candidates.is_empty()) };
+    let (1, Some(first)) = (candidates.len(), candidates.get(&1)) else {
+        return Ok(candidates.is_empty());
+    };
     let bytes = contents(&first.name, &*first.file)?;
     let rest = |at: usize| bytes.get(at..).unwrap_or_default();
     let unused = match first.header {
         None => FIRST_FRAME,
         Some(header)
-            if header.number == 1 && format::frame(rest(FIRST_FRAME), FIRST_FRAME, header.mark()).is_none() =>
+            if header.number == 1
+                && format::frame(rest(FIRST_FRAME), FIRST_FRAME, header.mark()).is_none() =>
         {
             FIRST_FRAME + format::max_stored_bytes(format::FRAME_HEADER)
         }
@@ -148,33 +183,60 @@ fn was_never_created(candidates: &BTreeMap<u64, Candidate>) -> Result<bool, LogE
 }
 
 /// Checks that all segments belong to one log.
-fn check_salts(candidates: &BTreeMap<u64, Candidate>, marker: StoredMarker) -> Result<(), LogError> {
-    let mut salts = candidates.values().filter_map(|candidate| Some((&candidate.name, candidate.header?.salt)));
-    let marker = marker.end().map(|end| end.salt).filter(|marker| salts.clone().any(|(_, salt)| salt == *marker));
+fn check_salts(
+    candidates: &BTreeMap<u64, Candidate>,
+    marker: StoredMarker,
+) -> Result<(), LogError> {
+    let mut salts = candidates
+        .values()
+        .filter_map(|candidate| Some((&candidate.name, candidate.header?.salt)));
+    let marker = marker
+        .end()
+        .map(|end| end.salt)
+        .filter(|marker| salts.clone().any(|(_, salt)| salt == *marker));
     let own = marker.or_else(|| salts.clone().next().map(|(_, salt)| salt));
     match salts.find(|(_, salt)| Some(*salt) != own) {
-        Some((name, _)) => Err(LogError::corrupt(name, 0, "this segment belongs to another log")),
+        Some((name, _)) => Err(LogError::corrupt(
+            name,
+            0,
+            "this segment belongs to another log",
+        )),
         None => Ok(()),
     }
 }
 
 /// Removes the last candidate if a crash came before its header was written, and returns its name.
 fn take_unfinished(candidates: &mut BTreeMap<u64, Candidate>) -> Result<Option<String>, LogError> {
-    let last = candidates.last_key_value().filter(|(number, last)| last.as_segment(**number).is_none());
-    let Some((&number, last)) = last else { return Ok(None) };
+    let last = candidates
+        .last_key_value()
+        .filter(|(number, last)| last.as_segment(**number).is_none());
+    let Some((&number, last)) = last else {
+        return Ok(None);
+    };
     // A header is synced before the first frame and before the next segment are written.
-    let before = number.checked_sub(1).and_then(|before| candidates.get(&before)?.as_segment(before));
-    let mark = Mark::new(before.ok_or_else(|| no_header(&last.name))?.header.salt, number);
+    let before = number
+        .checked_sub(1)
+        .and_then(|before| candidates.get(&before)?.as_segment(before));
+    let mark = Mark::new(
+        before.ok_or_else(|| no_header(&last.name))?.header.salt,
+        number,
+    );
     let bytes = contents(&last.name, &*last.file)?;
     let is_of_later_use = last.header.is_some_and(|header| header.number > number);
-    if is_of_later_use || format::candidates(&bytes, 0).any(|(at, rest)| format::begins(rest, at, mark)) {
+    if is_of_later_use
+        || format::candidates(&bytes, 0).any(|(at, rest)| format::begins(rest, at, mark))
+    {
         return Err(no_header(&last.name));
     }
     Ok(candidates.remove(&number).map(|last| last.name))
 }
 
 fn no_header(name: &str) -> LogError {
-    LogError::corrupt(name, 0, "the segment's header is unreadable, or that of another segment")
+    LogError::corrupt(
+        name,
+        0,
+        "the segment's header is unreadable, or that of another segment",
+    )
 }
 
 fn contents(name: &str, file: &dyn File) -> Result<Bytes, LogError> {
@@ -184,7 +246,8 @@ fn contents(name: &str, file: &dyn File) -> Result<Bytes, LogError> {
 /// Reads a file into the buffer, replacing its content.
 fn contents_in(mut buffer: BytesMut, name: &str, file: &dyn File) -> Result<Bytes, LogError> {
     let error = |e| LogError::read(name, e);
-    let length = usize::try_from(file.bytes().map_err(error)?).map_err(|e| error(std::io::Error::other(e)))?;
+    let length = usize::try_from(file.bytes().map_err(error)?)
+        .map_err(|e| error(std::io::Error::other(e)))?;
     buffer.resize(length, 0);
     file.read(&mut buffer, 0).map_err(error)?;
     Ok(buffer.freeze())
@@ -203,9 +266,18 @@ fn replay(mut chain: VecDeque<OpenSegment>, state: &mut Replay) -> Result<Replay
         let bytes = contents_in(buffer, &name, &*file)?;
         let next = chain.front().map(|next| next.header.first_sequence);
         let end = state.replay_segment(&name, &bytes, &header, next)?;
-        let segment = Segment { number: header.number, file, bytes: bytes.len() as u64, mark: header.mark() };
+        let segment = Segment {
+            number: header.number,
+            file,
+            bytes: bytes.len() as u64,
+            mark: header.mark(),
+        };
         if next.is_none() {
-            let from = if end == FIRST_FRAME { 0 } else { state.unsynced.front().map_or(end, |(_, offset)| *offset) };
+            let from = if end == FIRST_FRAME {
+                0
+            } else {
+                state.unsynced.front().map_or(end, |(_, offset)| *offset)
+            };
             state.end = end;
             return Ok((older, segment, (from as u64, bytes.slice(from..end))));
         }
@@ -276,8 +348,10 @@ impl Replay {
             marker,
             unsynced: VecDeque::new(),
             torn: None,
-            history: (scope == Scope::Files)
-                .then(|| History { before_resets: Vec::new(), since: Index::new(first.start, first.last) }),
+            history: (scope == Scope::Files).then(|| History {
+                before_resets: Vec::new(),
+                since: Index::new(first.start, first.last),
+            }),
         }
     }
 
@@ -289,7 +363,11 @@ impl Replay {
             && header.last == self.index.last()
             && header.hard_state == self.hard_state;
         if !same {
-            return Err(LogError::corrupt(name, 0, "the segment doesn't continue the previous one"));
+            return Err(LogError::corrupt(
+                name,
+                0,
+                "the segment doesn't continue the previous one",
+            ));
         }
         self.epoch = header.epoch;
         self.newest_epoch = self.newest_epoch.max(header.epoch);
@@ -310,7 +388,9 @@ impl Replay {
         self.synced_bytes = 0;
         self.unsynced.clear();
         while until.is_none_or(|until| self.next < until) {
-            let found = bytes.get(at..).and_then(|rest| format::frame(rest, at, mark));
+            let found = bytes
+                .get(at..)
+                .and_then(|rest| format::frame(rest, at, mark));
             let Some(frame) = found.filter(|frame| self.is_next(frame)) else {
                 if until.is_some() {
                     return Err(LogError::corrupt(
@@ -322,13 +402,26 @@ impl Replay {
                 self.check_end(name, bytes, at, header)?;
                 break;
             };
-            if self.marker.is_some_and(|marker| marker.sequence == self.next && marker.crc != frame.crc) {
-                return Err(LogError::corrupt(name, at, "another frame was synced here: this is a diverged copy"));
+            if self
+                .marker
+                .is_some_and(|marker| marker.sequence == self.next && marker.crc != frame.crc)
+            {
+                return Err(LogError::corrupt(
+                    name,
+                    at,
+                    "another frame was synced here: this is a diverged copy",
+                ));
             }
-            let location = FrameLocation { segment: header.number, offset: at as u64, bytes: frame.bytes };
+            let location = FrameLocation {
+                segment: header.number,
+                offset: at as u64,
+                bytes: frame.bytes,
+            };
             format::payload(frame.kind, &frame.payload)
                 .and_then(|content| self.apply(content, location))
-                .ok_or_else(|| LogError::corrupt(name, at, "this frame contradicts earlier ones"))?;
+                .ok_or_else(|| {
+                    LogError::corrupt(name, at, "this frame contradicts earlier ones")
+                })?;
             self.advance_past(&frame, at);
             at += frame.bytes;
         }
@@ -337,7 +430,8 @@ impl Replay {
 
     fn is_next(&self, frame: &Frame) -> bool {
         let order = frame.order;
-        let in_epoch = order.epoch == self.epoch || (order.epoch > self.epoch && frame.kind == Kind::Opening);
+        let in_epoch =
+            order.epoch == self.epoch || (order.epoch > self.epoch && frame.kind == Kind::Opening);
         order.sequence == self.next && in_epoch && order.synced < order.sequence
     }
 
@@ -347,7 +441,11 @@ impl Replay {
         self.synced = self.synced.max(frame.order.synced);
         self.synced_bytes = self.synced_bytes.max(frame.order.synced_bytes);
         self.unsynced.push_back((frame.order.sequence, at));
-        while self.unsynced.front().is_some_and(|(sequence, _)| *sequence <= self.synced) {
+        while self
+            .unsynced
+            .front()
+            .is_some_and(|(sequence, _)| *sequence <= self.synced)
+        {
             self.unsynced.pop_front();
         }
         self.next = self.next.saturating_add(1);
@@ -358,18 +456,30 @@ impl Replay {
     /// A checksum can't do that, and truncating at a damaged frame would drop acknowledged entries (Alagappan et al.,
     /// "Protocol-Aware Recovery for Consensus-Based Storage", FAST 2018). So the log ends here only if nothing shows
     /// that more was written: not the length of the file, the stamps, later frames or the end marker.
-    fn check_end(&mut self, name: &str, bytes: &[u8], at: usize, header: &SegmentHeader) -> Result<(), LogError> {
+    fn check_end(
+        &mut self,
+        name: &str,
+        bytes: &[u8],
+        at: usize,
+        header: &SegmentHeader,
+    ) -> Result<(), LogError> {
         let mark = header.mark();
         let rest = bytes.get(at..).unwrap_or_default();
         let corrupt = |detail| Err(LogError::corrupt(name, at, detail));
         if (bytes.len() as u64) < self.synced_bytes {
-            return Err(LogError::corrupt(name, bytes.len(), "the file was cut off here"));
+            return Err(LogError::corrupt(
+                name,
+                bytes.len(),
+                "the file was cut off here",
+            ));
         }
         if Stamp::new(mark, self.next, self.epoch).is_in_all_sectors(rest, at) {
             return corrupt("this frame is unreadable, although it was written completely");
         }
         let mut torn = format::begins(rest, at, mark);
-        for later in format::candidates(bytes, at).filter_map(|(at, rest)| format::frame(rest, at, mark)) {
+        for later in
+            format::candidates(bytes, at).filter_map(|(at, rest)| format::frame(rest, at, mark))
+        {
             self.newest_epoch = self.newest_epoch.max(later.order.epoch);
             // Frames of an earlier epoch were discarded before.
             if later.order.sequence > self.next && later.order.epoch >= self.epoch {
@@ -382,9 +492,17 @@ impl Replay {
         }
         if let Some(marker) = self.marker.filter(|marker| marker.sequence >= self.next) {
             return Err(if marker.segment > header.number {
-                LogError::corrupt(&segment_name(marker.segment), 0, "this segment is missing or empty")
+                LogError::corrupt(
+                    &segment_name(marker.segment),
+                    0,
+                    "this segment is missing or empty",
+                )
             } else {
-                LogError::corrupt(name, at, "the log ends here, although more was synced: it may be an older copy")
+                LogError::corrupt(
+                    name,
+                    at,
+                    "the log ends here, although more was synced: it may be an older copy",
+                )
             });
         }
         // The creation of a log is complete only with its first frame.
@@ -404,9 +522,12 @@ impl Replay {
             Payload::Entries(hard_state, entries) => {
                 if let Some(first) = entries.first() {
                     self.index.accepts(first.position.index).then_some(())?;
-                    self.index.append(entries.iter().map(|entry| entry.position), location);
+                    self.index
+                        .append(entries.iter().map(|entry| entry.position), location);
                     if let Some(history) = &mut self.history {
-                        history.since.append(entries.iter().map(|entry| entry.position), location);
+                        history
+                            .since
+                            .append(entries.iter().map(|entry| entry.position), location);
                     }
                 }
                 self.hard_state = hard_state.unwrap_or(self.hard_state);
@@ -422,7 +543,11 @@ impl Replay {
                 if let Some(history) = &mut self.history {
                     let index = std::mem::replace(&mut history.since, Index::new(start, start));
                     let commit = self.hard_state.commit;
-                    history.before_resets.push(BeforeReset { index, commit, reset_to: start.index });
+                    history.before_resets.push(BeforeReset {
+                        index,
+                        commit,
+                        reset_to: start.index,
+                    });
                 }
                 self.index.reset(start);
                 self.hard_state = hard_state;

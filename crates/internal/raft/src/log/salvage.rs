@@ -36,7 +36,11 @@ impl SalvagedLog {
     ///
     /// # Errors
     /// [`LogError::Io`] if the files can't be listed or opened.
-    pub fn find(disk: &dyn Disk, id: Option<u64>, after: LogPosition) -> Result<SalvagedLog, LogError> {
+    pub fn find(
+        disk: &dyn Disk,
+        id: Option<u64>,
+        after: LogPosition,
+    ) -> Result<SalvagedLog, LogError> {
         let mut files = BTreeMap::new();
         for (name, kind) in list(disk)? {
             if let Name::Segment(number) = kind {
@@ -45,18 +49,28 @@ impl SalvagedLog {
         }
         let mut salt = id.or(StoredMarker::read(disk)?.end().map(|end| end.salt));
         let index = Index::new(after, after);
-        let mut salvaged = SalvagedLog { segments: BTreeMap::new(), after, index, order: None, has_gap: false, end: 0 };
+        let mut salvaged = SalvagedLog {
+            segments: BTreeMap::new(),
+            after,
+            index,
+            order: None,
+            has_gap: false,
+            end: 0,
+        };
         for (number, file) in files {
             let bytes = readable(&*file).map_err(failed_to("read", &segment_name(number)))?;
             salt = salt.or_else(|| Some(SegmentHeader::decode(&bytes).ok()?.salt));
             if let Some(salt) = salt {
                 salvaged.scan(number, &bytes, Mark::new(salt, number));
-                salvaged.segments.insert(number, (file, Mark::new(salt, number)));
+                salvaged
+                    .segments
+                    .insert(number, (file, Mark::new(salt, number)));
             }
         }
         // These entries may be stale: a later leader may have overwritten them before the position was reached.
         let term = |index| salvaged.index.term(index).ok();
-        let is_other = after.index > salvaged.index.start().index && term(after.index) != Some(after.term);
+        let is_other =
+            after.index > salvaged.index.start().index && term(after.index) != Some(after.term);
         if is_other || term(after.index + 1).is_none_or(|next| next < after.term) {
             salvaged.index.reset(after);
         }
@@ -65,37 +79,60 @@ impl SalvagedLog {
 
     fn scan(&mut self, segment: u64, bytes: &[u8], mark: Mark) {
         for (at, rest) in format::candidates(bytes, FIRST_FRAME) {
-            let Some(frame) = format::frame(rest, at, mark) else { continue };
+            let Some(frame) = format::frame(rest, at, mark) else {
+                continue;
+            };
             let order = frame.order;
             // A frame that is out of order was discarded after an earlier crash.
-            if self.order.is_some_and(|last| order.sequence <= last.sequence || order.epoch < last.epoch) {
+            if self
+                .order
+                .is_some_and(|last| order.sequence <= last.sequence || order.epoch < last.epoch)
+            {
                 continue;
             }
-            self.has_gap |= self.order.is_some_and(|last| order.sequence != last.sequence + 1);
+            self.has_gap |= self
+                .order
+                .is_some_and(|last| order.sequence != last.sequence + 1);
             self.order = Some(order);
-            let location = FrameLocation { segment, offset: at as u64, bytes: frame.bytes };
+            let location = FrameLocation {
+                segment,
+                offset: at as u64,
+                bytes: frame.bytes,
+            };
             match format::payload(frame.kind, &frame.payload) {
                 Some(Payload::Entries(_, entries)) => self.add(&entries, location),
                 Some(Payload::Opening | Payload::Purge(_)) => {}
-                Some(Payload::Reset(start, _)) if start.index <= self.after.index => self.index.reset(self.after),
+                Some(Payload::Reset(start, _)) if start.index <= self.after.index => {
+                    self.index.reset(self.after)
+                }
                 Some(Payload::Reset(..)) | None => self.has_gap = true,
             }
         }
     }
 
     fn add(&mut self, entries: &[Entry], location: FrameLocation) {
-        let Some(first) = entries.first().map(|entry| entry.position) else { return };
+        let Some(first) = entries.first().map(|entry| entry.position) else {
+            return;
+        };
         let before = first.index - 1;
         self.end = before.saturating_add(entries.len() as u64);
         if before <= self.after.index {
-            self.index.reset(LogPosition { term: 0, index: before });
-        } else if !self.index.term(before).is_ok_and(|term| !self.has_gap || term == first.term) {
+            self.index.reset(LogPosition {
+                term: 0,
+                index: before,
+            });
+        } else if !self
+            .index
+            .term(before)
+            .is_ok_and(|term| !self.has_gap || term == first.term)
+        {
             // Across a gap, only entries of the same leader certainly belong together.
             self.has_gap = true;
             return;
         }
         self.has_gap = false;
-        self.index.append(entries.iter().map(|entry| entry.position), location);
+        self.index
+            .append(entries.iter().map(|entry| entry.position), location);
     }
 
     /// Returns the position of the last entry, or the given position if no entry follows it.
@@ -120,11 +157,19 @@ impl SalvagedLog {
     pub fn entries(&self, from: u64) -> Result<Vec<Entry>, ReadError> {
         let (location, indexes) = self.index.find(from)?;
         let name = || segment_name(location.segment);
-        let corrupt = || ReadError::Corrupt { file: name(), offset: location.offset };
+        let corrupt = || ReadError::Corrupt {
+            file: name(),
+            offset: location.offset,
+        };
         let (file, mark) = self.segments.get(&location.segment).ok_or_else(corrupt)?;
         let mut bytes = vec![0; location.bytes];
-        file.read(&mut bytes, location.offset).map_err(|source| ReadError::Io { file: name(), source })?;
-        let mut entries = format::entries_of(&bytes, location.offset as usize, *mark).ok_or_else(corrupt)?;
+        file.read(&mut bytes, location.offset)
+            .map_err(|source| ReadError::Io {
+                file: name(),
+                source,
+            })?;
+        let mut entries =
+            format::entries_of(&bytes, location.offset as usize, *mark).ok_or_else(corrupt)?;
         entries.retain(|entry| (from..indexes.end).contains(&entry.position.index));
         Ok(entries)
     }

@@ -12,10 +12,18 @@ pub(super) trait FileExt {
 
 impl FileExt for File {
     fn read_exact_at(&self, buffer: &mut [u8], offset: u64) -> io::Result<()> {
-        if self.seek_read(buffer, offset)? == buffer.len() { Ok(()) } else { Err(ErrorKind::UnexpectedEof.into()) }
+        if self.seek_read(buffer, offset)? == buffer.len() {
+            Ok(())
+        } else {
+            Err(ErrorKind::UnexpectedEof.into())
+        }
     }
 
     fn write_all_at(&self, bytes: &[u8], offset: u64) -> io::Result<()> {
-        if self.seek_write(bytes, offset)? == bytes.len() { Ok(()) } else { Err(ErrorKind::WriteZero.into()) }
+        if self.seek_write(bytes, offset)? == bytes.len() {
+            Ok(())
+        } else {
+            Err(ErrorKind::WriteZero.into())
+        }
     }
 }

@@ -35,17 +35,26 @@ impl Log {
     ) -> Result<(), LogError> {
         self.check_usable()?;
         if hard_state.is_none() && entries.is_empty() {
-            return if durability == Durability::Synced { self.sync() } else { Ok(()) };
+            return if durability == Durability::Synced {
+                self.sync()
+            } else {
+                Ok(())
+            };
         }
         let next = self.check_indexes(entries)?;
         let bytes = format::entries_bytes(entries);
         if bytes > PAYLOAD_MAX as u64 {
-            return Err(LogError::TooLarge { bytes, most: PAYLOAD_MAX as u64 });
+            return Err(LogError::TooLarge {
+                bytes,
+                most: PAYLOAD_MAX as u64,
+            });
         }
         // Write before changing the index, so that an append which has found the disk full can be repeated.
-        let location =
-            self.write(Kind::Entries, durability, |out| format::put_entries(out, hard_state, next, entries))?;
-        self.index.append(entries.iter().map(|entry| entry.position), location);
+        let location = self.write(Kind::Entries, durability, |out| {
+            format::put_entries(out, hard_state, next, entries)
+        })?;
+        self.index
+            .append(entries.iter().map(|entry| entry.position), location);
         self.cache.append(entries);
         self.hard_state = hard_state.unwrap_or(self.hard_state);
         Ok(())
@@ -88,12 +97,24 @@ impl Log {
         if through <= self.index.start().index {
             return Ok(());
         }
-        let term = self.index.term(through).map_err(|_| self.misplaced(through))?;
-        let to = LogPosition { term, index: through };
-        self.write(Kind::Purge, Durability::Buffered, |out| format::put_position(out, to))?;
+        let term = self
+            .index
+            .term(through)
+            .map_err(|_| self.misplaced(through))?;
+        let to = LogPosition {
+            term,
+            index: through,
+        };
+        self.write(Kind::Purge, Durability::Buffered, |out| {
+            format::put_position(out, to)
+        })?;
         self.index.purge(to);
         self.cache.purge(through);
-        let frees_a_file = self.files.older.front().is_some_and(|segment| segment.number < self.first_segment());
+        let frees_a_file = self
+            .files
+            .older
+            .front()
+            .is_some_and(|segment| segment.number < self.first_segment());
         if frees_a_file && !self.options.keeps_purged {
             // Without this frame, recovery would miss the entries of the removed segments.
             self.sync_current()?;
@@ -131,13 +152,19 @@ impl Log {
     /// all changes.
     pub fn prepare(&mut self) -> Result<bool, LogError> {
         self.check_usable()?;
-        if let Some(end_marker) = self.end_marker.as_mut().filter(|end_marker| end_marker.needs_sync()) {
+        if let Some(end_marker) = self
+            .end_marker
+            .as_mut()
+            .filter(|end_marker| end_marker.needs_sync())
+        {
             end_marker.sync();
             return Ok(true);
         }
         let step = self.preallocation_step();
         let segment_bytes = self.options.segment_bytes;
-        if self.current.bytes < segment_bytes && self.current.bytes.saturating_sub(self.end) < step / 2 {
+        if self.current.bytes < segment_bytes
+            && self.current.bytes.saturating_sub(self.end) < step / 2
+        {
             self.extend((self.current.bytes + step).min(segment_bytes))?;
             self.sync_file()?;
             return Ok(true);
@@ -146,7 +173,9 @@ impl Log {
             return Ok(false);
         }
         let number = self.current.number.saturating_add(1);
-        self.files.prepare_spare(number, step, segment_bytes).map_err(|error| self.fail_unless_exhausted(error))
+        self.files
+            .prepare_spare(number, step, segment_bytes)
+            .map_err(|error| self.fail_unless_exhausted(error))
     }
 
     /// Returns whether [`Log::prepare`] has nothing to do.
@@ -161,7 +190,9 @@ impl Log {
     /// Checks the positions of new entries. Returns the index of the first one, or of the next entry if there are none.
     fn check_indexes(&self, entries: &[Entry]) -> Result<u64, LogError> {
         let after_last = self.index.last().index.saturating_add(1);
-        let Some(first) = entries.first().map(|entry| entry.position.index) else { return Ok(after_last) };
+        let Some(first) = entries.first().map(|entry| entry.position.index) else {
+            return Ok(after_last);
+        };
         if !self.index.accepts(first) {
             return Err(self.misplaced(first));
         }
@@ -175,7 +206,11 @@ impl Log {
 
     fn misplaced(&self, index: u64) -> LogError {
         let first = self.index.start().index.saturating_add(1);
-        LogError::Misplaced { index, first, last: self.index.last().index }
+        LogError::Misplaced {
+            index,
+            first,
+            last: self.index.last().index,
+        }
     }
 
     /// Writes a frame after the last one. The caller must apply its content.
@@ -208,18 +243,37 @@ impl Log {
         let sequence = self.next;
         let epoch = self.epoch;
         let mark = self.current.mark;
-        let order = Order { sequence, epoch, synced: self.synced, synced_bytes: self.synced_bytes };
+        let order = Order {
+            sequence,
+            epoch,
+            synced: self.synced,
+            synced_bytes: self.synced_bytes,
+        };
         let crc = format::seal(frame, kind, order, mark);
-        format::stamp(frame, self.end as usize, Stamp::new(mark, sequence, epoch), self.failed_writes);
+        format::stamp(
+            frame,
+            self.end as usize,
+            Stamp::new(mark, sequence, epoch),
+            self.failed_writes,
+        );
         let is_durable = durability == Durability::Synced && self.write_through(frame)?;
         if !is_durable && let Err(error) = self.current.file.write(frame, self.end) {
             // Some file systems need space even for blocks that were written before. The next frame takes this place.
             return Err(self.write_failed(error));
         }
-        let location = FrameLocation { segment: self.current.number, offset: self.end, bytes: frame.len() };
+        let location = FrameLocation {
+            segment: self.current.number,
+            offset: self.end,
+            bytes: frame.len(),
+        };
         self.end += frame.len() as u64;
         self.next += 1;
-        self.unmarked = Some(End { salt: self.salt, segment: location.segment, sequence, crc });
+        self.unmarked = Some(End {
+            salt: self.salt,
+            segment: location.segment,
+            sequence,
+            crc,
+        });
         if is_durable {
             self.mark_synced();
         } else if durability == Durability::Synced {
@@ -253,7 +307,8 @@ impl Log {
         if self.end + bytes <= self.current.bytes {
             return Ok(());
         }
-        let preallocated = (self.current.bytes + self.preallocation_step()).min(self.options.segment_bytes);
+        let preallocated =
+            (self.current.bytes + self.preallocation_step()).min(self.options.segment_bytes);
         match self.extend(preallocated.max(self.end + bytes)) {
             // There may be enough space for this frame.
             Err(LogError::Exhausted(_)) if self.end + bytes <= self.current.bytes => Ok(()),
@@ -264,7 +319,8 @@ impl Log {
     /// Number of bytes to preallocate. Grows with the segment.
     fn preallocation_step(&self) -> u64 {
         let initial = self.options.preallocation_bytes;
-        self.end.clamp(initial, initial.saturating_mul(MAX_PREALLOCATION_GROWTH))
+        self.end
+            .clamp(initial, initial.saturating_mul(MAX_PREALLOCATION_GROWTH))
     }
 
     fn extend(&mut self, bytes: u64) -> Result<(), LogError> {
@@ -278,7 +334,11 @@ impl Log {
         let header = self.header(self.current.number + 1);
         let new = self.files.take(&header, self.options.preallocation_bytes);
         let new = new.map_err(|error| {
-            self.fail_unless_exhausted(exhausted_or_io("create", &segment_name(header.number), error))
+            self.fail_unless_exhausted(exhausted_or_io(
+                "create",
+                &segment_name(header.number),
+                error,
+            ))
         })?;
         let old = std::mem::replace(&mut self.current, new);
         self.files.older.push_back(old);
@@ -292,7 +352,11 @@ impl Log {
 
     /// Syncs if there may be unsynced frames.
     fn sync_current(&mut self) -> Result<(), LogError> {
-        if self.synced + 1 == self.next { Ok(()) } else { self.sync_file() }
+        if self.synced + 1 == self.next {
+            Ok(())
+        } else {
+            self.sync_file()
+        }
     }
 
     pub(super) fn sync_file(&mut self) -> Result<(), LogError> {
@@ -300,7 +364,9 @@ impl Log {
         let synced = self.current.file.sync();
         // A failed sync is final, even on a full disk. Linux marks the unwritten pages as clean, so a second sync would
         // succeed without them (Rebello et al., "Can Applications Recover from fsync Failures?", USENIX ATC 2020).
-        synced.map_err(|e| self.fail_unless_exhausted(LogError::io("sync", &self.current.name(), e)))?;
+        synced.map_err(|e| {
+            self.fail_unless_exhausted(LogError::io("sync", &self.current.name(), e))
+        })?;
         failpoints::AFTER_SYNC.hit();
         self.synced_bytes = self.current.bytes;
         self.mark_synced();
@@ -337,11 +403,16 @@ impl Log {
         if self.options.keeps_purged {
             return;
         }
-        self.files.retire_before(self.first_segment(), self.options.segment_bytes);
+        self.files
+            .retire_before(self.first_segment(), self.options.segment_bytes);
     }
 
     fn check_usable(&self) -> Result<(), LogError> {
-        self.failed.as_ref().map_or(Ok(()), |cause| Err(LogError::Failed { cause: cause.clone() }))
+        self.failed.as_ref().map_or(Ok(()), |cause| {
+            Err(LogError::Failed {
+                cause: cause.clone(),
+            })
+        })
     }
 
     fn write_failed(&mut self, error: io::Error) -> LogError {

@@ -26,7 +26,10 @@ impl Replica {
             return Err(Refused::NoLeader);
         }
         self.propose(Bytes::new(), Bytes::new())?;
-        let floor = LogPosition { term: self.node.raft.term, index: self.node.raft.raft_log.last_index() };
+        let floor = LogPosition {
+            term: self.node.raft.term,
+            index: self.node.raft.raft_log.last_index(),
+        };
         self.restart_probing(id, floor.index);
         self.floors.insert(id, floor);
         Ok(floor)
@@ -53,7 +56,13 @@ impl Replica {
             return;
         }
         let raft = &self.node.raft;
-        let Some((floor, progress)) = self.floors.get(&message.from).zip(raft.prs().get(message.from)) else { return };
+        let Some((floor, progress)) = self
+            .floors
+            .get(&message.from)
+            .zip(raft.prs().get(message.from))
+        else {
+            return;
+        };
         let is_current = self.is_leader() && raft.term == floor.term && message.term == floor.term;
         let has_less = message.reject_hint < progress.matched && progress.matched < floor.index;
         if is_current && has_less && progress.state != ProgressState::Snapshot {
@@ -96,7 +105,10 @@ impl Replica {
         match message.msg_type {
             // If this member's log is new enough, let the library reject older candidates, so that they learn the term.
             MessageType::MsgRequestVote | MessageType::MsgRequestPreVote => {
-                let last = LogPosition { term: message.log_term, index: message.index };
+                let last = LogPosition {
+                    term: message.log_term,
+                    index: message.index,
+                };
                 last.max(self.log().last()) < self.floor.max(self.required)
             }
             MessageType::MsgRequestVoteResponse
@@ -115,8 +127,18 @@ impl Replica {
 
     /// Describes the log for [`Replica::contradicts`] on another member. May read from disk.
     pub fn summary(&self) -> LogSummary {
-        let mark = |LogPosition { term, index }| Some(LogMark { term, index, checksum: self.checksum(term, index) });
-        LogSummary { term: self.term(), committed: mark(self.committed_position()), last: mark(self.log().last()) }
+        let mark = |LogPosition { term, index }| {
+            Some(LogMark {
+                term,
+                index,
+                checksum: self.checksum(term, index),
+            })
+        };
+        LogSummary {
+            term: self.term(),
+            committed: mark(self.committed_position()),
+            last: mark(self.log().last()),
+        }
     }
 
     /// Returns true if this log and another member's have diverged, which is possible only after a loss of data.
@@ -125,17 +147,28 @@ impl Replica {
         // Raft assumes that entries with the same term and index are equal (Log Matching). But a forgotten vote can
         // give a term a second leader.
         let has_other_data = |mark: &LogMark| {
-            mark.checksum.is_some_and(|theirs| self.checksum(mark.term, mark.index).is_some_and(|own| own != theirs))
+            mark.checksum.is_some_and(|theirs| {
+                self.checksum(mark.term, mark.index)
+                    .is_some_and(|own| own != theirs)
+            })
         };
         let raft = &self.node.raft;
         let LogMark { term, index, .. } = other.committed.unwrap_or_default();
         // The library returns term 0 for the entries that it doesn't have.
-        let lacks_it =
-            index > raft.raft_log.last_index() || raft.raft_log.term(index).is_ok_and(|own| own != 0 && own != term);
-        let must_have_it = index <= self.committed() || (self.is_leader() && raft.term >= other.term);
+        let lacks_it = index > raft.raft_log.last_index()
+            || raft
+                .raft_log
+                .term(index)
+                .is_ok_and(|own| own != 0 && own != term);
+        let must_have_it =
+            index <= self.committed() || (self.is_leader() && raft.term >= other.term);
         (must_have_it && lacks_it)
             || excludes(self.committed_position(), LogPosition { term, index })
-            || other.committed.iter().chain(&other.last).any(has_other_data)
+            || other
+                .committed
+                .iter()
+                .chain(&other.last)
+                .any(has_other_data)
     }
 
     /// Returns the checksum of an entry's data, if the log has that entry and can read it.

@@ -42,7 +42,8 @@ impl DeferredProposals {
     }
 
     fn add_until(&mut self, due_at: u64, entry: Entry) -> bool {
-        let has_room = self.entries.len() < MAX_ENTRIES && self.bytes + entry.data.len() <= MAX_BYTES;
+        let has_room =
+            self.entries.len() < MAX_ENTRIES && self.bytes + entry.data.len() <= MAX_BYTES;
         if has_room {
             self.put_back(Proposal { due_at, entry });
         }
@@ -74,7 +75,11 @@ impl DeferredProposals {
     /// not see them applied much later.
     pub(super) fn tick(&mut self, max_age: u64) {
         self.ticks += 1;
-        while self.entries.front().is_some_and(|first| first.due_at + max_age < self.ticks) {
+        while self
+            .entries
+            .front()
+            .is_some_and(|first| first.due_at + max_age < self.ticks)
+        {
             let old = self.entries.pop_front();
             self.bytes -= old.map_or(0, |old| old.entry.data.len());
         }
@@ -86,7 +91,10 @@ mod tests {
     use super::*;
 
     fn entry(bytes: usize) -> Entry {
-        Entry { data: vec![0; bytes].into(), ..Entry::default() }
+        Entry {
+            data: vec![0; bytes].into(),
+            ..Entry::default()
+        }
     }
 
     #[test]
@@ -104,7 +112,13 @@ mod tests {
         let mut deferred = DeferredProposals::default();
         assert!(deferred.add(entry(1)) && deferred.add_for_later(entry(1)));
         let taken = deferred.take();
-        assert_eq!(taken.iter().map(|proposal| deferred.is_due(proposal)).collect::<Vec<_>>(), [true, false]);
+        assert_eq!(
+            taken
+                .iter()
+                .map(|proposal| deferred.is_due(proposal))
+                .collect::<Vec<_>>(),
+            [true, false]
+        );
         deferred.tick(2);
         assert!(taken.iter().all(|proposal| deferred.is_due(proposal)));
     }
@@ -114,10 +128,16 @@ mod tests {
         let mut deferred = DeferredProposals::default();
         assert!(deferred.add(entry(MAX_BYTES)));
         deferred.tick(2);
-        deferred.take().into_iter().for_each(|proposal| deferred.put_back(proposal));
+        deferred
+            .take()
+            .into_iter()
+            .for_each(|proposal| deferred.put_back(proposal));
         deferred.tick(2);
         assert!(!deferred.is_empty());
         deferred.tick(2);
-        assert!(deferred.is_empty() && deferred.add(entry(MAX_BYTES)), "there is room again");
+        assert!(
+            deferred.is_empty() && deferred.add(entry(MAX_BYTES)),
+            "there is room again"
+        );
     }
 }

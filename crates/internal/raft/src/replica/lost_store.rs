@@ -28,23 +28,55 @@ impl Replica {
     ///
     /// # Errors
     /// The log can't be written. After [`ReplicaError::Stalled`], nothing has changed.
-    pub fn adopt_store(&mut self, applied: LogPosition, membership: Membership) -> Result<bool, ReplicaError> {
-        let Some(config) = self.awaiting_store.clone() else { return Ok(false) };
+    pub fn adopt_store(
+        &mut self,
+        applied: LogPosition,
+        membership: Membership,
+    ) -> Result<bool, ReplicaError> {
+        let Some(config) = self.awaiting_store.clone() else {
+            return Ok(false);
+        };
         let state = self.hard_state();
         if self.log().term(applied.index) != Ok(applied.term) {
-            if applied.index <= state.commit || applied.index > MAX_NUMBER || applied.term > state.term {
+            if applied.index <= state.commit
+                || applied.index > MAX_NUMBER
+                || applied.term > state.term
+            {
                 return Ok(false);
             }
             // As for a snapshot: the store has all committed entries of this log, since it has one that the log lacks.
-            self.node.mut_store().log.reset(applied, HardState { commit: applied.index, ..state })?;
+            self.node.mut_store().log.reset(
+                applied,
+                HardState {
+                    commit: applied.index,
+                    ..state
+                },
+            )?;
         }
         // Restart the library, since it never emits a committed entry twice. It has no way to return its storage, so
         // swap the log for an empty one.
-        let unused = Log::create(Arc::new(log::memory::Disk::new()), applied, log::Options::default())?;
+        let unused = Log::create(
+            Arc::new(log::memory::Disk::new()),
+            applied,
+            log::Options::default(),
+        )?;
         let log = std::mem::replace(&mut self.node.mut_store().log, unused);
-        let storage = Storage { log, membership, applied, failure: None.into() };
+        let storage = Storage {
+            log,
+            membership,
+            applied,
+            failure: None.into(),
+        };
         let leader = self.node.raft.leader_id;
-        self.node = RawNode::new(&Config { applied: applied.index, ..config }, storage, &logger()).map_err(library)?;
+        self.node = RawNode::new(
+            &Config {
+                applied: applied.index,
+                ..config
+            },
+            storage,
+            &logger(),
+        )
+        .map_err(library)?;
         self.node.raft.leader_id = leader;
         self.node.raft.raft_log.commit_to(state.commit);
         self.awaiting_store = None;

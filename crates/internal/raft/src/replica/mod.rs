@@ -83,7 +83,11 @@ impl Replica {
         let lacks_store = options.applied.index == 0 && start.index > 0;
         let applied = if lacks_store { start } else { options.applied };
         if applied.index < start.index || applied.index > last.index {
-            return Err(ReplicaError::StoreOutsideLog { applied, first: start.index + 1, last: last.index });
+            return Err(ReplicaError::StoreOutsideLog {
+                applied,
+                first: start.index + 1,
+                last: last.index,
+            });
         }
         let hard_state = log.hard_state();
         if hard_state.term.max(last.term) > MAX_NUMBER || hard_state.commit > last.index {
@@ -95,7 +99,15 @@ impl Replica {
         }
         if hard_state.term < options.floor.term {
             // This member may have voted in any earlier term.
-            log.append(Some(HardState { term: options.floor.term, vote: 0, ..hard_state }), &[], options.durability)?;
+            log.append(
+                Some(HardState {
+                    term: options.floor.term,
+                    vote: 0,
+                    ..hard_state
+                }),
+                &[],
+                options.durability,
+            )?;
         }
         let config = Config {
             id: options.id,
@@ -110,10 +122,19 @@ impl Replica {
             max_committed_size_per_ready: options.max_committed_bytes,
             ..Config::default()
         };
-        let storage = Storage { log, membership: options.membership, applied, failure: RefCell::new(None) };
+        let storage = Storage {
+            log,
+            membership: options.membership,
+            applied,
+            failure: RefCell::new(None),
+        };
         let node = RawNode::new(&config, storage, &logger()).map_err(library)?;
         let read_prefix = [options.id, random()].map(u64::to_be_bytes).concat();
-        let status = RaftStatus { term: node.raft.term, leader: None, role: Role::Follower };
+        let status = RaftStatus {
+            term: node.raft.term,
+            leader: None,
+            role: Role::Follower,
+        };
         let mut replica = Replica {
             node,
             id: options.id,
@@ -139,7 +160,8 @@ impl Replica {
 
     /// Advances the logical clock by one tick.
     pub fn tick(&mut self) {
-        self.deferred.tick(DEFERRED_PROPOSAL_TIMEOUTS * self.election_ticks as u64);
+        self.deferred
+            .tick(DEFERRED_PROPOSAL_TIMEOUTS * self.election_ticks as u64);
         if self.is_stalled() {
             return;
         }
@@ -157,7 +179,11 @@ impl Replica {
     /// # Errors
     /// An error in the Raft library.
     pub fn campaign(&mut self) -> Result<(), ReplicaError> {
-        if self.can_campaign() { self.node.campaign().map_err(library) } else { Ok(()) }
+        if self.can_campaign() {
+            self.node.campaign().map_err(library)
+        } else {
+            Ok(())
+        }
     }
 
     /// Requests a read index (Raft thesis, section 6.4): once that entry is applied, all reads that have arrived so far
@@ -210,7 +236,11 @@ impl Replica {
     fn step_valid(&mut self, mut message: Message) {
         if message.is_proposal() {
             let from = message.from();
-            message.0.take_entries().into_iter().for_each(|entry| self.propose_for_another(from, entry));
+            message
+                .0
+                .take_entries()
+                .into_iter()
+                .for_each(|entry| self.propose_for_another(from, entry));
             return;
         }
         if self.is_stalled() || self.abstains_from(&message.0) {
@@ -221,7 +251,11 @@ impl Replica {
             // Below the floor, a heartbeat may commit entries that this member has lost. Its log may have older entries
             // at those indexes, which must not be committed instead.
             let log = &self.node.raft.raft_log;
-            let known = if self.log().last() < self.floor { log.committed } else { log.last_index() };
+            let known = if self.log().last() < self.floor {
+                log.committed
+            } else {
+                log.last_index()
+            };
             message.0.commit = message.0.commit.min(known);
         }
         // A sole voter becomes the leader as soon as it starts an election, and the library panics if its log is not
@@ -246,7 +280,10 @@ impl Replica {
             tracing::debug!(%error, "ignored a message");
         }
         let raft = &self.node.raft;
-        if request.is_some() && raft.state == StateRole::Follower && raft.raft_log.applied < raft.raft_log.committed {
+        if request.is_some()
+            && raft.state == StateRole::Follower
+            && raft.raft_log.applied < raft.raft_log.committed
+        {
             // The library ignores this request until all changes are applied, and the sender doesn't repeat it.
             self.postponed_campaign = request;
         }
@@ -259,7 +296,13 @@ impl Replica {
             self.node.advance_apply_to(position.index);
         }
         // Applied entries stay in memory only while a follower lacks them.
-        let replicated = self.node.raft.prs().iter().filter(|_| self.is_leader()).map(|(_, member)| member.matched);
+        let replicated = self
+            .node
+            .raft
+            .prs()
+            .iter()
+            .filter(|_| self.is_leader())
+            .map(|(_, member)| member.matched);
         let evictable = replicated.fold(position.index, u64::min);
         let storage = self.node.mut_store();
         storage.log.evict(evictable);
@@ -277,11 +320,17 @@ impl Replica {
     pub fn apply_change(&mut self, change: Change) -> Result<Membership, ReplicaError> {
         if self.node.snap().is_some() {
             // The library already has the snapshot's members, which include this change, but the store doesn't.
-            let membership = self.membership().changed(change).map_err(|e| ReplicaError::Library(e.to_owned()))?;
+            let membership = self
+                .membership()
+                .changed(change)
+                .map_err(|e| ReplicaError::Library(e.to_owned()))?;
             self.node.mut_store().membership = membership.clone();
             return Ok(membership);
         }
-        let state = self.node.apply_conf_change(&change.to_raft()).map_err(library)?;
+        let state = self
+            .node
+            .apply_conf_change(&change.to_raft())
+            .map_err(library)?;
         let membership = Membership::from_raft(&state);
         self.node.mut_store().membership = membership.clone();
         let leader = self.node.raft.leader_id;
@@ -304,15 +353,25 @@ impl Replica {
             self.node.raft.send_timeout_now(id);
         }
         let term = self.term();
-        self.node.raft.become_follower(term, next.unwrap_or(raft::INVALID_ID));
+        self.node
+            .raft
+            .become_follower(term, next.unwrap_or(raft::INVALID_ID));
     }
 
     /// Returns the voter with the longest log, other than this member. Prefers recently active voters if several logs
     /// are equally long.
     fn successor(&self) -> Option<u64> {
         let voters = &self.membership().voters;
-        let progress = self.node.raft.prs().iter().filter(|(id, _)| **id != self.id && voters.contains(id));
-        progress.map(|(id, progress)| (progress.matched, progress.recent_active, *id)).max().map(|(.., id)| id)
+        let progress = self
+            .node
+            .raft
+            .prs()
+            .iter()
+            .filter(|(id, _)| **id != self.id && voters.contains(id));
+        progress
+            .map(|(id, progress)| (progress.matched, progress.recent_active, *id))
+            .max()
+            .map(|(.., id)| id)
     }
 
     /// Writes the log and produces outputs until there are no more.
@@ -367,7 +426,12 @@ impl Replica {
 
     /// Returns an error if the library has failed to read an entry, because its state is unreliable afterwards.
     fn check_log(&self) -> Result<(), ReplicaError> {
-        self.node.store().failure.borrow_mut().take().map_or(Ok(()), |error| Err(ReplicaError::Read(error)))
+        self.node
+            .store()
+            .failure
+            .borrow_mut()
+            .take()
+            .map_or(Ok(()), |error| Err(ReplicaError::Read(error)))
     }
 
     /// Starts the next read round if possible. Before a leader has committed an entry of its own term it doesn't know
@@ -388,7 +452,10 @@ impl Replica {
             if member != self.id {
                 let mut response = self.message(MessageType::MsgReadIndexResp, member);
                 response.index = state.index;
-                response.entries.push(Entry { data: context, ..Entry::default() });
+                response.entries.push(Entry {
+                    data: context,
+                    ..Entry::default()
+                });
                 responses.push(response);
             } else if let Some(round) = self.own_round(&context) {
                 outputs.may_read(round, state.index);
@@ -399,7 +466,13 @@ impl Replica {
 
     /// Creates a message of the current term, as the library would.
     fn message(&self, msg_type: MessageType, to: u64) -> raft::eraftpb::Message {
-        raft::eraftpb::Message { msg_type, to, from: self.id, term: self.term(), ..Default::default() }
+        raft::eraftpb::Message {
+            msg_type,
+            to,
+            from: self.id,
+            term: self.term(),
+            ..Default::default()
+        }
     }
 
     fn is_leader(&self) -> bool {
@@ -412,7 +485,11 @@ impl Replica {
 
     fn hard_state(&self) -> HardState {
         let state = self.node.raft.hard_state();
-        HardState { term: state.term, vote: state.vote, commit: state.commit }
+        HardState {
+            term: state.term,
+            vote: state.vote,
+            commit: state.commit,
+        }
     }
 
     fn update_status(&mut self, outputs: &mut impl Outputs) {
@@ -423,7 +500,11 @@ impl Replica {
             StateRole::Candidate | StateRole::PreCandidate => Role::Candidate,
         };
         let leader = Some(raft.leader_id).filter(|id| *id != raft::INVALID_ID);
-        let status = RaftStatus { term: raft.term, leader, role };
+        let status = RaftStatus {
+            term: raft.term,
+            leader,
+            role,
+        };
         if status != self.status {
             self.status = status;
             self.rounds.cancel();
@@ -443,7 +524,9 @@ impl Replica {
 
     /// Restores our election timeout. The library draws a new one whenever the role changes, even briefly.
     fn keep_election_timeout(&mut self) {
-        self.node.raft.set_randomized_election_timeout(self.election_timeout);
+        self.node
+            .raft
+            .set_randomized_election_timeout(self.election_timeout);
     }
 
     fn own_round(&self, context: &[u8]) -> Option<u64> {
@@ -478,7 +561,11 @@ impl Replica {
 
     /// Reports whether a snapshot for this member was delivered.
     pub fn snapshot_sent(&mut self, id: u64, delivered: bool) {
-        let status = if delivered { raft::SnapshotStatus::Finish } else { raft::SnapshotStatus::Failure };
+        let status = if delivered {
+            raft::SnapshotStatus::Finish
+        } else {
+            raft::SnapshotStatus::Failure
+        };
         self.node.report_snapshot(id, status);
     }
 
@@ -537,7 +624,10 @@ impl Replica {
     /// Position of the last entry known to be committed.
     pub fn committed_position(&self) -> LogPosition {
         let index = self.committed();
-        LogPosition { term: self.node.raft.raft_log.term(index).unwrap_or_default(), index }
+        LogPosition {
+            term: self.node.raft.raft_log.term(index).unwrap_or_default(),
+            index,
+        }
     }
 
     /// Returns whether this leader has committed an entry of its own term. Only then does it know the commit index.
@@ -560,7 +650,12 @@ impl Replica {
         if !self.is_leader() {
             return Vec::new();
         }
-        let others = self.node.raft.prs().iter().filter(|(id, _)| **id != self.id);
+        let others = self
+            .node
+            .raft
+            .prs()
+            .iter()
+            .filter(|(id, _)| **id != self.id);
         let mut others: Vec<_> = others
             .map(|(id, progress)| Follower {
                 id: *id,
@@ -582,7 +677,11 @@ fn send(outputs: &mut impl Outputs, messages: Vec<raft::eraftpb::Message>) {
 
 fn committed(entry: Entry) -> Result<Committed, ReplicaError> {
     let entry = storage::from_raft(&entry);
-    Ok(Committed { position: entry.position, context: entry.context.clone(), payload: Payload::of(entry)? })
+    Ok(Committed {
+        position: entry.position,
+        context: entry.context.clone(),
+        payload: Payload::of(entry)?,
+    })
 }
 
 fn library(error: raft::Error) -> ReplicaError {

@@ -17,18 +17,36 @@ impl Replica {
     /// # Errors
     /// [`Refused`]: the entry will not be committed. Without an error it may still be lost.
     pub fn propose(&mut self, context: Bytes, data: Bytes) -> Result<(), Refused> {
-        self.propose_entry(Entry { data, context, ..Entry::default() })
+        self.propose_entry(Entry {
+            data,
+            context,
+            ..Entry::default()
+        })
     }
 
     /// Like [`Replica::propose`], for a membership change. The leader defers it until the previous change was applied.
     ///
     /// # Errors
     /// As [`Replica::propose`].
-    pub fn propose_change(&mut self, context: Bytes, change: Change, data: Bytes) -> Result<(), Refused> {
+    pub fn propose_change(
+        &mut self,
+        context: Bytes,
+        change: Change,
+        data: Bytes,
+    ) -> Result<(), Refused> {
         let data = change.encode(data).map_err(|_| Refused::Overloaded)?;
-        let entry = Entry { entry_type: EntryType::EntryConfChange, data, context, ..Entry::default() };
+        let entry = Entry {
+            entry_type: EntryType::EntryConfChange,
+            data,
+            context,
+            ..Entry::default()
+        };
         if self.follows_pending_change(&entry) && !self.is_leaving() {
-            return if self.deferred.add(entry) { Ok(()) } else { Err(Refused::Overloaded) };
+            return if self.deferred.add(entry) {
+                Ok(())
+            } else {
+                Err(Refused::Overloaded)
+            };
         }
         self.propose_entry(entry)
     }
@@ -63,7 +81,8 @@ impl Replica {
             // The sender considers this member the leader, and vice versa. Without a delay, the proposal would bounce
             // between them.
             self.deferred.add_for_later(entry)
-        } else if self.follows_pending_change(&entry) || self.propose_entry(entry.clone()).is_err() {
+        } else if self.follows_pending_change(&entry) || self.propose_entry(entry.clone()).is_err()
+        {
             self.deferred.add(entry)
         } else {
             return;
@@ -85,19 +104,26 @@ impl Replica {
     /// Returns whether the entry is a membership change that follows an unapplied one. The library would replace it by
     /// an empty entry.
     fn follows_pending_change(&self, entry: &Entry) -> bool {
-        entry.entry_type == EntryType::EntryConfChange && self.is_leader() && self.node.raft.has_pending_conf()
+        entry.entry_type == EntryType::EntryConfChange
+            && self.is_leader()
+            && self.node.raft.has_pending_conf()
     }
 
     /// Proposes the deferred entries, if possible now.
     pub(super) fn propose_deferred(&mut self) {
-        if self.deferred.is_empty() || self.node.raft.leader_id == raft::INVALID_ID || self.is_transferring_leadership()
+        if self.deferred.is_empty()
+            || self.node.raft.leader_id == raft::INVALID_ID
+            || self.is_transferring_leadership()
         {
             return;
         }
         let mut is_refused = false;
         for proposal in self.deferred.take() {
             // If an entry is refused, keep the remaining ones too: there may be thousands, and this is repeated soon.
-            if is_refused || !self.deferred.is_due(&proposal) || self.follows_pending_change(&proposal.entry) {
+            if is_refused
+                || !self.deferred.is_due(&proposal)
+                || self.follows_pending_change(&proposal.entry)
+            {
                 self.deferred.put_back(proposal);
             } else if self.propose_entry(proposal.entry.clone()).is_err() {
                 self.deferred.put_back(proposal);
@@ -120,13 +146,21 @@ impl Replica {
         let from = raft.raft_log.applied + 1;
         let last = raft.pending_conf_index.min(raft.raft_log.last_index());
         let pending = match from <= last {
-            true => raft.raft_log.slice(from, last + 1, None, GetEntriesContext::empty(false)).unwrap_or_default(),
+            true => raft
+                .raft_log
+                .slice(from, last + 1, None, GetEntriesContext::empty(false))
+                .unwrap_or_default(),
             false => Vec::new(),
         };
-        let is_leaving = pending.into_iter().filter_map(|entry| committed(entry).ok()).any(|entry| {
-            let Payload::Change(change, _) = entry.payload else { return false };
-            change.id() == self.id && !matches!(change, Change::AddVoter(_))
-        });
+        let is_leaving = pending
+            .into_iter()
+            .filter_map(|entry| committed(entry).ok())
+            .any(|entry| {
+                let Payload::Change(change, _) = entry.payload else {
+                    return false;
+                };
+                change.id() == self.id && !matches!(change, Change::AddVoter(_))
+            });
         self.leaving = Some((key, is_leaving));
         is_leaving
     }
@@ -142,7 +176,12 @@ impl Replica {
 /// Combines proposals to the same member. Thousands may have waited for a leader, and a link accepts a limited number
 /// of messages.
 pub(super) fn join_proposals(messages: Vec<Message>) -> Vec<Message> {
-    if messages.iter().filter(|message| is_proposal(message)).count() < 2 {
+    if messages
+        .iter()
+        .filter(|message| is_proposal(message))
+        .count()
+        < 2
+    {
         return messages;
     }
     let bytes = |entries: &[Entry]| entries.iter().map(|entry| entry.data.len()).sum::<usize>();
@@ -151,7 +190,12 @@ pub(super) fn join_proposals(messages: Vec<Message>) -> Vec<Message> {
     for mut message in messages {
         let needed = bytes(message.get_entries());
         match joined.last_mut() {
-            Some(last) if is_proposal(last) && is_proposal(&message) && last.to == message.to && needed <= room => {
+            Some(last)
+                if is_proposal(last)
+                    && is_proposal(&message)
+                    && last.to == message.to
+                    && needed <= room =>
+            {
                 room -= needed;
                 last.mut_entries().extend(message.take_entries());
             }

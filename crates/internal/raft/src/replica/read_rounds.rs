@@ -45,7 +45,9 @@ impl ReadRounds {
 
     /// Finishes a round and returns its requests; none if the round was cancelled.
     pub(super) fn finish(&mut self, round: &[u8]) -> ReadRequests {
-        self.current.take_if(|_| round == self.last.to_be_bytes()).unwrap_or_default()
+        self.current
+            .take_if(|_| round == self.last.to_be_bytes())
+            .unwrap_or_default()
     }
 
     /// Cancels all requests, because leadership or term have changed and the library has dropped the round. The members
@@ -61,7 +63,9 @@ mod tests {
     use super::*;
 
     fn read_requests(of: &[(u64, &'static str)]) -> ReadRequests {
-        of.iter().map(|(member, context)| (*member, Bytes::from_static(context.as_bytes()))).collect()
+        of.iter()
+            .map(|(member, context)| (*member, Bytes::from_static(context.as_bytes())))
+            .collect()
     }
 
     #[test]

@@ -38,7 +38,11 @@ impl Replica {
         // entries.
         let is_term_saved = self.is_term_saved();
         let messages = ready.take_messages();
-        let (now, after_save) = if is_term_saved { (messages, Vec::new()) } else { (Vec::new(), messages) };
+        let (now, after_save) = if is_term_saved {
+            (messages, Vec::new())
+        } else {
+            (Vec::new(), messages)
+        };
         if self.status.role == Role::Leader {
             failpoints::BEFORE_LEADER_SEND.hit();
         }
@@ -46,20 +50,37 @@ impl Replica {
         for state in ready.take_read_states() {
             self.finish_read_round(&state, outputs);
         }
-        self.steps.push_back(Step::Commit(ready.take_committed_entries()));
+        self.steps
+            .push_back(Step::Commit(ready.take_committed_entries()));
         let hard_state = self.hard_state();
         let snapshot = ready.snapshot().get_metadata();
         if snapshot.index > 0 {
-            let position = LogPosition { term: snapshot.term, index: snapshot.index };
+            let position = LogPosition {
+                term: snapshot.term,
+                index: snapshot.index,
+            };
             // Later entries may be committed already, but are appended only after this step.
-            let hard_state = HardState { commit: position.index, ..hard_state };
-            self.steps.push_back(Step::Install(position, Membership::from_raft(snapshot.get_conf_state()), hard_state));
+            let hard_state = HardState {
+                commit: position.index,
+                ..hard_state
+            };
+            self.steps.push_back(Step::Install(
+                position,
+                Membership::from_raft(snapshot.get_conf_state()),
+                hard_state,
+            ));
         }
         // A new commit index alone isn't written: Raft treats it as volatile (Raft paper, figure 2).
         if ready.must_sync() {
-            self.steps.push_back(Step::Save(hard_state, ready.entries().iter().map(storage::from_raft).collect()));
+            self.steps.push_back(Step::Save(
+                hard_state,
+                ready.entries().iter().map(storage::from_raft).collect(),
+            ));
         }
-        self.steps.push_back(Step::Finish { ready: Box::new(ready), messages: after_save });
+        self.steps.push_back(Step::Finish {
+            ready: Box::new(ready),
+            messages: after_save,
+        });
         Ok(())
     }
 
@@ -87,9 +108,16 @@ impl Replica {
             }
             Step::Save(hard_state, entries) => {
                 if let Some(why) = failpoints::BEFORE_SAVE.hit_value() {
-                    return Err(LogError::Io { action: "write", file: "log".into(), source: io::Error::other(why) });
+                    return Err(LogError::Io {
+                        action: "write",
+                        file: "log".into(),
+                        source: io::Error::other(why),
+                    });
                 }
-                self.node.mut_store().log.append(Some(*hard_state), entries, self.durability)?;
+                self.node
+                    .mut_store()
+                    .log
+                    .append(Some(*hard_state), entries, self.durability)?;
                 failpoints::AFTER_SAVE.hit();
                 Ok(())
             }
@@ -102,7 +130,12 @@ impl Replica {
         match step {
             Step::Commit(entries) => {
                 if !entries.is_empty() && !self.lacks_store() {
-                    outputs.commit(entries.into_iter().map(committed).collect::<Result<_, _>>()?);
+                    outputs.commit(
+                        entries
+                            .into_iter()
+                            .map(committed)
+                            .collect::<Result<_, _>>()?,
+                    );
                 }
             }
             Step::Install(position, membership, _) => {
@@ -113,7 +146,10 @@ impl Replica {
                 outputs.install(position, &membership);
             }
             Step::Save(..) => {}
-            Step::Finish { mut ready, messages } => {
+            Step::Finish {
+                mut ready,
+                messages,
+            } => {
                 if self.status.role != Role::Leader {
                     failpoints::BEFORE_FOLLOWER_SEND.hit();
                 }
@@ -130,7 +166,8 @@ impl Replica {
                     self.node.advance_apply_to(installed);
                 }
                 send(outputs, light.take_messages());
-                self.steps.push_back(Step::Commit(light.take_committed_entries()));
+                self.steps
+                    .push_back(Step::Commit(light.take_committed_entries()));
             }
         }
         Ok(())
@@ -141,12 +178,21 @@ impl Replica {
     /// member forgot the commit in a crash, it would forever need the vote of the removed one.
     fn persist_commit(&mut self, entries: &[Entry]) -> Result<(), LogError> {
         let is_change = |entry: &&Entry| entry.entry_type != EntryType::EntryNormal;
-        let Some(change) = entries.iter().rfind(is_change) else { return Ok(()) };
+        let Some(change) = entries.iter().rfind(is_change) else {
+            return Ok(());
+        };
         let log = &mut self.node.mut_store().log;
         let hard_state = log.hard_state();
         if change.index <= hard_state.commit {
             return Ok(());
         }
-        log.append(Some(HardState { commit: change.index, ..hard_state }), &[], self.durability)
+        log.append(
+            Some(HardState {
+                commit: change.index,
+                ..hard_state
+            }),
+            &[],
+            self.durability,
+        )
     }
 }

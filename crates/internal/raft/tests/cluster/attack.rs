@@ -26,10 +26,24 @@ pub(crate) fn run(seed: u64, attacks: &mut Attacks) {
         max_uncommitted_bytes: 1 << 20,
         max_committed_bytes: 1 << 20,
     };
-    let membership = Membership { voters: (1..MEMBERS).collect(), learners: [MEMBERS].into() };
-    let store = Store { applied: START, membership, ..Store::default() };
-    let members = (1..=MEMBERS).map(|id| Member::new(id, store.clone(), limits, &mut random)).collect();
-    let mut cluster = Cluster { random, members, messages: VecDeque::new(), now: 0 };
+    let membership = Membership {
+        voters: (1..MEMBERS).collect(),
+        learners: [MEMBERS].into(),
+    };
+    let store = Store {
+        applied: START,
+        membership,
+        ..Store::default()
+    };
+    let members = (1..=MEMBERS)
+        .map(|id| Member::new(id, store.clone(), limits, &mut random))
+        .collect();
+    let mut cluster = Cluster {
+        random,
+        members,
+        messages: VecDeque::new(),
+        now: 0,
+    };
     for _ in 0..TICKS {
         cluster.tick(attacks);
     }
@@ -49,21 +63,27 @@ impl Cluster {
             self.start_if_down(at);
             let random = &mut self.random;
             let member = &mut self.members[at];
-            let Some(replica) = &mut member.replica else { continue };
+            let Some(replica) = &mut member.replica else {
+                continue;
+            };
             replica.tick();
             // Ignore errors, since the operations may fail.
             match random.random_range(0..12) {
                 0..4 => {
-                    let _ = replica.propose(Bytes::new(), vec![1; random.random_range(1..60)].into());
+                    let _ =
+                        replica.propose(Bytes::new(), vec![1; random.random_range(1..60)].into());
                 }
                 4 => replica.read_index(self.now),
                 5 => replica.transfer_leader(random.random_range(1..MEMBERS)),
                 6 => {
-                    let change = [Change::AddVoter(MEMBERS), Change::AddLearner(MEMBERS)][random.random_range(0..2)];
+                    let change = [Change::AddVoter(MEMBERS), Change::AddLearner(MEMBERS)]
+                        [random.random_range(0..2)];
                     let _ = replica.propose_change(Bytes::new(), change, Bytes::new());
                 }
                 7 if member.persisted.applied.index > replica.log().start().index => {
-                    replica.purge(member.persisted.applied.index).expect("the disk works");
+                    replica
+                        .purge(member.persisted.applied.index)
+                        .expect("the disk works");
                 }
                 _ => {}
             }
@@ -81,7 +101,9 @@ impl Cluster {
 
     fn start_if_down(&mut self, at: usize) {
         if self.members[at].replica.is_none() {
-            self.members[at].start(&mut self.random).expect("the member starts from its persisted state");
+            self.members[at]
+                .start(&mut self.random)
+                .expect("the member starts from its persisted state");
             self.advance(at);
         }
     }
@@ -92,14 +114,22 @@ impl Cluster {
         {
             let to = usize::try_from(forged.to()).map_or(0, |id| id.wrapping_sub(1));
             // Occasionally deliver the message to the wrong member.
-            let to = if self.random.random_ratio(1, 20) { 0 } else { to };
+            let to = if self.random.random_ratio(1, 20) {
+                0
+            } else {
+                to
+            };
             attacks.count(self.step(to, forged));
         }
         self.step(message.to() as usize - 1, message);
     }
 
     fn step(&mut self, at: usize, message: Message) -> Option<Result<(), InvalidMessage>> {
-        let store = message.snapshot().map(|(applied, membership)| Store { applied, membership, ..Store::default() });
+        let store = message.snapshot().map(|(applied, membership)| Store {
+            applied,
+            membership,
+            ..Store::default()
+        });
         let member = self.members.get_mut(at)?;
         let result = member.replica.as_mut()?.step(message, wall_ms(self.now));
         if result.is_ok() {
@@ -127,14 +157,20 @@ impl Cluster {
                     Effect::Commit(entries) => member.queue.extend(entries),
                     Effect::Install(applied, membership) => {
                         member.queue.clear();
-                        member.store = Store { applied, membership, ..Store::default() };
+                        member.store = Store {
+                            applied,
+                            membership,
+                            ..Store::default()
+                        };
                         member.persisted = member.store.clone();
                     }
                     Effect::MayRead(..) | Effect::RoleChanged(_) => {}
                 }
             }
             member.received.clear();
-            let Some(replica) = &mut member.replica else { return };
+            let Some(replica) = &mut member.replica else {
+                return;
+            };
             while let Some(entry) = member.queue.pop_front() {
                 if let Payload::Change(change, _) = entry.payload
                     && let Ok(membership) = replica.apply_change(change)

@@ -23,13 +23,17 @@ pub(crate) fn digest_of(entry: &Committed) -> u64 {
     match &entry.payload {
         Payload::NoOp => hash,
         Payload::Entry(data) => digest(hash ^ 2, data),
-        Payload::Change(change, data) => digest(digest(hash ^ 3, format!("{change:?}").as_bytes()), data),
+        Payload::Change(change, data) => {
+            digest(digest(hash ^ 3, format!("{change:?}").as_bytes()), data)
+        }
     }
 }
 
 /// Combines the hashes of all applied entries.
 pub(crate) fn chained(chain: u64, position: LogPosition, digest: u64) -> u64 {
-    let next = [chain, position.term, position.index, digest].map(u64::to_be_bytes).concat();
+    let next = [chain, position.term, position.index, digest]
+        .map(u64::to_be_bytes)
+        .concat();
     self::digest(4, &next)
 }
 
@@ -65,8 +69,18 @@ pub(crate) struct Checker {
 impl Checker {
     /// Creates a checker for a cluster that starts after an agreed entry.
     pub(crate) fn new(start: LogPosition) -> Checker {
-        let mut checker = Checker { min_index: start.index, ..Checker::default() };
-        checker.history.insert(start.index, Applied { term: start.term, digest: 0, chain: 0 });
+        let mut checker = Checker {
+            min_index: start.index,
+            ..Checker::default()
+        };
+        checker.history.insert(
+            start.index,
+            Applied {
+                term: start.term,
+                digest: 0,
+                chain: 0,
+            },
+        );
         checker
     }
 
@@ -87,28 +101,54 @@ impl Checker {
         start: u64,
         term_at: impl Fn(u64) -> Option<u64>,
     ) -> Result<(), Violation> {
-        let earlier = self.committed_by.iter().rev().filter(|(index, by)| **by < term && **index > start);
+        let earlier = self
+            .committed_by
+            .iter()
+            .rev()
+            .filter(|(index, by)| **by < term && **index > start);
         for (index, _) in earlier {
             let expected = self.history.get(index).map(|applied| applied.term);
             if term_at(*index) != expected {
-                return Err(format!("{id} leads in term {term} without the committed entry {index}"));
+                return Err(format!(
+                    "{id} leads in term {term} without the committed entry {index}"
+                ));
             }
         }
         Ok(())
     }
 
     /// Log matching: reports an entry in a log, and the term of the previous one if known.
-    pub(crate) fn logged(&mut self, at: LogPosition, digest: u64, before: Option<u64>) -> Result<(), Violation> {
-        let known = self.logged.entry((at.index, at.term)).or_insert((digest, before));
-        let differs = known.0 != digest || known.1.zip(before).is_some_and(|(known, before)| known != before);
+    pub(crate) fn logged(
+        &mut self,
+        at: LogPosition,
+        digest: u64,
+        before: Option<u64>,
+    ) -> Result<(), Violation> {
+        let known = self
+            .logged
+            .entry((at.index, at.term))
+            .or_insert((digest, before));
+        let differs = known.0 != digest
+            || known
+                .1
+                .zip(before)
+                .is_some_and(|(known, before)| known != before);
         known.1 = known.1.or(before);
-        if differs { Err(format!("two logs differ at {at:?} or at the entry before it")) } else { Ok(()) }
+        if differs {
+            Err(format!(
+                "two logs differ at {at:?} or at the entry before it"
+            ))
+        } else {
+            Ok(())
+        }
     }
 
     /// Reports that a member with `applied` entries has truncated its log after this entry.
     pub(crate) fn truncated(&self, id: u64, to: u64, applied: u64) -> Result<(), Violation> {
         if to < applied {
-            return Err(format!("{id} has truncated its log after {to}, although it has applied {applied}"));
+            return Err(format!(
+                "{id} has truncated its log after {to}, although it has applied {applied}"
+            ));
         }
         Ok(())
     }
@@ -126,10 +166,16 @@ impl Checker {
         if index != after + 1 {
             return Err(format!("{id} applies {index} after {after}"));
         }
-        let applied = Applied { term, digest: digest_of(entry), chain };
+        let applied = Applied {
+            term,
+            digest: digest_of(entry),
+            chain,
+        };
         self.committed_by.entry(index).or_insert(member_term);
         if *self.history.entry(index).or_insert(applied) != applied {
-            return Err(format!("{id} applies a different entry than others at {index}"));
+            return Err(format!(
+                "{id} applies a different entry than others at {index}"
+            ));
         }
         self.min_index = self.min_index.max(index);
         match proposal_of(entry) {
@@ -140,41 +186,67 @@ impl Checker {
 
     fn record_position(&mut self, proposal: u64, index: u64) -> Result<(), Violation> {
         if self.refused.contains(&proposal) {
-            return Err(format!("proposal {proposal} was refused, but is at {index}"));
+            return Err(format!(
+                "proposal {proposal} was refused, but is at {index}"
+            ));
         }
         match *self.proposal_indexes.entry(proposal).or_insert(index) {
-            other if other != index => Err(format!("proposal {proposal} is at {other} and at {index}")),
+            other if other != index => {
+                Err(format!("proposal {proposal} is at {other} and at {index}"))
+            }
             _ => Ok(()),
         }
     }
 
     /// Reports that a member has installed a snapshot at this position.
-    pub(crate) fn installed(&mut self, id: u64, at: LogPosition, chain: u64) -> Result<(), Violation> {
+    pub(crate) fn installed(
+        &mut self,
+        id: u64,
+        at: LogPosition,
+        chain: u64,
+    ) -> Result<(), Violation> {
         match self.history.get(&at.index) {
             Some(known) if (known.term, known.chain) == (at.term, chain) => Ok(()),
-            known => Err(format!("{id} installs a store at {at:?} that no member had: {known:?}")),
+            known => Err(format!(
+                "{id} installs a store at {at:?} that no member had: {known:?}"
+            )),
         }
     }
 
     /// Reports the membership after a change or a snapshot.
-    pub(crate) fn check_membership(&mut self, id: u64, index: u64, membership: &Membership) -> Result<(), Violation> {
-        let known = self.memberships.entry(index).or_insert_with(|| membership.clone());
+    pub(crate) fn check_membership(
+        &mut self,
+        id: u64,
+        index: u64,
+        membership: &Membership,
+    ) -> Result<(), Violation> {
+        let known = self
+            .memberships
+            .entry(index)
+            .or_insert_with(|| membership.clone());
         if known != membership {
-            return Err(format!("{id} has {membership:?} at {index}, and others {known:?}"));
+            return Err(format!(
+                "{id} has {membership:?} at {index}, and others {known:?}"
+            ));
         }
         Ok(())
     }
 
     /// Returns the newest membership up to an index.
     pub(crate) fn membership_at(&self, index: u64) -> Option<&Membership> {
-        self.memberships.range(..=index).next_back().map(|(_, membership)| membership)
+        self.memberships
+            .range(..=index)
+            .next_back()
+            .map(|(_, membership)| membership)
     }
 
     /// Reports that a proposal was refused.
     pub(crate) fn refused(&mut self, proposal: u64) -> Result<(), Violation> {
         self.refused.insert(proposal);
         match self.proposal_indexes.get(&proposal) {
-            Some(index) => Err(format!("proposal {proposal} was refused, although it is at {index}")),
+            Some(index) => Err(format!(
+                "proposal {proposal} was refused, although it is at {index}"
+            )),
             None => Ok(()),
         }
     }
@@ -192,34 +264,56 @@ impl Checker {
     /// Reports that a read with minimum index `min_index` sees the store as of `index`.
     pub(crate) fn served(&mut self, id: u64, min_index: u64, index: u64) -> Result<(), Violation> {
         if index < min_index {
-            return Err(format!("{id} serves a read as of {index}, but {min_index} was visible before it started"));
+            return Err(format!(
+                "{id} serves a read as of {index}, but {min_index} was visible before it started"
+            ));
         }
         self.min_index = self.min_index.max(index);
         Ok(())
     }
 
     /// Reports that a member has restarted with the hard state `now`, after persisting `kept`.
-    pub(crate) fn restarted(&self, id: u64, kept: HardState, now: HardState) -> Result<(), Violation> {
+    pub(crate) fn restarted(
+        &self,
+        id: u64,
+        kept: HardState,
+        now: HardState,
+    ) -> Result<(), Violation> {
         let forgot_vote = now.term == kept.term && kept.vote != 0 && now.vote != kept.vote;
         if now.term < kept.term || forgot_vote {
-            return Err(format!("{id} has forgotten {kept:?} and restarts with {now:?}"));
+            return Err(format!(
+                "{id} has forgotten {kept:?} and restarts with {now:?}"
+            ));
         }
         Ok(())
     }
 
     /// Reports that a member has granted its vote to a candidate, which may be itself, while its persisted state is
     /// `kept`.
-    pub(crate) fn votes(&self, id: u64, term: u64, candidate: u64, kept: HardState) -> Result<(), Violation> {
+    pub(crate) fn votes(
+        &self,
+        id: u64,
+        term: u64,
+        candidate: u64,
+        kept: HardState,
+    ) -> Result<(), Violation> {
         let is_kept = kept.term > term || (kept.term == term && kept.vote == candidate);
         if is_kept {
             Ok(())
         } else {
-            Err(format!("{id} votes for {candidate} in term {term}, but has persisted {kept:?}"))
+            Err(format!(
+                "{id} votes for {candidate} in term {term}, but has persisted {kept:?}"
+            ))
         }
     }
 
     /// Final check: a member must have applied all acknowledged proposals, and the same entries as the others.
-    pub(crate) fn check_final_state(&self, id: u64, at: LogPosition, chain: u64) -> Result<(), Violation> {
+    pub(crate) fn check_final_state(
+        &self,
+        id: u64,
+        at: LogPosition,
+        chain: u64,
+    ) -> Result<(), Violation> {
         for (proposal, index) in &self.acknowledged {
             if *index > at.index || self.proposal_indexes.get(proposal) != Some(index) {
                 return Err(format!(
@@ -229,7 +323,9 @@ impl Checker {
         }
         match self.history.get(&at.index) {
             Some(known) if (known.term, known.chain) == (at.term, chain) => Ok(()),
-            _ => Err(format!("{id} is at {at:?} with a different history than others")),
+            _ => Err(format!(
+                "{id} is at {at:?} with a different history than others"
+            )),
         }
     }
 
@@ -241,5 +337,8 @@ impl Checker {
 
 /// Returns the number of the proposal that created an entry.
 pub(crate) fn proposal_of(entry: &Committed) -> Option<u64> {
-    entry.context.first_chunk::<8>().map(|bytes| u64::from_be_bytes(*bytes))
+    entry
+        .context
+        .first_chunk::<8>()
+        .map(|bytes| u64::from_be_bytes(*bytes))
 }

@@ -29,25 +29,35 @@ pub(crate) fn converge(world: &mut World) -> Result<(), Violation> {
         for id in membership.voters.iter().chain(&membership.learners) {
             world.join(*id);
         }
-        let is_applied = proposals.iter().any(|proposal| world.check.is_applied(*proposal));
+        let is_applied = proposals
+            .iter()
+            .any(|proposal| world.check.is_applied(*proposal));
         if is_applied && !world.reads.has_pending() && have_converged(world, &membership) {
             break;
         }
         if !is_applied
             && world.now.is_multiple_of(PROPOSAL_INTERVAL)
-            && let Some(id) = world.active().into_iter().rfind(|id| membership.contains(*id))
+            && let Some(id) = world
+                .active()
+                .into_iter()
+                .rfind(|id| membership.contains(*id))
         {
             proposals.push(world.propose(id, None)?);
         }
         let members = &world.members;
         let is_there = |id: u64, incarnation: u64| {
-            membership.contains(id) && members.get(&id).is_some_and(|m| m.incarnation == incarnation)
+            membership.contains(id)
+                && members
+                    .get(&id)
+                    .is_some_and(|m| m.incarnation == incarnation)
         };
         world.reads.drop_crashed(is_there);
     }
     for id in membership(world).voters {
         let store = &world.members[&id].store;
-        world.check.check_final_state(id, store.applied, store.chain)?;
+        world
+            .check
+            .check_final_state(id, store.applied, store.chain)?;
     }
     let lost = world.lost_proposals();
     world.reached.count_if("proposal lost", lost > 0);
@@ -55,7 +65,11 @@ pub(crate) fn converge(world: &mut World) -> Result<(), Violation> {
 }
 
 fn heal(world: &mut World) {
-    world.network.conditions = Conditions { lost: 0, repeated: 0, delay: 1 };
+    world.network.conditions = Conditions {
+        lost: 0,
+        repeated: 0,
+        delay: 1,
+    };
     world.network.blocked.clear();
     world.work_percent = 100;
     world.has_faults = false;
@@ -70,31 +84,57 @@ fn heal(world: &mut World) {
 
 /// Returns the maximum number of entries that running members are missing.
 fn max_lag(world: &World) -> u64 {
-    let replicas = || world.members.values().filter(|member| !member.retired && member.store.applied.index > 0);
-    let last = replicas().filter_map(|member| member.checked_terms.last_key_value().map(|(index, _)| *index)).max();
-    let applied = replicas().map(|member| member.persisted.applied.index).min();
+    let replicas = || {
+        world
+            .members
+            .values()
+            .filter(|member| !member.retired && member.store.applied.index > 0)
+    };
+    let last = replicas()
+        .filter_map(|member| {
+            member
+                .checked_terms
+                .last_key_value()
+                .map(|(index, _)| *index)
+        })
+        .max();
+    let applied = replicas()
+        .map(|member| member.persisted.applied.index)
+        .min();
     last.unwrap_or(0).saturating_sub(applied.unwrap_or(0))
 }
 
 /// Returns the newest known membership.
 fn membership(world: &World) -> Membership {
-    let newest = world.members.values().max_by_key(|member| member.store.applied);
-    newest.map(|member| member.store.membership.clone()).unwrap_or_default()
+    let newest = world
+        .members
+        .values()
+        .max_by_key(|member| member.store.applied);
+    newest
+        .map(|member| member.store.membership.clone())
+        .unwrap_or_default()
 }
 
 fn have_converged(world: &World, membership: &Membership) -> bool {
-    let mut positions = membership.voters.iter().chain(&membership.learners).map(|id| {
-        let member = world.members.get(id)?;
-        let replica = member.replica.as_ref()?;
-        let status = replica.status();
-        let all_applied = replica.committed() == member.store.applied.index && member.queue.is_empty();
-        (all_applied && replica.log().last() == member.store.applied).then_some((
-            member.store.applied,
-            status.term,
-            status.leader?,
-        ))
-    });
-    let Some(Some(first)) = positions.next() else { return false };
+    let mut positions = membership
+        .voters
+        .iter()
+        .chain(&membership.learners)
+        .map(|id| {
+            let member = world.members.get(id)?;
+            let replica = member.replica.as_ref()?;
+            let status = replica.status();
+            let all_applied =
+                replica.committed() == member.store.applied.index && member.queue.is_empty();
+            (all_applied && replica.log().last() == member.store.applied).then_some((
+                member.store.applied,
+                status.term,
+                status.leader?,
+            ))
+        });
+    let Some(Some(first)) = positions.next() else {
+        return false;
+    };
     positions.all(|other| other == Some(first)) && membership.voters.contains(&first.2)
 }
 

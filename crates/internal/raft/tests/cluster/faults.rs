@@ -48,7 +48,9 @@ impl Rates {
 /// Performs the actions of a tick.
 pub(crate) fn inject(world: &mut World, rates: &Rates) -> Result<(), Violation> {
     let active = world.active();
-    let Some(id) = world.pick(&active) else { return Ok(()) };
+    let Some(id) = world.pick(&active) else {
+        return Ok(());
+    };
     while world.chance(rates.proposal) {
         let at = world.pick(&active).unwrap_or(id);
         world.propose(at, None)?;
@@ -74,7 +76,11 @@ pub(crate) fn inject(world: &mut World, rates: &Rates) -> Result<(), Violation> 
 fn inject_member_fault(world: &mut World, rates: &Rates, id: u64) -> Result<(), Violation> {
     // Prefer leaders, because their failure has the most effects.
     let leaders = leaders(world);
-    let id = if world.chance(400) { world.pick(&leaders).unwrap_or(id) } else { id };
+    let id = if world.chance(400) {
+        world.pick(&leaders).unwrap_or(id)
+    } else {
+        id
+    };
     if world.chance(rates.pause) {
         let until = world.now + world.random.random_range(5..40);
         world.member(id).paused_until = until;
@@ -107,7 +113,10 @@ fn inject_member_fault(world: &mut World, rates: &Rates, id: u64) -> Result<(), 
 
 pub(crate) fn leaders(world: &World) -> Vec<u64> {
     let leads = |id: &u64| {
-        let replica = world.members.get(id).and_then(|member| member.replica.as_ref());
+        let replica = world
+            .members
+            .get(id)
+            .and_then(|member| member.replica.as_ref());
         replica.is_some_and(|replica| replica.status().role == Role::Leader)
     };
     world.active().into_iter().filter(leads).collect()
@@ -116,13 +125,22 @@ pub(crate) fn leaders(world: &World) -> Vec<u64> {
 /// Proposes a membership change that is valid for this member, or was recently.
 fn change(world: &mut World, id: u64) -> Result<(), Violation> {
     let membership = world.members[&id].store.membership.clone();
-    let all: Vec<u64> = membership.voters.iter().chain(&membership.learners).copied().collect();
+    let all: Vec<u64> = membership
+        .voters
+        .iter()
+        .chain(&membership.learners)
+        .copied()
+        .collect();
     let learners: Vec<u64> = membership.learners.iter().copied().collect();
     let voters: Vec<u64> = membership.voters.iter().copied().collect();
     let new = world.next_id;
     let room = all.len() < MAX_MEMBERS;
     let leaders = leaders(world);
-    let (learner, anyone, leader) = (world.pick(&learners), world.pick(&all), world.pick(&leaders));
+    let (learner, anyone, leader) = (
+        world.pick(&learners),
+        world.pick(&all),
+        world.pick(&leaders),
+    );
     let change = match (world.random.random_range(0..10), learner, anyone) {
         // Removing the last voter must have no effect.
         (2 | 9, _, _) if voters.len() == 1 => Change::Remove(voters[0]),
@@ -155,8 +173,16 @@ fn may_remove(world: &mut World) -> bool {
 }
 
 fn transfer(world: &mut World, id: u64) -> Result<(), Violation> {
-    let voters: Vec<u64> = world.members[&id].store.membership.voters.iter().copied().collect();
-    let (Some(to), member) = (world.pick(&voters), world.member(id)) else { return Ok(()) };
+    let voters: Vec<u64> = world.members[&id]
+        .store
+        .membership
+        .voters
+        .iter()
+        .copied()
+        .collect();
+    let (Some(to), member) = (world.pick(&voters), world.member(id)) else {
+        return Ok(());
+    };
     if let Some(replica) = &mut member.replica {
         replica.transfer_leader(to);
         member.dirty = true;
@@ -168,7 +194,11 @@ fn transfer(world: &mut World, id: u64) -> Result<(), Violation> {
 fn block(world: &mut World, id: u64) {
     let ids: Vec<u64> = world.members.keys().copied().collect();
     let leaders = leaders(world);
-    let id = if world.chance(500) { world.pick(&leaders).unwrap_or(id) } else { id };
+    let id = if world.chance(500) {
+        world.pick(&leaders).unwrap_or(id)
+    } else {
+        id
+    };
     let kind = world.random.random_range(0..3);
     let side: Vec<bool> = ids.iter().map(|_| world.chance(500)).collect();
     for (from, from_side) in ids.iter().zip(&side) {
@@ -183,5 +213,7 @@ fn block(world: &mut World, id: u64) {
             }
         }
     }
-    world.reached.count(["split", "member receives nothing", "member sends nothing"][kind]);
+    world
+        .reached
+        .count(["split", "member receives nothing", "member sends nothing"][kind]);
 }

@@ -23,9 +23,16 @@ pub(crate) fn forge(message: &Message, random: &mut SmallRng) -> Option<Message>
 pub(crate) fn of_later_term(message: &Message, random: &mut SmallRng) -> Option<Message> {
     const HEARTBEAT: u32 = 8;
     const TIMEOUT_NOW: u32 = 14;
-    let term = message.term().max(1) + [1, 7, 1 << 20, u64::from(u32::MAX) / 4][random.random_range(0..4)];
+    let term =
+        message.term().max(1) + [1, 7, 1 << 20, u64::from(u32::MAX) / 4][random.random_range(0..4)];
     let kind = [HEARTBEAT, HEARTBEAT, TIMEOUT_NOW][random.random_range(0..3)];
-    let wire = RaftMessage { kind, from: message.from(), to: message.to(), term, ..RaftMessage::default() };
+    let wire = RaftMessage {
+        kind,
+        from: message.from(),
+        to: message.to(),
+        term,
+        ..RaftMessage::default()
+    };
     Message::from_wire(wire).ok()
 }
 
@@ -52,7 +59,19 @@ fn change(wire: &mut RaftMessage, random: &mut SmallRng) {
 
 /// Returns a similar number, or one that may cause an overflow.
 fn number(was: u64, random: &mut SmallRng) -> u64 {
-    let far = [0, 1, 1 << 32, 1 << 40, (1 << 61) - 1, 1 << 61, (1 << 62) - 1, 1 << 62, 1 << 63, u64::MAX - 1, u64::MAX];
+    let far = [
+        0,
+        1,
+        1 << 32,
+        1 << 40,
+        (1 << 61) - 1,
+        1 << 61,
+        (1 << 62) - 1,
+        1 << 62,
+        1 << 63,
+        u64::MAX - 1,
+        u64::MAX,
+    ];
     match random.random_range(0..6) {
         0 => was.wrapping_add(1),
         1 => was.wrapping_sub(1),
@@ -65,7 +84,12 @@ fn number(was: u64, random: &mut SmallRng) -> u64 {
 fn change_entries(entries: &mut Vec<RaftEntry>, random: &mut SmallRng) {
     let Some(at) = (!entries.is_empty()).then(|| random.random_range(0..entries.len())) else {
         let (term, index) = (number(1, random), number(1, random));
-        entries.push(RaftEntry { term, index, data: "forged".into(), ..RaftEntry::default() });
+        entries.push(RaftEntry {
+            term,
+            index,
+            data: "forged".into(),
+            ..RaftEntry::default()
+        });
         return;
     };
     match random.random_range(0..6) {
@@ -80,7 +104,12 @@ fn change_entries(entries: &mut Vec<RaftEntry>, random: &mut SmallRng) {
 
 fn change_snapshot(snapshot: &mut Option<RaftSnapshot>, random: &mut SmallRng) {
     let Some(known) = snapshot else {
-        *snapshot = Some(RaftSnapshot { term: 1, index: 1, voters: vec![1, 2, 3], learners: Vec::new() });
+        *snapshot = Some(RaftSnapshot {
+            term: 1,
+            index: 1,
+            voters: vec![1, 2, 3],
+            learners: Vec::new(),
+        });
         return;
     };
     match random.random_range(0..6) {

@@ -34,19 +34,38 @@ impl Losses {
             5 => (1, 1),
             voters => (voters / 3, 0),
         };
-        Losses { at_once, removals, uses_floors, rejoined: 0 }
+        Losses {
+            at_once,
+            removals,
+            uses_floors,
+            rejoined: 0,
+        }
     }
 
     /// Returns whether another removal may be proposed, and counts it.
     pub(crate) fn take_removal(&mut self) -> bool {
-        self.removals.checked_sub(1).map(|left| self.removals = left).is_some()
+        self.removals
+            .checked_sub(1)
+            .map(|left| self.removals = left)
+            .is_some()
     }
 }
 
 /// Sometimes makes a member lose its disk, even if it is still being repaired.
 pub(crate) fn inject(world: &mut World, id: u64) {
-    let Some(Losses { at_once, uses_floors, .. }) = world.losses else { return };
-    let others = world.members.values().filter(|other| other.id != id && !other.is_intact()).count();
+    let Some(Losses {
+        at_once,
+        uses_floors,
+        ..
+    }) = world.losses
+    else {
+        return;
+    };
+    let others = world
+        .members
+        .values()
+        .filter(|other| other.id != id && !other.is_intact())
+        .count();
     if others >= at_once || !world.chance(40) {
         return;
     }
@@ -59,10 +78,19 @@ pub(crate) fn inject(world: &mut World, id: u64) {
 
 /// Lets the members without a disk ask for their floors. Requests and responses may be lost.
 pub(crate) fn repair(world: &mut World) {
-    let lost: Vec<_> = world.members.values().filter_map(|member| Some((member.id, member.loss?))).collect();
+    let lost: Vec<_> = world
+        .members
+        .values()
+        .filter_map(|member| Some((member.id, member.loss?)))
+        .collect();
     for (id, Loss { asked }) in lost {
         if let Some((leader, floor)) = asked {
-            if world.member(leader).replica.as_ref().is_some_and(|replica| has_committed(replica, floor)) {
+            if world
+                .member(leader)
+                .replica
+                .as_ref()
+                .is_some_and(|replica| has_committed(replica, floor))
+            {
                 empty(world, id, floor);
                 continue;
             }

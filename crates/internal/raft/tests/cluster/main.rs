@@ -59,7 +59,10 @@ fn clusters_keep_their_invariants() {
     }
     println!("{seeds} seeds of at most {longest} ticks reached {all:#?}");
     let missed = all.missed();
-    assert!(seeds < MIN_SEEDS || missed.is_empty(), "never reached: {missed:?}");
+    assert!(
+        seeds < MIN_SEEDS || missed.is_empty(),
+        "never reached: {missed:?}"
+    );
 }
 
 fn with_losses(seed: u64, uses_floors: bool) -> World {
@@ -76,16 +79,21 @@ fn members_that_lose_their_disks_rejoin_safely() {
     for seed in first..first + seeds {
         let _replay = Replay(seed);
         let mut world = with_losses(seed, true);
-        simulate(&mut world).unwrap_or_else(|violation| panic!("seed {seed}, tick {}: {violation}", world.now));
+        simulate(&mut world)
+            .unwrap_or_else(|violation| panic!("seed {seed}, tick {}: {violation}", world.now));
         rejoined += world.losses.map_or(0, |losses| losses.rejoined);
     }
     println!("{rejoined} members rejoined in {seeds} seeds");
-    assert!(seeds < 25 || rejoined >= seeds, "only {rejoined} members rejoined");
+    assert!(
+        seeds < 25 || rejoined >= seeds,
+        "only {rejoined} members rejoined"
+    );
 }
 
 #[test]
 fn without_floors_a_lost_disk_loses_committed_entries() {
-    let mut violations = (1..=MIN_SEEDS).filter_map(|seed| simulate(&mut with_losses(seed, false)).err());
+    let mut violations =
+        (1..=MIN_SEEDS).filter_map(|seed| simulate(&mut with_losses(seed, false)).err());
     assert!(violations.any(|violation| violation.contains("without the committed entry")));
 }
 
@@ -123,11 +131,16 @@ fn invariants_hold_and_clusters_recover_despite_forged_messages() {
         let _replay = Replay(seed);
         let mut world = World::new(seed);
         world.is_attacked = true;
-        simulate(&mut world).unwrap_or_else(|violation| panic!("seed {seed}, tick {}: {violation}", world.now));
+        simulate(&mut world)
+            .unwrap_or_else(|violation| panic!("seed {seed}, tick {}: {violation}", world.now));
         attacks.add(&world.attacks);
     }
     println!("{attacks:#?}");
-    attacks.assert_reached(&[InvalidMessage::Term, InvalidMessage::Commit, InvalidMessage::Entries]);
+    attacks.assert_reached(&[
+        InvalidMessage::Term,
+        InvalidMessage::Commit,
+        InvalidMessage::Entries,
+    ]);
 }
 
 #[test]
@@ -135,7 +148,10 @@ fn runs_depend_only_on_their_seed() {
     for seed in 1..=6 {
         let _replay = Replay(seed);
         let (one, other) = (run(seed), run(seed));
-        assert_eq!((one.trace, one.now, one.network.sent()), (other.trace, other.now, other.network.sent()));
+        assert_eq!(
+            (one.trace, one.now, one.network.sent()),
+            (other.trace, other.now, other.network.sent())
+        );
     }
 }
 

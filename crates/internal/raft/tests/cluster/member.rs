@@ -11,7 +11,9 @@ use rand::rngs::SmallRng;
 use rand::{Rng, SeedableRng};
 use stentor_harness::disk::FaultyDisk;
 use stentor_raft::log::{self, HardState, Log, LogPosition};
-use stentor_raft::{Committed, Membership, Message, Options, Outputs, RaftStatus, Replica, ReplicaError};
+use stentor_raft::{
+    Committed, Membership, Message, Options, Outputs, RaftStatus, Replica, ReplicaError,
+};
 
 use crate::losses::Loss;
 
@@ -39,10 +41,21 @@ impl Effect {
     /// Returns bytes that identify the effect.
     pub(crate) fn trace(&self) -> Vec<u8> {
         let numbers = match self {
-            Effect::Send(messages) => messages.iter().flat_map(|m| [1, m.to(), m.term()]).collect(),
-            Effect::Commit(entries) => entries.iter().flat_map(|e| [2, e.position.term, e.position.index]).collect(),
+            Effect::Send(messages) => messages
+                .iter()
+                .flat_map(|m| [1, m.to(), m.term()])
+                .collect(),
+            Effect::Commit(entries) => entries
+                .iter()
+                .flat_map(|e| [2, e.position.term, e.position.index])
+                .collect(),
             Effect::MayRead(round, index) => vec![3, *round, *index],
-            Effect::RoleChanged(status) => vec![4, status.term, status.leader.unwrap_or(0), status.role as u64],
+            Effect::RoleChanged(status) => vec![
+                4,
+                status.term,
+                status.leader.unwrap_or(0),
+                status.role as u64,
+            ],
             Effect::Install(position, _) => vec![5, position.term, position.index],
         };
         numbers.into_iter().flat_map(u64::to_be_bytes).collect()
@@ -160,8 +173,11 @@ impl Member {
         self.disk.clear_faults();
         let mut log = None;
         if random.random_ratio(1, 8) {
-            self.disk.fail_sync(random.random_range(0..3), std::io::ErrorKind::Other);
-            log = Log::open(Arc::new(self.disk.clone()), self.log_options).ok().flatten();
+            self.disk
+                .fail_sync(random.random_range(0..3), std::io::ErrorKind::Other);
+            log = Log::open(Arc::new(self.disk.clone()), self.log_options)
+                .ok()
+                .flatten();
             self.disk.clear_faults();
             if log.is_none() {
                 started.failed_opening = true;
@@ -170,10 +186,14 @@ impl Member {
         }
         let log = match log {
             Some(log) => log,
-            None => Log::open(Arc::new(self.disk.clone()), self.log_options)?.expect("the log is gone"),
+            None => {
+                Log::open(Arc::new(self.disk.clone()), self.log_options)?.expect("the log is gone")
+            }
         };
         for received in std::mem::take(&mut self.received) {
-            if received.applied == log.start() && self.persisted.applied.index < received.applied.index {
+            if received.applied == log.start()
+                && self.persisted.applied.index < received.applied.index
+            {
                 self.persisted = received;
                 started.switched = true;
             } else {
@@ -213,9 +233,15 @@ impl Member {
     /// Advances the replica and returns its outputs.
     pub(crate) fn advance(&mut self) -> (Vec<Effect>, Outcome) {
         self.dirty = false;
-        let Some(replica) = &mut self.replica else { return (Vec::new(), Outcome::Well) };
-        let mut collected =
-            Collected { effects: Vec::new(), left: self.crash_after, crashed: None, disk: self.disk.clone() };
+        let Some(replica) = &mut self.replica else {
+            return (Vec::new(), Outcome::Well);
+        };
+        let mut collected = Collected {
+            effects: Vec::new(),
+            left: self.crash_after,
+            crashed: None,
+            disk: self.disk.clone(),
+        };
         let result = replica.advance(&mut collected);
         if self.crash_after.is_some() {
             self.crash_after = collected.left;
@@ -243,7 +269,11 @@ impl Collected {
         }
         match self.left {
             Some(left @ 0..=1) => {
-                self.crashed = Some(if left == 0 { name } else { "crash after an output" });
+                self.crashed = Some(if left == 0 {
+                    name
+                } else {
+                    "crash after an output"
+                });
                 self.effects.extend((left == 1).then_some(effect));
                 // Prevent all further writes.
                 self.disk.fail_write(0, std::io::ErrorKind::Other);
@@ -264,12 +294,18 @@ impl Outputs for Collected {
         self.take("crash before entries", Effect::Commit(entries));
     }
     fn may_read(&mut self, round: u64, index: u64) {
-        self.take("crash before a read response", Effect::MayRead(round, index));
+        self.take(
+            "crash before a read response",
+            Effect::MayRead(round, index),
+        );
     }
     fn status_changed(&mut self, status: RaftStatus) {
         self.take("crash before a role change", Effect::RoleChanged(status));
     }
     fn install(&mut self, position: LogPosition, membership: &Membership) {
-        self.take("crash before an installation", Effect::Install(position, membership.clone()));
+        self.take(
+            "crash before an installation",
+            Effect::Install(position, membership.clone()),
+        );
     }
 }

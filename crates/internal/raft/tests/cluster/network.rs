@@ -39,7 +39,12 @@ pub(crate) struct Network {
 
 impl Network {
     pub(crate) fn new(conditions: Conditions) -> Network {
-        Network { in_flight: BTreeMap::new(), sent: 0, conditions, blocked: BTreeSet::new() }
+        Network {
+            in_flight: BTreeMap::new(),
+            sent: 0,
+            conditions,
+            blocked: BTreeSet::new(),
+        }
     }
 
     /// Sends a message. Returns the number of copies: 0 if it is lost, 2 if it is duplicated.
@@ -60,7 +65,8 @@ impl Network {
     /// Schedules a message for a tick.
     pub(crate) fn put(&mut self, due: u64, envelope: Envelope, random: &mut SmallRng) {
         self.sent += 1;
-        self.in_flight.insert((due, random.random(), self.sent), envelope);
+        self.in_flight
+            .insert((due, random.random(), self.sent), envelope);
     }
 
     /// Returns the next message that has arrived.

@@ -71,7 +71,10 @@ impl Reached {
     }
 
     pub(crate) fn add_many(&mut self, what: &'static str, times: u64) {
-        assert!(SITUATIONS.contains(&what), "{what} is not listed in SITUATIONS");
+        assert!(
+            SITUATIONS.contains(&what),
+            "{what} is not listed in SITUATIONS"
+        );
         if times > 0 {
             *self.0.entry(what).or_default() += times;
         }
@@ -84,11 +87,17 @@ impl Reached {
     }
 
     pub(crate) fn add(&mut self, other: &Reached) {
-        other.0.iter().for_each(|(what, times)| self.add_many(what, *times));
+        other
+            .0
+            .iter()
+            .for_each(|(what, times)| self.add_many(what, *times));
     }
 
     pub(crate) fn missed(&self) -> Vec<&'static str> {
-        SITUATIONS.into_iter().filter(|what| !self.0.contains_key(what)).collect()
+        SITUATIONS
+            .into_iter()
+            .filter(|what| !self.0.contains_key(what))
+            .collect()
     }
 }
 
@@ -119,7 +128,13 @@ impl Attacks {
 
     /// Panics unless some messages were accepted, and some were rejected for each of these reasons.
     pub(crate) fn assert_reached(&self, reasons: &[InvalidMessage]) {
-        let missed: Vec<_> = reasons.iter().filter(|reason| !self.rejected.contains_key(reason.name())).collect();
-        assert!(self.accepted > 0 && missed.is_empty(), "never rejected for {missed:?}: {self:?}");
+        let missed: Vec<_> = reasons
+            .iter()
+            .filter(|reason| !self.rejected.contains_key(reason.name()))
+            .collect();
+        assert!(
+            self.accepted > 0 && missed.is_empty(),
+            "never rejected for {missed:?}: {self:?}"
+        );
     }
 }

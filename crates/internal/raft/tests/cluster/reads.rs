@@ -34,12 +34,25 @@ pub(crate) struct Reads {
 impl Reads {
     pub(crate) fn begin(&mut self, member: u64, incarnation: u64, min_index: u64, now: u64) -> u64 {
         self.rounds += 1;
-        self.open.insert(self.rounds, Read { member, incarnation, min_index, requested_at: now, index: None });
+        self.open.insert(
+            self.rounds,
+            Read {
+                member,
+                incarnation,
+                min_index,
+                requested_at: now,
+                index: None,
+            },
+        );
         self.rounds
     }
 
     pub(crate) fn may_read(&mut self, member: u64, round: u64, index: u64) {
-        if let Some(read) = self.open.get_mut(&round).filter(|read| read.member == member) {
+        if let Some(read) = self
+            .open
+            .get_mut(&round)
+            .filter(|read| read.member == member)
+        {
             read.index.get_or_insert(index);
         }
     }
@@ -66,16 +79,35 @@ impl Reads {
 
     /// Returns members with overdue reads, and their incarnations.
     pub(crate) fn overdue(&self, now: u64) -> BTreeSet<(u64, u64)> {
-        self.open.values().filter(|read| read.is_late(now)).map(|read| (read.member, read.incarnation)).collect()
+        self.open
+            .values()
+            .filter(|read| read.is_late(now))
+            .map(|read| (read.member, read.incarnation))
+            .collect()
     }
 
     /// Requests a new round for all pending reads of a member. The newest read determines the minimum index.
     pub(crate) fn retry(&mut self, member: u64, incarnation: u64, now: u64) -> u64 {
         self.rounds += 1;
-        let is_overdue = |read: &Read| (read.member, read.incarnation) == (member, incarnation) && read.is_late(now);
-        let newest = self.open.values().copied().filter(is_overdue).max_by_key(|read| read.min_index);
+        let is_overdue = |read: &Read| {
+            (read.member, read.incarnation) == (member, incarnation) && read.is_late(now)
+        };
+        let newest = self
+            .open
+            .values()
+            .copied()
+            .filter(is_overdue)
+            .max_by_key(|read| read.min_index);
         self.open.retain(|_, read| !is_overdue(read));
-        self.open.extend(newest.map(|read| (self.rounds, Read { requested_at: now, ..read })));
+        self.open.extend(newest.map(|read| {
+            (
+                self.rounds,
+                Read {
+                    requested_at: now,
+                    ..read
+                },
+            )
+        }));
         self.rounds
     }
 
@@ -85,6 +117,7 @@ impl Reads {
 
     /// Drops reads of members that have crashed.
     pub(crate) fn drop_crashed(&mut self, is_there: impl Fn(u64, u64) -> bool) {
-        self.open.retain(|_, read| is_there(read.member, read.incarnation));
+        self.open
+            .retain(|_, read| is_there(read.member, read.incarnation));
     }
 }

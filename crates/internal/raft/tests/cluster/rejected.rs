@@ -10,7 +10,11 @@ const START: LogPosition = LogPosition { term: 1, index: 1 };
 
 fn entry(term: u64, index: u64, proposal: u64, data: &'static str) -> Committed {
     let context = Bytes::copy_from_slice(&proposal.to_be_bytes());
-    Committed { position: LogPosition { term, index }, context, payload: Payload::Entry(data.into()) }
+    Committed {
+        position: LogPosition { term, index },
+        context,
+        payload: Payload::Entry(data.into()),
+    }
 }
 
 /// A member that applies entries as instructed.
@@ -55,8 +59,12 @@ fn correct_histories_pass() {
     check.leads(3, 2).unwrap();
     check.is_complete(3, 2, 1, |_| Some(2)).unwrap();
     check.served(1, check.min_index(), 3).unwrap();
-    check.check_final_state(1, LogPosition { term: 2, index: 3 }, one.2).unwrap();
-    check.check_final_state(2, LogPosition { term: 2, index: 3 }, other.2).unwrap();
+    check
+        .check_final_state(1, LogPosition { term: 2, index: 3 }, one.2)
+        .unwrap();
+    check
+        .check_final_state(2, LogPosition { term: 2, index: 3 }, other.2)
+        .unwrap();
 }
 
 #[test]
@@ -69,8 +77,14 @@ fn two_leaders_in_a_term_are_detected() {
 #[test]
 fn leaders_without_a_committed_entry_are_detected() {
     let (check, ..) = two_equal_members();
-    assert_violation(check.is_complete(3, 2, 1, |index| (index < 3).then_some(2)), "without the committed entry 3");
-    assert_violation(check.is_complete(3, 2, 1, |_| Some(1)), "without the committed entry");
+    assert_violation(
+        check.is_complete(3, 2, 1, |index| (index < 3).then_some(2)),
+        "without the committed entry 3",
+    );
+    assert_violation(
+        check.is_complete(3, 2, 1, |_| Some(1)),
+        "without the committed entry",
+    );
 }
 
 #[test]
@@ -78,12 +92,18 @@ fn lost_acknowledged_writes_are_detected() {
     let (mut check, mut one, _) = two_equal_members();
     one.apply(&mut check, &entry(2, 4, 9, "c")).unwrap();
     check.acknowledged(9, 4);
-    assert_violation(check.check_final_state(2, LogPosition { term: 2, index: 3 }, one.2), "without proposal 9");
+    assert_violation(
+        check.check_final_state(2, LogPosition { term: 2, index: 3 }, one.2),
+        "without proposal 9",
+    );
     // A different entry at the same index.
     let (mut check, _, mut other) = two_equal_members();
     check.acknowledged(9, 4);
     other.apply(&mut check, &entry(3, 4, 10, "d")).unwrap();
-    assert_violation(check.check_final_state(2, LogPosition { term: 3, index: 4 }, other.2), "without proposal 9");
+    assert_violation(
+        check.check_final_state(2, LogPosition { term: 3, index: 4 }, other.2),
+        "without proposal 9",
+    );
     assert_violation(check.truncated(1, 2, 3), "has truncated its log");
 }
 
@@ -93,14 +113,20 @@ fn reads_of_stale_data_are_detected() {
     let before = check.min_index();
     one.apply(&mut check, &entry(2, 4, 9, "c")).unwrap();
     check.served(2, before, 3).unwrap();
-    assert_violation(check.served(2, check.min_index(), 3), "serves a read as of 3");
+    assert_violation(
+        check.served(2, check.min_index(), 3),
+        "serves a read as of 3",
+    );
 }
 
 #[test]
 fn diverging_entries_are_detected() {
     let (mut check, mut one, mut other) = two_equal_members();
     one.apply(&mut check, &entry(2, 4, 9, "c")).unwrap();
-    assert_violation(other.apply(&mut check, &entry(2, 4, 9, "d")), "applies a different entry");
+    assert_violation(
+        other.apply(&mut check, &entry(2, 4, 9, "d")),
+        "applies a different entry",
+    );
     let at = LogPosition { term: 2, index: 4 };
     check.logged(at, 5, Some(2)).unwrap();
     check.logged(at, 5, None).unwrap();
@@ -112,9 +138,18 @@ fn diverging_entries_are_detected() {
 #[test]
 fn repeated_entries_are_detected() {
     let (mut check, mut one, _) = two_equal_members();
-    assert_violation(one.apply(&mut check, &entry(2, 4, 8, "b")), "is at 3 and at 4");
-    assert_violation(one.apply(&mut check, &entry(2, 3, 8, "b")), "applies 3 after 3");
-    assert_violation(one.apply(&mut check, &entry(2, 5, 9, "c")), "applies 5 after 3");
+    assert_violation(
+        one.apply(&mut check, &entry(2, 4, 8, "b")),
+        "is at 3 and at 4",
+    );
+    assert_violation(
+        one.apply(&mut check, &entry(2, 3, 8, "b")),
+        "applies 3 after 3",
+    );
+    assert_violation(
+        one.apply(&mut check, &entry(2, 5, 9, "c")),
+        "applies 5 after 3",
+    );
 }
 
 #[test]
@@ -128,19 +163,60 @@ fn refused_but_applied_proposals_are_detected() {
 #[test]
 fn different_memberships_are_detected() {
     let (mut check, ..) = two_equal_members();
-    check.check_membership(1, 3, &Membership::of_voters([1, 2])).unwrap();
-    assert_violation(check.check_membership(2, 3, &Membership::of_voters([1])), "and others");
+    check
+        .check_membership(1, 3, &Membership::of_voters([1, 2]))
+        .unwrap();
+    assert_violation(
+        check.check_membership(2, 3, &Membership::of_voters([1])),
+        "and others",
+    );
 }
 
 #[test]
 fn forgotten_terms_and_votes_are_detected() {
     let (check, ..) = two_equal_members();
-    let kept = HardState { term: 4, vote: 2, commit: 3 };
-    check.restarted(1, kept, HardState { term: 5, vote: 0, commit: 3 }).unwrap();
+    let kept = HardState {
+        term: 4,
+        vote: 2,
+        commit: 3,
+    };
+    check
+        .restarted(
+            1,
+            kept,
+            HardState {
+                term: 5,
+                vote: 0,
+                commit: 3,
+            },
+        )
+        .unwrap();
     check.votes(1, 4, 2, kept).unwrap();
     check.votes(1, 3, 1, kept).unwrap();
     assert_violation(check.votes(1, 4, 1, kept), "votes for 1 in term 4");
     assert_violation(check.votes(1, 5, 2, kept), "votes for 2 in term 5");
-    assert_violation(check.restarted(1, kept, HardState { term: 3, vote: 2, commit: 3 }), "has forgotten");
-    assert_violation(check.restarted(1, kept, HardState { term: 4, vote: 0, commit: 3 }), "has forgotten");
+    assert_violation(
+        check.restarted(
+            1,
+            kept,
+            HardState {
+                term: 3,
+                vote: 2,
+                commit: 3,
+            },
+        ),
+        "has forgotten",
+    );
+    assert_violation(
+        check.restarted(
+            1,
+            kept,
+            HardState {
+                term: 4,
+                vote: 0,
+                commit: 3,
+            },
+        ),
+        "has forgotten",
+    );
 }

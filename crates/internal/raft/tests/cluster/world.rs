@@ -8,7 +8,8 @@ use rand::rngs::SmallRng;
 use rand::{Rng, SeedableRng};
 use stentor_raft::log::{LogPosition, Unavailable};
 use stentor_raft::{
-    Change, Committed, InvalidMessage, Membership, Message, Payload, RaftStatus, Refused, Replica, ReplicaError, Role,
+    Change, Committed, InvalidMessage, Membership, Message, Payload, RaftStatus, Refused, Replica,
+    ReplicaError, Role,
 };
 
 use crate::check::{self, Checker, Violation};
@@ -62,7 +63,8 @@ impl World {
         let max_uncommitted_bytes = [200, 1 << 20, 1 << 20][random.random_range(0..3)];
         let limits = Limits {
             heartbeat_ticks: random.random_range(1..=3),
-            max_message_bytes: [0, 200, 1 << 20][random.random_range(0..3)].min(max_uncommitted_bytes),
+            max_message_bytes: [0, 200, 1 << 20][random.random_range(0..3)]
+                .min(max_uncommitted_bytes),
             max_inflight_messages: [2, 5, 256][random.random_range(0..3)],
             max_uncommitted_bytes,
             max_committed_bytes: [0, 100, 1 << 20][random.random_range(0..3)],
@@ -95,14 +97,22 @@ impl World {
             trace: 0,
         };
         for id in 1..=voters {
-            world.add_member(id, Store { applied: START, membership: membership.clone(), ..Store::default() });
+            world.add_member(
+                id,
+                Store {
+                    applied: START,
+                    membership: membership.clone(),
+                    ..Store::default()
+                },
+            );
         }
         world
     }
 
     /// Adds a member that starts in this tick.
     fn add_member(&mut self, id: u64, store: Store) {
-        self.members.insert(id, Member::new(id, store, self.limits, &mut self.random));
+        self.members
+            .insert(id, Member::new(id, store, self.limits, &mut self.random));
     }
 
     /// Adds an empty member that joins the cluster.
@@ -120,7 +130,11 @@ impl World {
     /// Returns the members that are running and not paused.
     pub(crate) fn active(&self) -> Vec<u64> {
         let active = |member: &&Member| member.replica.is_some() && member.paused_until <= self.now;
-        self.members.values().filter(active).map(|member| member.id).collect()
+        self.members
+            .values()
+            .filter(active)
+            .map(|member| member.id)
+            .collect()
     }
 
     /// Picks one of the numbers.
@@ -163,16 +177,32 @@ impl World {
 
     fn start_if_due(&mut self, id: u64) -> Result<(), Violation> {
         let now = self.now;
-        let World { members, random, check, reached, has_faults, .. } = self;
-        let Some(member) = members.get_mut(&id) else { return Ok(()) };
-        if member.replica.is_some() || member.retired || member.loss.is_some() || member.down_until > now {
+        let World {
+            members,
+            random,
+            check,
+            reached,
+            has_faults,
+            ..
+        } = self;
+        let Some(member) = members.get_mut(&id) else {
+            return Ok(());
+        };
+        if member.replica.is_some()
+            || member.retired
+            || member.loss.is_some()
+            || member.down_until > now
+        {
             return Ok(());
         }
         // A sole voter elects itself in a single step, so crash it there.
-        if *has_faults && member.persisted.membership.is_only_voter(id) && random.random_ratio(1, 3) {
+        if *has_faults && member.persisted.membership.is_only_voter(id) && random.random_ratio(1, 3)
+        {
             member.crash_after = Some(random.random_range(0..6));
         }
-        let started = member.start(random).map_err(|error| format!("{id} fails to start: {error}"))?;
+        let started = member
+            .start(random)
+            .map_err(|error| format!("{id} fails to start: {error}"))?;
         for (what, is_so) in [
             ("failed opening", started.failed_opening),
             ("received store adopted at a restart", started.switched),
@@ -180,12 +210,18 @@ impl World {
         ] {
             reached.count_if(what, is_so);
         }
-        let Some(replica) = &member.replica else { return Ok(()) };
+        let Some(replica) = &member.replica else {
+            return Ok(());
+        };
         check.restarted(id, member.kept, replica.log().hard_state())?;
         member.kept = replica.log().hard_state();
         if let Some(last) = member.failed.take() {
             let kept = replica.log().last() != last;
-            reached.count(if kept { "failed append kept" } else { "failed append lost" });
+            reached.count(if kept {
+                "failed append kept"
+            } else {
+                "failed append lost"
+            });
         }
         if replica.log().last().index > member.store.applied.index && member.incarnation > 1 {
             reached.count("restart replays entries");
@@ -198,8 +234,18 @@ impl World {
     pub(crate) fn crash(&mut self, id: u64, power: bool) {
         let down = if self.chance(100) { 40 } else { 8 };
         let until = self.now + self.random.random_range(1..=down);
-        let World { members, random, reached, .. } = self;
-        let Some(member) = members.get_mut(&id).filter(|member| member.replica.is_some()) else { return };
+        let World {
+            members,
+            random,
+            reached,
+            ..
+        } = self;
+        let Some(member) = members
+            .get_mut(&id)
+            .filter(|member| member.replica.is_some())
+        else {
+            return;
+        };
         reached.count(if power { "power loss" } else { "process crash" });
         member.crash(power.then_some(random));
         member.down_until = until;
@@ -207,11 +253,17 @@ impl World {
 
     /// Advances a member, now or later.
     pub(crate) fn advance(&mut self, id: u64) -> Result<(), Violation> {
-        if self.random.random_range(0..100) < self.work_percent { self.advance_now(id) } else { Ok(()) }
+        if self.random.random_range(0..100) < self.work_percent {
+            self.advance_now(id)
+        } else {
+            Ok(())
+        }
     }
 
     pub(crate) fn advance_now(&mut self, id: u64) -> Result<(), Violation> {
-        let Some(member) = self.members.get_mut(&id).filter(|member| member.dirty) else { return Ok(()) };
+        let Some(member) = self.members.get_mut(&id).filter(|member| member.dirty) else {
+            return Ok(());
+        };
         let before = member.replica.as_ref().map(|replica| replica.log().last());
         let was_stalled = member.replica.as_ref().is_some_and(Replica::is_stalled);
         let (effects, outcome) = member.advance();
@@ -269,7 +321,13 @@ impl World {
 
     /// Checks that the term of a leader and a granted vote were persisted before they are announced.
     fn check_persisted(&self, id: u64, message: &Message) -> Result<(), Violation> {
-        let Some(replica) = self.members.get(&id).and_then(|member| member.replica.as_ref()) else { return Ok(()) };
+        let Some(replica) = self
+            .members
+            .get(&id)
+            .and_then(|member| member.replica.as_ref())
+        else {
+            return Ok(());
+        };
         let status = replica.status();
         // The response to a pre-vote contains the next term.
         let is_new = message.term() > replica.log().hard_state().term;
@@ -285,20 +343,26 @@ impl World {
             return Ok(());
         }
         let text = format!("{message:?}");
-        let candidate = if text.contains("MsgRequestVoteResponse") && !text.contains("reject: true") {
+        let candidate = if text.contains("MsgRequestVoteResponse") && !text.contains("reject: true")
+        {
             message.to()
         } else if text.contains("MsgRequestVote ") {
             id
         } else {
             return Ok(());
         };
-        let standing = self.members.get(&candidate).and_then(|member| member.replica.as_ref());
-        let standing =
-            standing.filter(|other| other.term() == message.term() && other.log().hard_state().vote == candidate);
+        let standing = self
+            .members
+            .get(&candidate)
+            .and_then(|member| member.replica.as_ref());
+        let standing = standing.filter(|other| {
+            other.term() == message.term() && other.log().hard_state().vote == candidate
+        });
         if standing.is_some_and(|other| other.log().last() < self.members[&id].floor) {
             return Err(format!("{id} votes for a log below its floor"));
         }
-        self.check.votes(id, message.term(), candidate, replica.log().hard_state())
+        self.check
+            .votes(id, message.term(), candidate, replica.log().hard_state())
     }
 
     fn send(&mut self, id: u64, mut message: Message) {
@@ -312,7 +376,11 @@ impl World {
         let sender_incarnation = member.incarnation;
         let to = message.to();
         let is_snapshot = store.is_some();
-        let envelope = Envelope { message, store, sender_incarnation };
+        let envelope = Envelope {
+            message,
+            store,
+            sender_incarnation,
+        };
         self.reached.count_if("snapshot sent", is_snapshot);
         match self.network.send(self.now, envelope, &mut self.random) {
             0 => {
@@ -326,7 +394,9 @@ impl World {
 
     fn report_undelivered(&mut self, id: u64, to: u64, is_snapshot: bool) {
         let reports_failure = self.random.random_bool(0.5);
-        let Some(replica) = &mut self.member(id).replica else { return };
+        let Some(replica) = &mut self.member(id).replica else {
+            return;
+        };
         if is_snapshot {
             replica.snapshot_sent(to, false);
             self.reached.count("snapshot lost");
@@ -338,15 +408,24 @@ impl World {
     fn deliver(&mut self, envelope: Envelope) -> Result<(), Violation> {
         let from = envelope.message.from();
         let to = envelope.message.to();
-        if let Some(paused) = self.members.get(&to).map(|member| member.paused_until).filter(|until| *until > self.now)
+        if let Some(paused) = self
+            .members
+            .get(&to)
+            .map(|member| member.paused_until)
+            .filter(|until| *until > self.now)
         {
             self.network.put(paused, envelope, &mut self.random);
             return Ok(());
         }
-        let is_up = self.members.get(&to).is_some_and(|member| member.replica.is_some());
+        let is_up = self
+            .members
+            .get(&to)
+            .is_some_and(|member| member.replica.is_some());
         let is_blocked = self.network.is_blocked(&envelope.message);
-        let is_sender_running =
-            self.members.get(&from).is_some_and(|sender| sender.incarnation == envelope.sender_incarnation);
+        let is_sender_running = self
+            .members
+            .get(&from)
+            .is_some_and(|sender| sender.incarnation == envelope.sender_incarnation);
         let is_snapshot = envelope.store.is_some();
         self.reached.count_if("message blocked", is_blocked);
         if is_blocked || !is_up {
@@ -357,7 +436,10 @@ impl World {
         }
         if is_sender_running
             && is_snapshot
-            && let Some(sender) = self.members.get_mut(&from).and_then(|sender| sender.replica.as_mut())
+            && let Some(sender) = self
+                .members
+                .get_mut(&from)
+                .and_then(|sender| sender.replica.as_mut())
         {
             sender.snapshot_sent(to, true);
         }
@@ -366,7 +448,10 @@ impl World {
         }
         let now = self.now;
         let is_misled = self.attacks.accepted > 0;
-        let lacks_floors = self.losses.as_ref().is_some_and(|losses| !losses.uses_floors);
+        let lacks_floors = self
+            .losses
+            .as_ref()
+            .is_some_and(|losses| !losses.uses_floors);
         let member = self.member(to);
         member.received.extend(envelope.store);
         member.dirty = true;
@@ -378,7 +463,9 @@ impl World {
             && !(lacks_floors && invalid == InvalidMessage::Commit)
             && !(invalid == InvalidMessage::Snapshot && is_for_removed(&message))
         {
-            return Err(format!("{to} rejects a valid message, {invalid}: {message:?}"));
+            return Err(format!(
+                "{to} rejects a valid message, {invalid}: {message:?}"
+            ));
         }
         if self.is_attacked && self.chance(100) {
             self.attack(to, &message);
@@ -388,8 +475,19 @@ impl World {
 
     /// Sends two forged messages to a member: one that it must reject, and one with a later term that looks valid.
     fn attack(&mut self, to: u64, real: &Message) {
-        let World { members, random, attacks, now, .. } = self;
-        let Some(replica) = members.get_mut(&to).and_then(|member| member.replica.as_mut()) else { return };
+        let World {
+            members,
+            random,
+            attacks,
+            now,
+            ..
+        } = self;
+        let Some(replica) = members
+            .get_mut(&to)
+            .and_then(|member| member.replica.as_mut())
+        else {
+            return;
+        };
         if let Some(forged) = forge(real, random)
             && let Err(invalid) = replica.validate(&forged, wall_ms(*now))
         {
@@ -405,7 +503,10 @@ impl World {
 
     /// Occasionally injects a fault while a snapshot is being installed.
     fn inject_install_fault(&mut self, id: u64) {
-        let (what, after) = (self.random.random_range(0..16), self.random.random_range(0..6));
+        let (what, after) = (
+            self.random.random_range(0..16),
+            self.random.random_range(0..6),
+        );
         let member = self.member(id);
         match what {
             0 | 1 => member.crash_after = Some(after),
@@ -420,22 +521,47 @@ impl World {
             return Ok(());
         }
         self.reached.count("election");
-        self.reached.count_if("leader changed", self.last_leader.is_some_and(|last| last != id));
+        self.reached.count_if(
+            "leader changed",
+            self.last_leader.is_some_and(|last| last != id),
+        );
         self.last_leader = Some(id);
         self.check.leads(status.term, id)?;
-        let Some(replica) = self.members.get(&id).and_then(|member| member.replica.as_ref()) else { return Ok(()) };
+        let Some(replica) = self
+            .members
+            .get(&id)
+            .and_then(|member| member.replica.as_ref())
+        else {
+            return Ok(());
+        };
         let log = replica.log();
-        self.check.is_complete(status.term, id, log.start().index, |index| log.term(index).ok())
+        self.check
+            .is_complete(status.term, id, log.start().index, |index| {
+                log.term(index).ok()
+            })
     }
 
-    fn install(&mut self, id: u64, position: LogPosition, membership: &Membership) -> Result<(), Violation> {
+    fn install(
+        &mut self,
+        id: u64,
+        position: LogPosition,
+        membership: &Membership,
+    ) -> Result<(), Violation> {
         let member = self.member(id);
-        let received = member.received.drain(..).find(|store| store.applied == position);
+        let received = member
+            .received
+            .drain(..)
+            .find(|store| store.applied == position);
         let Some(received) = received else {
-            return Err(format!("{id} installs {position:?} without having received it"));
+            return Err(format!(
+                "{id} installs {position:?} without having received it"
+            ));
         };
         if received.applied.index <= member.store.applied.index {
-            return Err(format!("{id} installs {position:?}, but has already applied {:?}", member.store.applied));
+            return Err(format!(
+                "{id} installs {position:?}, but has already applied {:?}",
+                member.store.applied
+            ));
         }
         member.store = received.clone();
         member.persisted = received;
@@ -443,7 +569,11 @@ impl World {
         let chain = member.store.chain;
         self.reached.count("snapshot installed");
         self.check.installed(id, position, chain)?;
-        if self.check.membership_at(position.index).is_some_and(|known| known != membership) {
+        if self
+            .check
+            .membership_at(position.index)
+            .is_some_and(|known| known != membership)
+        {
             return Err(format!("{id} installs {membership:?} at {position:?}"));
         }
         Ok(())
@@ -451,13 +581,26 @@ impl World {
 
     /// Checks the changed part of a member's log.
     fn check_log(&mut self, id: u64) -> Result<(), Violation> {
-        let World { members, check, reached, .. } = self;
-        let Some(member) = members.get_mut(&id) else { return Ok(()) };
-        let Some(replica) = &member.replica else { return Ok(()) };
+        let World {
+            members,
+            check,
+            reached,
+            ..
+        } = self;
+        let Some(member) = members.get_mut(&id) else {
+            return Ok(());
+        };
+        let Some(replica) = &member.replica else {
+            return Ok(());
+        };
         let log = replica.log();
         let checked_terms = &mut member.checked_terms;
         if log.hard_state().term.max(log.last().term) != replica.status().term {
-            return Err(format!("{id} is in {:?}, but its log has {:?}", replica.status(), log.hard_state()));
+            return Err(format!(
+                "{id} is in {:?}, but its log has {:?}",
+                replica.status(),
+                log.hard_state()
+            ));
         }
         if replica.membership() != &member.store.membership {
             return Err(format!(
@@ -479,10 +622,15 @@ impl World {
             reached.count("conflicting entries truncated");
             check.truncated(id, same, member.store.applied.index)?;
         }
-        let entries = log.entries(same + 1, last + 1, u64::MAX).map_err(|error| format!("{id} reads: {error}"))?;
+        let entries = log
+            .entries(same + 1, last + 1, u64::MAX)
+            .map_err(|error| format!("{id} reads: {error}"))?;
         for entry in entries {
             let at = entry.position;
-            let content = check::digest(check::digest(entry.kind as u64, &entry.context), &entry.data);
+            let content = check::digest(
+                check::digest(entry.kind as u64, &entry.context),
+                &entry.data,
+            );
             let before: Result<u64, Unavailable> = log.term(at.index - 1);
             check.logged(at, content, before.ok())?;
             checked_terms.insert(at.index, at.term);
@@ -495,24 +643,48 @@ impl World {
     fn apply(&mut self, id: u64) -> Result<(), Violation> {
         let most = self.random.random_range(0..12_usize);
         for _ in 0..most {
-            let Some(entry) = self.member(id).queue.pop_front() else { break };
+            let Some(entry) = self.member(id).queue.pop_front() else {
+                break;
+            };
             self.apply_one(id, &entry)?;
         }
         self.advance(id)?;
-        let Some(member) = self.members.get(&id) else { return Ok(()) };
-        let leads = member.replica.as_ref().is_some_and(|replica| replica.status().role == Role::Leader);
-        let name = if leads { "read served by a leader" } else { "read served by a follower" };
+        let Some(member) = self.members.get(&id) else {
+            return Ok(());
+        };
+        let leads = member
+            .replica
+            .as_ref()
+            .is_some_and(|replica| replica.status().role == Role::Leader);
+        let name = if leads {
+            "read served by a leader"
+        } else {
+            "read served by a follower"
+        };
         let applied = member.store.applied.index;
         let incarnation = member.incarnation;
-        let served = self.reads.serve(id, incarnation, applied, &mut self.check)?;
+        let served = self
+            .reads
+            .serve(id, incarnation, applied, &mut self.check)?;
         self.reached.add_many(name, served);
         Ok(())
     }
 
     fn apply_one(&mut self, id: u64, entry: &Committed) -> Result<(), Violation> {
-        let World { members, check, reached, waiting, now, .. } = self;
-        let Some(member) = members.get_mut(&id) else { return Ok(()) };
-        let Some(replica) = &mut member.replica else { return Ok(()) };
+        let World {
+            members,
+            check,
+            reached,
+            waiting,
+            now,
+            ..
+        } = self;
+        let Some(member) = members.get_mut(&id) else {
+            return Ok(());
+        };
+        let Some(replica) = &mut member.replica else {
+            return Ok(());
+        };
         let store = &mut member.store;
         let chain = check::chained(store.chain, entry.position, check::digest_of(entry));
         check.applied(id, replica.status().term, store.applied.index, entry, chain)?;
@@ -561,7 +733,9 @@ impl World {
         }
         let behind = self.random.random_range(0..12);
         let purges = self.chance(500);
-        let Some(member) = self.members.get_mut(&id) else { return Ok(()) };
+        let Some(member) = self.members.get_mut(&id) else {
+            return Ok(());
+        };
         member.persisted = member.store.clone();
         let through = member.persisted.applied.index.saturating_sub(behind);
         if let Some(replica) = &mut member.replica
@@ -581,14 +755,18 @@ impl World {
     /// Shuts down a removed member permanently, once a majority of the others has applied the removal.
     fn retire(&mut self, id: u64) {
         let now = self.now;
-        let Some(member) = self.members.get(&id).filter(|member| member.removed_at.is_some_and(|at| at + 15 < now))
+        let Some(member) = self
+            .members
+            .get(&id)
+            .filter(|member| member.removed_at.is_some_and(|at| at + 15 < now))
         else {
             return;
         };
         let others = &member.store.membership.voters;
         let knows = |other: &&u64| {
             let membership = self.members.get(other).map(|other| &other.store.membership);
-            membership.is_some_and(|membership| membership.contains(**other) && !membership.contains(id))
+            membership
+                .is_some_and(|membership| membership.contains(**other) && !membership.contains(id))
         };
         if 2 * others.iter().filter(knows).count() > others.len() {
             self.member(id).crash(None);
@@ -604,7 +782,9 @@ impl World {
         let data = vec![proposal as u8; self.random.random_range(1..60)].into();
         let member = self.member(id);
         let incarnation = member.incarnation;
-        let Some(replica) = &mut member.replica else { return Ok(proposal) };
+        let Some(replica) = &mut member.replica else {
+            return Ok(proposal);
+        };
         let leads = replica.status().role == Role::Leader;
         let result = match change {
             None => replica.propose(context, data),
@@ -613,7 +793,11 @@ impl World {
         member.dirty = true;
         match result {
             Ok(()) => {
-                self.reached.count(if leads { "proposal of a leader" } else { "proposal forwarded" });
+                self.reached.count(if leads {
+                    "proposal of a leader"
+                } else {
+                    "proposal forwarded"
+                });
                 self.waiting.insert(proposal, (id, incarnation));
             }
             Err(refused) => {
@@ -634,7 +818,9 @@ impl World {
         let min_index = self.check.min_index();
         let now = self.now;
         let member = self.members.get_mut(&id).expect("a member");
-        let Some(replica) = &mut member.replica else { return Ok(()) };
+        let Some(replica) = &mut member.replica else {
+            return Ok(());
+        };
         let round = self.reads.begin(id, member.incarnation, min_index, now);
         replica.read_index(round);
         member.dirty = true;
@@ -643,8 +829,14 @@ impl World {
 
     fn retry_reads(&mut self) {
         let members = &self.members;
-        let is_there = |member: &Member, incarnation| member.replica.is_some() && member.incarnation == incarnation;
-        self.reads.drop_crashed(|id, incarnation| members.get(&id).is_some_and(|member| is_there(member, incarnation)));
+        let is_there = |member: &Member, incarnation| {
+            member.replica.is_some() && member.incarnation == incarnation
+        };
+        self.reads.drop_crashed(|id, incarnation| {
+            members
+                .get(&id)
+                .is_some_and(|member| is_there(member, incarnation))
+        });
         for (id, incarnation) in self.reads.overdue(self.now) {
             if let Some(member) = self.members.get_mut(&id)
                 && let Some(replica) = &mut member.replica
@@ -658,7 +850,10 @@ impl World {
 
     /// Returns the number of accepted proposals that were never applied.
     pub(crate) fn lost_proposals(&self) -> u64 {
-        self.waiting.keys().filter(|proposal| !self.check.is_applied(**proposal)).count() as u64
+        self.waiting
+            .keys()
+            .filter(|proposal| !self.check.is_applied(**proposal))
+            .count() as u64
     }
 }
 
@@ -670,13 +865,21 @@ fn count_change(reached: &mut Reached, change: Change, before: &Membership, stat
         Change::Remove(id) if before.voters.contains(&id) => "voter removed",
         Change::Remove(_) => "learner removed",
     });
-    reached.count_if("leader removed", change == Change::Remove(status.leader.unwrap_or(0)));
+    reached.count_if(
+        "leader removed",
+        change == Change::Remove(status.leader.unwrap_or(0)),
+    );
     let adds = matches!(change, Change::AddVoter(_));
-    reached.count_if("voter added to a sole one", adds && before.voters.len() == 1);
+    reached.count_if(
+        "voter added to a sole one",
+        adds && before.voters.len() == 1,
+    );
 }
 
 /// Returns whether a snapshot's membership lacks its receiver, which was removed after the leader had decided to send
 /// it.
 fn is_for_removed(message: &Message) -> bool {
-    message.snapshot().is_some_and(|(_, membership)| !membership.contains(message.to()))
+    message
+        .snapshot()
+        .is_some_and(|(_, membership)| !membership.contains(message.to()))
 }

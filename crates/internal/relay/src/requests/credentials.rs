@@ -18,7 +18,11 @@ pub(super) struct Credentials(Option<(HeaderName, HeaderValue)>);
 impl Credentials {
     /// Returns the credentials in the metadata of a call.
     pub(super) fn of(headers: &HeaderMap) -> Credentials {
-        Credentials(TOKENS.into_iter().find_map(|name| Some((name.clone(), headers.get(&name)?.clone()))))
+        Credentials(
+            TOKENS
+                .into_iter()
+                .find_map(|name| Some((name.clone(), headers.get(&name)?.clone()))),
+        )
     }
 
     pub(super) fn is_anonymous(&self) -> bool {
@@ -43,7 +47,11 @@ impl Credentials {
     pub(super) fn request<M>(&self, message: M) -> tonic::Request<M> {
         let mut headers = HeaderMap::new();
         self.add_to(&mut headers);
-        tonic::Request::from_parts(MetadataMap::from_headers(headers), Extensions::new(), message)
+        tonic::Request::from_parts(
+            MetadataMap::from_headers(headers),
+            Extensions::new(),
+            message,
+        )
     }
 }
 
@@ -54,15 +62,28 @@ mod tests {
     #[test]
     fn callers_are_not_taken_for_the_relay() {
         let forwarded = |received: &[(&'static str, &'static str)]| {
-            let received =
-                received.iter().map(|(name, value)| (HeaderName::from_static(name), HeaderValue::from_static(value)));
+            let received = received.iter().map(|(name, value)| {
+                (
+                    HeaderName::from_static(name),
+                    HeaderValue::from_static(value),
+                )
+            });
             let mut headers = HeaderMap::new();
             Credentials::of(&HeaderMap::from_iter(received)).add_to(&mut headers);
-            headers.iter().map(|(name, value)| format!("{name}: {}", value.to_str().unwrap())).collect::<Vec<_>>()
+            headers
+                .iter()
+                .map(|(name, value)| format!("{name}: {}", value.to_str().unwrap()))
+                .collect::<Vec<_>>()
         };
         let ignore = "grpcgateway-accept: */*";
         assert_eq!(forwarded(&[("client-api-version", "3.6")]), [ignore]);
-        assert_eq!(forwarded(&[("authorization", "Bearer b"), ("token", "a")]), [ignore, "token: a"]);
-        assert_eq!(forwarded(&[("authorization", "Bearer b")]), [ignore, "authorization: Bearer b"]);
+        assert_eq!(
+            forwarded(&[("authorization", "Bearer b"), ("token", "a")]),
+            [ignore, "token: a"]
+        );
+        assert_eq!(
+            forwarded(&[("authorization", "Bearer b")]),
+            [ignore, "authorization: Bearer b"]
+        );
     }
 }

@@ -61,12 +61,22 @@ type Frames = BoxStream<'static, Frame<Bytes>>;
 impl Requests {
     /// Forwards a call with the caller's metadata, which includes its credentials and its deadline. The first frame of
     /// a single response includes its response header.
-    pub(super) async fn forward(&self, mut request: Request<Body>, purpose: Purpose) -> Response<Body> {
-        let Ok(connection) = tokio::time::timeout(CONNECT_TIMEOUT, self.relay.connection(purpose)).await else {
+    pub(super) async fn forward(
+        &self,
+        mut request: Request<Body>,
+        purpose: Purpose,
+    ) -> Response<Body> {
+        let Ok(connection) =
+            tokio::time::timeout(CONNECT_TIMEOUT, self.relay.connection(purpose)).await
+        else {
             // Certain not to have been executed, like a write that a member without a leader refuses.
             return Status::from(EtcdError::NoLeader).into_http();
         };
-        let client = request.extensions().get::<ClientId>().copied().unwrap_or_default();
+        let client = request
+            .extensions()
+            .get::<ClientId>()
+            .copied()
+            .unwrap_or_default();
         let method = methods::find(request.uri().path());
         let is_stream = method.is_some_and(|method| method.kind.server_streams());
         let revoked = CancellationToken::new();
@@ -75,7 +85,9 @@ impl Requests {
         if is_stream {
             let ended = CancellationToken::new();
             end_requests = Some(ended.clone().drop_guard());
-            request = request.map(|body| messages::body(BodyStream::new(body).take_until(ended.cancelled_owned())));
+            request = request.map(|body| {
+                messages::body(BodyStream::new(body).take_until(ended.cancelled_owned()))
+            });
         }
         let sent = tokio::select! {
             biased;
@@ -85,7 +97,9 @@ impl Requests {
         let (parts, body) = match sent {
             Ok(response) => response.into_parts(),
             // As if there had been no connection.
-            Err(_) if connection.has_ended_unused() => return Status::from(EtcdError::NoLeader).into_http(),
+            Err(_) if connection.has_ended_unused() => {
+                return Status::from(EtcdError::NoLeader).into_http();
+            }
             Err(status) => return status.into_http(),
         };
         if let Some(status) = Status::from_header_map(&parts.headers) {
@@ -98,32 +112,58 @@ impl Requests {
         connection.succeeded();
         // The share is taken after the source has accepted the call, so an unauthorized caller can't displace a backup.
         let is_snapshot = method.is_some_and(|method| method.name == "Snapshot");
-        let snapshot_share = is_snapshot.then(|| self.snapshots.one_of(MAX_SNAPSHOTS, client, revoked.clone()));
-        let resources = CallResources { _shares: [stream_share, snapshot_share], _end_requests: end_requests };
+        let snapshot_share = is_snapshot.then(|| {
+            self.snapshots
+                .one_of(MAX_SNAPSHOTS, client, revoked.clone())
+        });
+        let resources = CallResources {
+            _shares: [stream_share, snapshot_share],
+            _end_requests: end_requests,
+        };
         let mut frames = frames(body, resources);
         let mut unread_bytes = STREAM_WINDOW_BYTES as usize;
         if !is_stream {
             let (start, end) = receive_start(&mut frames).await;
             unread_bytes = unread_bytes.min(Prefix::read(&start).map_or(0, Prefix::framed_length));
             let is_complete = start.len() <= SMALL_RESPONSE_BYTES;
-            let start = stream::iter((!start.is_empty()).then(|| Frame::data(start)).into_iter().chain(end));
+            let start = stream::iter(
+                (!start.is_empty())
+                    .then(|| Frame::data(start))
+                    .into_iter()
+                    .chain(end),
+            );
             if is_complete {
                 return Response::from_parts(parts, body_of(start.boxed()));
             }
             frames = start.chain(frames).boxed();
         }
         // If the source limits the streams of a connection, responses that wait for clients may have half of them.
-        let for_stream = connection.max_streams().map_or(0, |max| MAX_WAITING_BYTES / (max as usize / 2).max(2));
+        let for_stream = connection
+            .max_streams()
+            .map_or(0, |max| MAX_WAITING_BYTES / (max as usize / 2).max(2));
         let size = |frame: &Frame<Bytes>| frame.data_ref().map_or(0, Bytes::len);
         let share = self.waiting_bytes.share(client, revoked);
         // `renewals.rs` limits the open renewals. etcd responds to each in a frame of its own, and h2 would close the
         // shared connection if too many small frames stayed unread.
-        let queue_bytes = if matches!(purpose, Purpose::Lease) { usize::MAX } else { QUEUE_BYTES };
-        let limits =
-            Limits { queue_bytes, unread_bytes: unread_bytes.max(for_stream), stall_time: Some(STALL_TIMEOUT) };
+        let queue_bytes = if matches!(purpose, Purpose::Lease) {
+            usize::MAX
+        } else {
+            QUEUE_BYTES
+        };
+        let limits = Limits {
+            queue_bytes,
+            unread_bytes: unread_bytes.max(for_stream),
+            stall_time: Some(STALL_TIMEOUT),
+        };
         let frames = ReadAhead::start(frames, size, limits, share);
-        let reason = if is_snapshot { SNAPSHOT_REVOKED } else { REVOKED };
-        let frames = frames.map(move |frame| frame.unwrap_or_else(|Discarded| trailers(&Status::unavailable(reason))));
+        let reason = if is_snapshot {
+            SNAPSHOT_REVOKED
+        } else {
+            REVOKED
+        };
+        let frames = frames.map(move |frame| {
+            frame.unwrap_or_else(|Discarded| trailers(&Status::unavailable(reason)))
+        });
         Response::from_parts(parts, body_of(frames.boxed()))
     }
 
@@ -151,18 +191,28 @@ struct CallResources {
     _end_requests: Option<DropGuard>,
 }
 
-async fn send(connection: &PooledChannel, request: Request<Body>) -> Result<Response<tonic::body::Body>, Status> {
+async fn send(
+    connection: &PooledChannel,
+    request: Request<Body>,
+) -> Result<Response<tonic::body::Body>, Status> {
     let mut request = request.map(tonic::body::Body::new);
     request.extensions_mut().clear();
     *request.version_mut() = http::Version::HTTP_2;
     Credentials::of(request.headers()).add_to(request.headers_mut());
     // The messages were decompressed, and the header of the response must be readable.
-    for name in [HOST.as_str(), CONTENT_LENGTH.as_str(), "grpc-encoding", "grpc-accept-encoding"] {
+    for name in [
+        HOST.as_str(),
+        CONTENT_LENGTH.as_str(),
+        "grpc-encoding",
+        "grpc-accept-encoding",
+    ] {
         request.headers_mut().remove(name);
     }
     let mut channel = connection.channel.clone();
     let of_transport = |error: tonic::transport::Error| Status::from_error(Box::new(error));
-    poll_fn(|cx| channel.poll_ready(cx)).await.map_err(of_transport)?;
+    poll_fn(|cx| channel.poll_ready(cx))
+        .await
+        .map_err(of_transport)?;
     channel.call(request).await.map_err(of_transport)
 }
 
@@ -172,7 +222,9 @@ fn interrupted(status: &Status) -> Status {
     // tonic enforces the forwarded timeout too, and calls its expiry a cancellation.
     let has_expired = status.message() == tonic::TimeoutExpired(()).to_string();
     match status.code() {
-        code if has_expired || code == tonic::Code::DeadlineExceeded => EtcdError::DeadlineExceeded.into(),
+        code if has_expired || code == tonic::Code::DeadlineExceeded => {
+            EtcdError::DeadlineExceeded.into()
+        }
         tonic::Code::Cancelled => EtcdError::Canceled.into(),
         _ => EtcdError::TimeoutDueToConnectionLost.into(),
     }
@@ -224,6 +276,9 @@ mod tests {
     #[test]
     fn an_expired_timeout_is_not_reported_as_a_cancellation() {
         let expired = Status::from_error(Box::new(tonic::TimeoutExpired(())));
-        assert_eq!(EtcdError::from_text(interrupted(&expired).message()), Some(EtcdError::DeadlineExceeded));
+        assert_eq!(
+            EtcdError::from_text(interrupted(&expired).message()),
+            Some(EtcdError::DeadlineExceeded)
+        );
     }
 }

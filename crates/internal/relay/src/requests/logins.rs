@@ -20,16 +20,31 @@ impl Requests {
         // The source must see the same password as the throttle, or different guesses could pass as repetitions.
         let message = messages::plain::<AuthenticateRequest>(request.body())
             .ok_or_else(|| Status::internal("stentor: can't decode the login"))?;
-        let AuthenticateRequest { name: user, password } = messages::decode(&message).unwrap_or_default();
+        let AuthenticateRequest {
+            name: user,
+            password,
+        } = messages::decode(&message).unwrap_or_default();
         // A repeated password is forwarded too, since only the source knows whether it is still wrong.
-        let mut attempt = self.logins.start(client, &user, &password, self.permissions.changes()).await?;
+        let mut attempt = self
+            .logins
+            .start(client, &user, &password, self.permissions.changes())
+            .await?;
         // A client that doesn't wait for the response may have learned from the delay that its password is wrong.
         attempt.set_outcome(Outcome::Failed);
-        let mut response = self.forward(request.map(|_| Body::from(message)), Purpose::Call).await;
-        match messages::status(&mut response).await.as_ref().map_or(Code::Ok, Status::code) {
+        let mut response = self
+            .forward(request.map(|_| Body::from(message)), Purpose::Call)
+            .await;
+        match messages::status(&mut response)
+            .await
+            .as_ref()
+            .map_or(Code::Ok, Status::code)
+        {
             Code::Ok => attempt.set_outcome(Outcome::Succeeded),
             // Authentication is disabled, or the source can't serve logins at the moment.
-            Code::FailedPrecondition | Code::Unavailable | Code::ResourceExhausted | Code::DataLoss => {
+            Code::FailedPrecondition
+            | Code::Unavailable
+            | Code::ResourceExhausted
+            | Code::DataLoss => {
                 attempt.set_outcome(Outcome::Unchecked);
             }
             Code::InvalidArgument => attempt.reject(),

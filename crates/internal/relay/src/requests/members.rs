@@ -17,10 +17,18 @@ impl Requests {
         let relay = Member {
             id: local.identity.member_id,
             name: local.settings.name.clone(),
-            client_ur_ls: local.settings.advertise_client_urls.iter().map(ToString::to_string).collect(),
+            client_ur_ls: local
+                .settings
+                .advertise_client_urls
+                .iter()
+                .map(ToString::to_string)
+                .collect(),
             ..Member::default()
         };
-        messages::respond(&MemberListResponse { header: Some(local.header_without_revision()), members: vec![relay] })
+        messages::respond(&MemberListResponse {
+            header: Some(local.header_without_revision()),
+            members: vec![relay],
+        })
     }
 
     /// Forwards a call that lists alarms. Raising one would stop the source's writes.

@@ -39,14 +39,19 @@ fn encode(message: &impl Message) -> Option<Bytes> {
 
 /// Returns a successful response with one small message.
 pub(super) fn respond(message: &impl Message) -> Response<Body> {
-    let frames = encode(message).map(Frame::data).into_iter().chain([trailers(&Status::ok(""))]);
+    let frames = encode(message)
+        .map(Frame::data)
+        .into_iter()
+        .chain([trailers(&Status::ok(""))]);
     response(stream::iter(frames.map(Ok)))
 }
 
 /// Returns a response whose status is the last of these frames.
 pub(super) fn response(frames: impl Stream<Item = Received> + Send + 'static) -> Response<Body> {
     let mut response = Response::new(body(frames));
-    response.headers_mut().insert(CONTENT_TYPE, HeaderValue::from_static("application/grpc"));
+    response
+        .headers_mut()
+        .insert(CONTENT_TYPE, HeaderValue::from_static("application/grpc"));
     response
 }
 
@@ -69,7 +74,10 @@ pub(super) fn trailers(status: &Status) -> Frame<Bytes> {
 }
 
 /// Looks at the first frame of a response, unless its headers have already ended the call.
-pub(super) async fn peek<T>(response: &mut Response<Body>, look: fn(&Frame<Bytes>) -> Option<T>) -> Option<T> {
+pub(super) async fn peek<T>(
+    response: &mut Response<Body>,
+    look: fn(&Frame<Bytes>) -> Option<T>,
+) -> Option<T> {
     if Status::from_header_map(response.headers()).is_some() {
         return None;
     }
@@ -82,12 +90,18 @@ pub(super) async fn peek<T>(response: &mut Response<Body>, look: fn(&Frame<Bytes
 
 /// Returns the status of a response without messages. With TLS, etcd sends it after the headers instead of in them.
 pub(super) async fn status(response: &mut Response<Body>) -> Option<Status> {
-    let in_trailers = peek(response, |frame| Status::from_header_map(frame.trailers_ref()?)).await;
+    let in_trailers = peek(response, |frame| {
+        Status::from_header_map(frame.trailers_ref()?)
+    })
+    .await;
     in_trailers.or(Status::from_header_map(response.headers()))
 }
 
 /// Shows the data of a response to `look` while it passes.
-pub(super) fn inspect(response: Response<Body>, look: impl Fn(&Bytes) + Send + 'static) -> Response<Body> {
+pub(super) fn inspect(
+    response: Response<Body>,
+    look: impl Fn(&Bytes) + Send + 'static,
+) -> Response<Body> {
     let inspected = move |frame: Frame<Bytes>| {
         frame.data_ref().into_iter().for_each(&look);
         frame
@@ -103,9 +117,20 @@ mod tests {
     use super::*;
 
     fn response() -> PutResponse {
-        let header = ResponseHeader { cluster_id: u64::MAX, member_id: u64::MAX, revision: 7, raft_term: u64::MAX };
-        let pair = KeyValue { value: vec![1; 300].into(), ..KeyValue::default() };
-        PutResponse { header: Some(header), prev_kv: Some(pair) }
+        let header = ResponseHeader {
+            cluster_id: u64::MAX,
+            member_id: u64::MAX,
+            revision: 7,
+            raft_term: u64::MAX,
+        };
+        let pair = KeyValue {
+            value: vec![1; 300].into(),
+            ..KeyValue::default()
+        };
+        PutResponse {
+            header: Some(header),
+            prev_kv: Some(pair),
+        }
     }
 
     #[test]
@@ -119,6 +144,9 @@ mod tests {
         assert_eq!(header_revision(&bytes), Revision::new(7));
         assert_eq!(header_revision(&bytes[..60]), Revision::new(7));
         assert_eq!(header_revision(&bytes[..20]), None);
-        assert_eq!(header_revision(&encode(&PutResponse::default()).unwrap()), None);
+        assert_eq!(
+            header_revision(&encode(&PutResponse::default()).unwrap()),
+            None
+        );
     }
 }

@@ -102,7 +102,9 @@ impl Requests {
     pub fn new(relay: Arc<Relay>) -> Requests {
         let permissions = Permissions::new(&relay);
         Requests {
-            _monitor: Arc::new(AbortOnDropHandle::new(tokio::spawn(permissions.clone().run()))),
+            _monitor: Arc::new(AbortOnDropHandle::new(tokio::spawn(
+                permissions.clone().run(),
+            ))),
             logins: LoginThrottle::for_relay(&relay.node().local),
             relay,
             permissions,
@@ -134,20 +136,37 @@ impl Requests {
     pub fn wrap(&self, routes: Routes, hub: &Arc<Hub>) -> Routes {
         self.relay.hub.get_or_init(|| Arc::downgrade(hub));
         let layer = middleware::from_fn_with_state(self.clone(), route);
-        let routes = routes.add_service(RelayServer::new(RelayService { relay: self.relay.clone(), hub: hub.clone() }));
+        let routes = routes.add_service(RelayServer::new(RelayService {
+            relay: self.relay.clone(),
+            hub: hub.clone(),
+        }));
         Routes::from(routes.into_axum_router().layer(layer))
     }
 
     /// Serves a call with one request.
-    async fn serve_unary(&self, handling: Handling, request: Request<Body>, next: Next) -> CallResult {
+    async fn serve_unary(
+        &self,
+        handling: Handling,
+        request: Request<Body>,
+        next: Next,
+    ) -> CallResult {
         let (parts, body) = request.into_parts();
         // The transport limits the size of the message, and refuses a second one.
-        let message = body.collect().await.map_err(|error| Status::from_error(error.into()))?.to_bytes();
-        let call = &Call { received: Request::from_parts(parts, message), next };
+        let message = body
+            .collect()
+            .await
+            .map_err(|error| Status::from_error(error.into()))?
+            .to_bytes();
+        let call = &Call {
+            received: Request::from_parts(parts, message),
+            next,
+        };
         let forward = |purpose| self.forward(call.request(), purpose);
         match handling {
             Handling::Administration => {
-                self.permissions.administration(call.received.headers()).await?;
+                self.permissions
+                    .administration(call.received.headers())
+                    .await?;
                 Ok(call.locally().await)
             }
             Handling::Range => self.range(call).await,
@@ -155,12 +174,17 @@ impl Requests {
             Handling::Write => self.write(call, Purpose::Call).await,
             Handling::WaitingWrite => self.write(call, Purpose::Waiting).await,
             Handling::Compaction => self.compact(call).await,
-            Handling::Forward if call.received.uri().path() == logins::AUTHENTICATE => self.log_in(call).await,
+            Handling::Forward if call.received.uri().path() == logins::AUTHENTICATE => {
+                self.log_in(call).await
+            }
             Handling::Forward => Ok(forward(Purpose::Call).await),
             Handling::AccountChange => {
                 let mut response = forward(Purpose::Call).await;
                 // After an unknown outcome, which any client can cause, the periodic check notices the change.
-                if messages::status(&mut response).await.is_none_or(|status| status.code() == Code::Ok) {
+                if messages::status(&mut response)
+                    .await
+                    .is_none_or(|status| status.code() == Code::Ok)
+                {
                     self.permissions.accounts_changed().await;
                 }
                 Ok(response)
@@ -183,7 +207,9 @@ impl Requests {
         self.permissions.administration(request.headers()).await?;
         if !self.relay.verification.repeat().await {
             return Err(match self.relay.is_copy_given_up() {
-                true => Status::data_loss("stentor: the copy of this relay differs from its source"),
+                true => {
+                    Status::data_loss("stentor: the copy of this relay differs from its source")
+                }
                 false => EtcdError::NoLeader.into(),
             });
         }
@@ -193,20 +219,30 @@ impl Requests {
 
 /// Returns the size of a call's head. HTTP/2 counts 32 bytes for each field, in addition to its name and value.
 fn metadata_bytes(uri: &http::Uri, headers: &HeaderMap) -> usize {
-    let fields = headers.iter().map(|(name, value)| name.as_str().len() + value.len() + 32);
+    let fields = headers
+        .iter()
+        .map(|(name, value)| name.as_str().len() + value.len() + 32);
     fields.sum::<usize>() + uri.query().map_or(0, str::len)
 }
 
-async fn route(State(requests): State<Requests>, request: Request<Body>, next: Next) -> Response<Body> {
+async fn route(
+    State(requests): State<Requests>,
+    request: Request<Body>,
+    next: Next,
+) -> Response<Body> {
     // The local services refuse methods that they don't know.
     match methods::find(request.uri().path()).map_or(Handling::Local, |method| method.relay) {
         Handling::Local => next.run(request).await,
         _ if metadata_bytes(request.uri(), request.headers()) > MAX_METADATA_BYTES => {
-            let text = format!("stentor: a relay accepts at most {MAX_METADATA_BYTES} bytes of metadata");
+            let text =
+                format!("stentor: a relay accepts at most {MAX_METADATA_BYTES} bytes of metadata");
             Status::invalid_argument(text).into_http()
         }
         Handling::Watch => requests.watch(request, next).await,
         Handling::ForwardRenewals => requests.renewals(request),
-        handling => requests.serve_unary(handling, request, next).await.unwrap_or_else(Status::into_http),
+        handling => requests
+            .serve_unary(handling, request, next)
+            .await
+            .unwrap_or_else(Status::into_http),
     }
 }

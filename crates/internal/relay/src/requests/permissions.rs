@@ -23,7 +23,9 @@ use stentor_mvcc::{Commit, Observer};
 use stentor_proto::etcdserverpb::auth_client::AuthClient;
 use stentor_proto::etcdserverpb::kv_client::KvClient;
 use stentor_proto::etcdserverpb::request_op::Request;
-use stentor_proto::etcdserverpb::{AuthUserListRequest, RangeRequest, RequestOp, ResponseHeader, TxnRequest};
+use stentor_proto::etcdserverpb::{
+    AuthUserListRequest, RangeRequest, RequestOp, ResponseHeader, TxnRequest,
+};
 use stentor_proto::{EtcdError, KeyInterval, Revision};
 use tokio::sync::{Notify, watch};
 use tokio::time::{Instant, MissedTickBehavior, interval, sleep, timeout};
@@ -103,7 +105,8 @@ struct Known {
 impl Known {
     /// Returns whether the last check holds for everything in the copy.
     fn is_current(&self) -> bool {
-        self.checked_at.is_some_and(|at| self.copied.1 < at + MAX_AGE)
+        self.checked_at
+            .is_some_and(|at| self.copied.1 < at + MAX_AGE)
     }
 }
 
@@ -116,7 +119,12 @@ impl Permissions {
             started_calls: AtomicU64::new(0),
             wanted: Notify::new(),
             latest: watch::Sender::new((0, Err(EtcdError::NoLeader.into()))),
-            known: watch::Sender::new(Known { is_required: None, is_silent: false, checked_at: None, copied }),
+            known: watch::Sender::new(Known {
+                is_required: None,
+                is_silent: false,
+                checked_at: None,
+                copied,
+            }),
             changes: AtomicU64::new(0),
             unchecked_commits: AtomicU64::new(0),
         });
@@ -132,7 +140,11 @@ impl Permissions {
     /// Waits until it is known whether the source requires authentication. Cancel safe.
     pub(super) async fn learned(&self) {
         // The sender lives as long as `self`.
-        let _ = self.known.subscribe().wait_for(|known| known.is_required.is_some()).await;
+        let _ = self
+            .known
+            .subscribe()
+            .wait_for(|known| known.is_required.is_some())
+            .await;
     }
 
     /// Checks that the caller may read these ranges. Returns a revision that includes every write that was acknowledged
@@ -140,7 +152,11 @@ impl Permissions {
     ///
     /// # Errors
     /// Returns the refusal of the source, or `NoLeader` if it can't be reached.
-    pub(super) async fn confirm(&self, caller: &Credentials, ranges: &[WireRange]) -> Result<Newest, Status> {
+    pub(super) async fn confirm(
+        &self,
+        caller: &Credentials,
+        ranges: &[WireRange],
+    ) -> Result<Newest, Status> {
         if caller.is_anonymous() || self.is_open() {
             match self.newest_revision().await {
                 // Authentication was enabled since the last call.
@@ -156,8 +172,16 @@ impl Permissions {
     ///
     /// # Errors
     /// Returns the refusal of the source, or `NoLeader` if it can't be reached and its permissions are needed.
-    pub(super) async fn permit(&self, caller: &Credentials, ranges: &[WireRange]) -> Result<(), Status> {
-        self.permit_if_unreachable(caller, Box::pin(async { self.confirm(caller, ranges).await.map(drop) })).await
+    pub(super) async fn permit(
+        &self,
+        caller: &Credentials,
+        ranges: &[WireRange],
+    ) -> Result<(), Status> {
+        self.permit_if_unreachable(
+            caller,
+            Box::pin(async { self.confirm(caller, ranges).await.map(drop) }),
+        )
+        .await
     }
 
     /// Checks that the caller is an administrator of the source. Cancel safe.
@@ -171,7 +195,8 @@ impl Permissions {
                 result => result.map(drop),
             }
         };
-        self.permit_if_unreachable(&Credentials::of(headers), Box::pin(check)).await
+        self.permit_if_unreachable(&Credentials::of(headers), Box::pin(check))
+            .await
     }
 
     /// Returns the result of `check`. If the source doesn't respond, permits a caller without a token, provided that
@@ -181,7 +206,8 @@ impl Permissions {
         caller: &Credentials,
         mut check: BoxFuture<'_, Result<(), Status>>,
     ) -> Result<(), Status> {
-        let was_open = || caller.is_anonymous() && self.is_open() && self.known.borrow().is_current();
+        let was_open =
+            || caller.is_anonymous() && self.is_open() && self.known.borrow().is_current();
         if !was_open() {
             return check.await;
         }
@@ -217,10 +243,14 @@ impl Permissions {
 
     /// Applies a change of users or roles that has gone through this relay. Call this before responding to it.
     pub(super) async fn accounts_changed(&self) {
-        let Err(failure) = self.newest_revision().await else { return };
+        let Err(failure) = self.newest_revision().await else {
+            return;
+        };
         if !is_user_missing(&failure) {
             // The change may have enabled authentication.
-            self.known.send_modify(|known| known.is_required = known.is_required.filter(|is_required| *is_required));
+            self.known.send_modify(|known| {
+                known.is_required = known.is_required.filter(|is_required| *is_required)
+            });
         }
         self.changed();
     }
@@ -255,18 +285,30 @@ impl Permissions {
         ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
         loop {
             ticks.tick().await;
-            if !self.newest_revision().await.is_err_and(|refusal| is_user_missing(&refusal)) {
+            if !self
+                .newest_revision()
+                .await
+                .is_err_and(|refusal| is_user_missing(&refusal))
+            {
                 continue;
             }
             let asked_at = Instant::now();
             if refused_at.is_none_or(|at| at.elapsed() >= STATUS_RETRY_DELAY) {
-                let Ok(status) = timeout(CONNECT_TIMEOUT, self.relay.source().client().auth_status()).await else {
+                let Ok(status) =
+                    timeout(CONNECT_TIMEOUT, self.relay.source().client().auth_status()).await
+                else {
                     continue;
                 };
                 match status {
-                    Ok(status) if auth_revision.replace(status.revision) == Some(status.revision) => {}
+                    Ok(status)
+                        if auth_revision.replace(status.revision) == Some(status.revision) => {}
                     // etcd 3.4 lacks the method, and some later versions allow it only to administrators.
-                    Err(error) if matches!(error.kind(), ErrorKind::PermissionDenied | ErrorKind::Unsupported) => {
+                    Err(error)
+                        if matches!(
+                            error.kind(),
+                            ErrorKind::PermissionDenied | ErrorKind::Unsupported
+                        ) =>
+                    {
                         if refused_at.replace(asked_at).is_none() {
                             info!(
                                 error = format_args!("{error:#}"),
@@ -274,14 +316,20 @@ impl Permissions {
                             );
                         }
                     }
-                    Err(error) if matches!(error.kind(), ErrorKind::Unavailable | ErrorKind::DeadlineExceeded) => {
+                    Err(error)
+                        if matches!(
+                            error.kind(),
+                            ErrorKind::Unavailable | ErrorKind::DeadlineExceeded
+                        ) =>
+                    {
                         continue;
                     }
                     // If the relay itself can't log in, each stream has to ask with its own token.
                     Ok(_) | Err(_) => self.changed(),
                 }
             }
-            self.known.send_modify(|known| known.checked_at = known.checked_at.max(Some(asked_at)));
+            self.known
+                .send_modify(|known| known.checked_at = known.checked_at.max(Some(asked_at)));
         }
     }
 
@@ -298,16 +346,25 @@ impl Permissions {
         let mut batches: Vec<_> = ranges.chunks(MAX_RANGES).collect();
         let mut refused = Vec::new();
         while let Some(batch) = batches.pop() {
-            let Err(refusal) = self.confirm(caller, batch).await else { continue };
+            let Err(refusal) = self.confirm(caller, batch).await else {
+                continue;
+            };
             match EtcdError::from_text(refusal.message()) {
                 _ if refusal.code() == Code::Unavailable => {
                     batches.push(batch);
                     sleep(RETRY_DELAY).await;
                 }
                 // The refusal doesn't name the range.
-                Some(EtcdError::PermissionDenied) if batch.len() > 1 => batches.extend(batch.chunks(batch.len() / 2)),
+                Some(EtcdError::PermissionDenied) if batch.len() > 1 => {
+                    batches.extend(batch.chunks(batch.len() / 2))
+                }
                 Some(reason @ (EtcdError::PermissionDenied | EtcdError::UserEmpty)) => {
-                    refused.extend(batch.iter().cloned().map(|(key, end)| (KeyInterval::from_wire(key, end), reason)));
+                    refused.extend(
+                        batch
+                            .iter()
+                            .cloned()
+                            .map(|(key, end)| (KeyInterval::from_wire(key, end), reason)),
+                    );
                 }
                 _ => return None,
             }
@@ -337,7 +394,12 @@ impl Permissions {
             let newest = self.ask(&Credentials::default(), &[any_key]).await;
             self.known.send_modify(|known| match &newest {
                 Ok(_) => {
-                    *known = Known { is_required: Some(false), is_silent: false, checked_at: Some(asked_at), ..*known }
+                    *known = Known {
+                        is_required: Some(false),
+                        is_silent: false,
+                        checked_at: Some(asked_at),
+                        ..*known
+                    }
                 }
                 Err(refusal) if is_user_missing(refusal) => {
                     known.is_silent = false;
@@ -361,14 +423,20 @@ impl Permissions {
                 ..RangeRequest::default()
             })),
         };
-        let txn = TxnRequest { failure: ranges.iter().map(range).collect(), ..TxnRequest::default() };
+        let txn = TxnRequest {
+            failure: ranges.iter().map(range).collect(),
+            ..TxnRequest::default()
+        };
         let call = |channel| {
             let request = caller.request(txn.clone());
             async {
                 let response = KvClient::new(channel).txn(request).await?;
                 let header = response.get_ref().header;
                 self.relay.saw_term(header.unwrap_or_default().raft_term);
-                Ok(Newest { revision: revision(header)?, is_verified: !response.metadata().contains_key(UNVERIFIED) })
+                Ok(Newest {
+                    revision: revision(header)?,
+                    is_verified: !response.metadata().contains_key(UNVERIFIED),
+                })
             }
         };
         self.call(call).await
@@ -382,7 +450,11 @@ impl Permissions {
         F: Future<Output = Result<T, Status>>,
     {
         for _ in 0..ATTEMPTS {
-            let Ok(connection) = timeout(CONNECT_TIMEOUT, self.relay.connection(Purpose::Call)).await else { break };
+            let Ok(connection) =
+                timeout(CONNECT_TIMEOUT, self.relay.connection(Purpose::Call)).await
+            else {
+                break;
+            };
             match call(connection.channel.clone()).await {
                 Ok(response) => {
                     connection.succeeded();
@@ -395,7 +467,10 @@ impl Permissions {
                         Fault::Etcd(_) | Fault::Server { .. } | Fault::TooLarge(_)
                     );
                     if is_refusal
-                        && !matches!(status.code(), Code::Unavailable | Code::Cancelled | Code::DeadlineExceeded)
+                        && !matches!(
+                            status.code(),
+                            Code::Unavailable | Code::Cancelled | Code::DeadlineExceeded
+                        )
                     {
                         return Err(status);
                     }
@@ -412,7 +487,8 @@ impl Observer for Permissions {
         self.known.send_if_modified(|known| {
             if commit.revision > known.copied.0 {
                 known.copied = (commit.revision, Instant::now());
-                self.unchecked_commits.fetch_add(u64::from(!known.is_current()), Ordering::SeqCst);
+                self.unchecked_commits
+                    .fetch_add(u64::from(!known.is_current()), Ordering::SeqCst);
             }
             false
         });

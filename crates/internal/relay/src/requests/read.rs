@@ -35,11 +35,13 @@ impl Requests {
     /// Serves a call of `Range` or `RangeStream`.
     pub(super) async fn range(&self, call: &Call) -> CallResult {
         let range = messages::decode::<RangeRequest>(call.received.body());
-        let read = range.filter(|range| !range.key.is_empty()).map(|range| Read {
-            revisions: named_revision(&range).into_iter().collect(),
-            ranges: vec![(range.key, range.range_end)],
-            consistency: Consistency::from_serializable(range.serializable),
-        });
+        let read = range
+            .filter(|range| !range.key.is_empty())
+            .map(|range| Read {
+                revisions: named_revision(&range).into_iter().collect(),
+                ranges: vec![(range.key, range.range_end)],
+                consistency: Consistency::from_serializable(range.serializable),
+            });
         self.read(call, read).await
     }
 
@@ -61,13 +63,17 @@ impl Requests {
 
     /// Serves a read. `None` means that it is invalid, which the local service reports.
     async fn read(&self, call: &Call, read: Option<Read>) -> CallResult {
-        let Some(read) = read else { return Ok(call.locally().await) };
+        let Some(read) = read else {
+            return Ok(call.locally().await);
+        };
         let is_linearizable = read.consistency == Consistency::Linearizable;
         let is_usable = self.relay.status().borrow().is_ready && !self.relay.is_copy_given_up();
         if is_usable
             && self.is_in_copy(&read)
             && (!is_linearizable || self.relay.verification.is_verified())
-            && self.prepare(&Credentials::of(call.received.headers()), &read).await?
+            && self
+                .prepare(&Credentials::of(call.received.headers()), &read)
+                .await?
         {
             let response = call.locally().await;
             // The source may have history that was compacted here.
@@ -78,18 +84,26 @@ impl Requests {
         }
         let mut response = self.forward(call.request(), Purpose::Bulk).await;
         if !self.relay.verification.is_verified() {
-            response.headers_mut().insert(UNVERIFIED, HeaderValue::from_static("true"));
+            response
+                .headers_mut()
+                .insert(UNVERIFIED, HeaderValue::from_static("true"));
         }
         Ok(response)
     }
 
     /// Returns whether the copy has the keys and the history for a read, and one check covers its permissions.
     fn is_in_copy(&self, read: &Read) -> bool {
-        let is_copied =
-            |(key, end): &WireRange| self.relay.source().is_copied(&KeyInterval::from_wire(key.clone(), end.clone()));
+        let is_copied = |(key, end): &WireRange| {
+            self.relay
+                .source()
+                .is_copied(&KeyInterval::from_wire(key.clone(), end.clone()))
+        };
         read.ranges.len() <= MAX_RANGES
             && read.ranges.iter().all(is_copied)
-            && read.revisions.iter().all(|revision| *revision >= self.relay.floor())
+            && read
+                .revisions
+                .iter()
+                .all(|revision| *revision >= self.relay.floor())
     }
 
     /// Checks the permissions for a read, and waits until the local store can serve it. Returns false if the source has
@@ -97,29 +111,46 @@ impl Requests {
     async fn prepare(&self, caller: &Credentials, read: &Read) -> Result<bool, Status> {
         if read.consistency == Consistency::Serializable {
             self.permissions.permit(caller, &read.ranges).await?;
-            return Ok(read.revisions.iter().all(|revision| *revision <= self.relay.revision()));
+            return Ok(read
+                .revisions
+                .iter()
+                .all(|revision| *revision <= self.relay.revision()));
         }
         // The copy learns of compactions only after some seconds.
         let is_kept = async {
-            let Some(oldest) = read.revisions.iter().min() else { return Ok(true) };
+            let Some(oldest) = read.revisions.iter().min() else {
+                return Ok(true);
+            };
             Ok(matches!(
-                timeout(CATCH_UP_TIMEOUT, Box::pin(self.relay.source().has_revision(*oldest))).await,
+                timeout(
+                    CATCH_UP_TIMEOUT,
+                    Box::pin(self.relay.source().has_revision(*oldest))
+                )
+                .await,
                 Ok(Ok(true))
             ))
         };
-        let (has_caught_up, is_kept) = tokio::try_join!(self.catch_up(caller, &read.ranges), is_kept)?;
+        let (has_caught_up, is_kept) =
+            tokio::try_join!(self.catch_up(caller, &read.ranges), is_kept)?;
         Ok(has_caught_up && is_kept && self.relay.verification.is_verified())
     }
 
     /// Checks the permissions for some ranges, and waits until the local store has every write that was acknowledged
     /// before. Returns false if that takes too long, or if the source may have another history than the copy.
-    pub(super) async fn catch_up(&self, caller: &Credentials, ranges: &[WireRange]) -> Result<bool, Status> {
+    pub(super) async fn catch_up(
+        &self,
+        caller: &Credentials,
+        ranges: &[WireRange],
+    ) -> Result<bool, Status> {
         // Read this before asking, since the copy may overtake the response.
         let copied = self.relay.revision();
         let newest = self.permissions.confirm(caller, ranges).await?;
         // A lower revision means that the source was restored, which the copy has not noticed yet.
         let is_continued = newest.is_verified && newest.revision >= copied;
-        Ok(is_continued && timeout(CATCH_UP_TIMEOUT, self.relay.reached(newest.revision)).await.is_ok())
+        Ok(is_continued
+            && timeout(CATCH_UP_TIMEOUT, self.relay.reached(newest.revision))
+                .await
+                .is_ok())
     }
 }
 
@@ -129,20 +160,31 @@ fn named_revision(range: &RangeRequest) -> Option<Revision> {
 
 /// Returns the lowest and the highest revision that the ranges of a transaction name, in any branch.
 fn revisions(request: &TxnRequest) -> Vec<Revision> {
-    let named = request.success.iter().chain(&request.failure).filter_map(|op| match &op.request {
-        Some(request_op::Request::RequestRange(range)) => named_revision(range),
-        _ => None,
-    });
+    let named = request
+        .success
+        .iter()
+        .chain(&request.failure)
+        .filter_map(|op| match &op.request {
+            Some(request_op::Request::RequestRange(range)) => named_revision(range),
+            _ => None,
+        });
     named.clone().min().into_iter().chain(named.max()).collect()
 }
 
 /// Returns the ranges that a transaction reads or compares, in any branch, but at most one more than [`MAX_RANGES`].
 fn ranges(request: TxnRequest) -> Vec<WireRange> {
-    let compared = request.compare.into_iter().map(|compare| (compare.key, compare.range_end));
-    let read = request.success.into_iter().chain(request.failure).filter_map(|op| match op.request {
-        Some(request_op::Request::RequestRange(range)) => Some((range.key, range.range_end)),
-        _ => None,
-    });
+    let compared = request
+        .compare
+        .into_iter()
+        .map(|compare| (compare.key, compare.range_end));
+    let read = request
+        .success
+        .into_iter()
+        .chain(request.failure)
+        .filter_map(|op| match op.request {
+            Some(request_op::Request::RequestRange(range)) => Some((range.key, range.range_end)),
+            _ => None,
+        });
     let mut ranges: Vec<WireRange> = compared.chain(read).collect();
     ranges.sort_unstable();
     ranges.dedup();

@@ -71,10 +71,21 @@ impl<T: Send + 'static> ReadAhead<T> {
         limits: Limits,
         share: Share,
     ) -> ReadAhead<T> {
-        let queue = Queue { items: VecDeque::new(), bytes: 0, has_ended: false, reader: None };
-        let buffer = Arc::new(Buffer { queue: Mutex::new(queue), taken: Notify::new() });
+        let queue = Queue {
+            items: VecDeque::new(),
+            bytes: 0,
+            has_ended: false,
+            reader: None,
+        };
+        let buffer = Arc::new(Buffer {
+            queue: Mutex::new(queue),
+            taken: Notify::new(),
+        });
         let task = tokio::spawn(buffer.clone().fill(items, size, limits, share));
-        ReadAhead { buffer, _task: AbortOnDropHandle::new(task) }
+        ReadAhead {
+            buffer,
+            _task: AbortOnDropHandle::new(task),
+        }
     }
 }
 
@@ -94,7 +105,11 @@ impl<T> Buffer<T> {
                 return;
             }
             let is_full = bytes >= limits.queue_bytes;
-            let waiting = if is_full { bytes + limits.unread_bytes } else { bytes };
+            let waiting = if is_full {
+                bytes + limits.unread_bytes
+            } else {
+                bytes
+            };
             // A single item must get through, however large it is.
             share.resize(waiting.min(MAX_WAITING_BYTES / 2), MAX_WAITING_BYTES);
             tokio::select! {
@@ -115,7 +130,9 @@ impl<T> Buffer<T> {
                 Some(()) = OptionFuture::from(limits.stall_time.filter(|_| is_full).map(sleep)) => break,
             }
         }
-        self.change(|queue| (queue.items, queue.bytes, queue.has_ended) = ([(Err(Discarded), 0)].into(), 0, true));
+        self.change(|queue| {
+            (queue.items, queue.bytes, queue.has_ended) = ([(Err(Discarded), 0)].into(), 0, true)
+        });
     }
 
     /// Changes the queue, and wakes its reader.

@@ -63,7 +63,11 @@ impl Incoming {
                         forwarded.extend_from_slice(&message);
                         self.open += 1;
                     }
-                    None => self.failure = Some(Status::internal("stentor: can't decode the renewal of a lease")),
+                    None => {
+                        self.failure = Some(Status::internal(
+                            "stentor: can't decode the renewal of a lease",
+                        ))
+                    }
                 }
                 continue;
             }
@@ -105,7 +109,11 @@ impl Requests {
     pub(super) fn renewals(self, request: Request<Body>) -> Response<Body> {
         let (parts, body) = request.into_parts();
         let charge = parts.extensions.get().map(MemoryAccount::for_request);
-        let incoming = Arc::new(Mutex::new(Incoming { body, charge, ..Incoming::default() }));
+        let incoming = Arc::new(Mutex::new(Incoming {
+            body,
+            charge,
+            ..Incoming::default()
+        }));
         let shared = incoming.clone();
         let requests = messages::body(stream::poll_fn(move |cx| shared.lock().poll_next(cx)));
         messages::response(stream! {

@@ -38,12 +38,25 @@ impl Shares {
     pub(super) fn share(&self, client: ClientId, revoked: CancellationToken) -> Share {
         let mut state = self.0.lock();
         state.created += 1;
-        let key = Key { amount: 0, number: state.created };
-        Share { shares: self.clone(), client, key, revoked }
+        let key = Key {
+            amount: 0,
+            number: state.created,
+        };
+        Share {
+            shares: self.clone(),
+            client,
+            key,
+            revoked,
+        }
     }
 
     /// Takes one of `count` slots. If none is free, a share is revoked, which may be the new one.
-    pub(super) fn one_of(&self, count: usize, client: ClientId, revoked: CancellationToken) -> Share {
+    pub(super) fn one_of(
+        &self,
+        count: usize,
+        client: ClientId,
+        revoked: CancellationToken,
+    ) -> Share {
         let mut share = self.share(client, revoked);
         share.resize(1, count);
         share
@@ -100,8 +113,9 @@ impl Holdings {
 
     /// Returns the largest share of the heaviest connection of the heaviest address.
     fn heaviest(&self) -> Option<(ClientId, Key)> {
-        let (client, shares) =
-            self.ledger.heaviest(|address, own, shares| (address, own, shares.keys().next_back().copied()))?;
+        let (client, shares) = self
+            .ledger
+            .heaviest(|address, own, shares| (address, own, shares.keys().next_back().copied()))?;
         Some((client, *shares.keys().next_back()?))
     }
 }
@@ -114,13 +128,21 @@ mod tests {
     fn the_heaviest_connection_of_the_heaviest_address_pays() {
         let shares = Shares::default();
         let take = |host: u8, connection, amount| {
-            let mut share =
-                shares.share(ClientId::new(([10, 0, 0, host], 1).into(), connection), CancellationToken::new());
+            let mut share = shares.share(
+                ClientId::new(([10, 0, 0, host], 1).into(), connection),
+                CancellationToken::new(),
+            );
             share.resize(amount, 100);
             share
         };
-        let mut held = vec![take(1, 1, 40), take(2, 2, 25), take(2, 3, 10), take(2, 3, 20)];
-        let revoked = |held: &[Share]| Vec::from_iter(held.iter().map(|share| share.revoked.is_cancelled()));
+        let mut held = vec![
+            take(1, 1, 40),
+            take(2, 2, 25),
+            take(2, 3, 10),
+            take(2, 3, 20),
+        ];
+        let revoked =
+            |held: &[Share]| Vec::from_iter(held.iter().map(|share| share.revoked.is_cancelled()));
         assert_eq!(revoked(&held), [false; 4]);
         held.push(take(3, 4, 10));
         assert_eq!(revoked(&held), [false, false, false, true, false]);

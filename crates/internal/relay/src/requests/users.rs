@@ -35,7 +35,10 @@ pub(super) struct Users {
 
 impl Default for Users {
     fn default() -> Users {
-        Users { by_token: Cache::new(TOKENS), can_ask: AtomicBool::new(true) }
+        Users {
+            by_token: Cache::new(TOKENS),
+            can_ask: AtomicBool::new(true),
+        }
     }
 }
 
@@ -54,7 +57,10 @@ impl Requests {
         Box::pin(async move {
             let credentials = Credentials::of(headers);
             let nobody = || (!self.permissions.is_open()).then_some(Caller::Anonymous);
-            let Some(token) = credentials.token().filter(|token| token.len() <= MAX_METADATA_BYTES) else {
+            let Some(token) = credentials
+                .token()
+                .filter(|token| token.len() <= MAX_METADATA_BYTES)
+            else {
                 return nobody();
             };
             if let Some(name) = self.users.by_token.get(token) {
@@ -65,13 +71,24 @@ impl Requests {
             }
             let check = Box::pin(async {
                 let connection = self.relay.connection(Purpose::Call).await;
-                AuthClient::new(connection.channel.clone()).auth_status(credentials.request(AuthStatusRequest {})).await
+                AuthClient::new(connection.channel.clone())
+                    .auth_status(credentials.request(AuthStatusRequest {}))
+                    .await
             });
             let name = match timeout(CONNECT_TIMEOUT, check).await.ok()? {
-                Ok(response) => response.metadata().get_bin(USER_METADATA).and_then(|name| name.to_bytes().ok()),
-                Err(refusal) if refusal.message() == EtcdError::InvalidAuthToken.text() => return nobody(),
+                Ok(response) => response
+                    .metadata()
+                    .get_bin(USER_METADATA)
+                    .and_then(|name| name.to_bytes().ok()),
+                Err(refusal) if refusal.message() == EtcdError::InvalidAuthToken.text() => {
+                    return nobody();
+                }
                 // etcd 3.4 lacks the method, and some later versions allow it only to administrators.
-                Err(refusal) if matches!(refusal.code(), Code::Unimplemented | Code::PermissionDenied) => None,
+                Err(refusal)
+                    if matches!(refusal.code(), Code::Unimplemented | Code::PermissionDenied) =>
+                {
+                    None
+                }
                 Err(_) => return None,
             };
             self.users.can_ask.store(name.is_some(), Ordering::Relaxed);

@@ -39,10 +39,14 @@ impl Requests {
     /// Waits until the local store has the revision of a response. Returns whether the write is known to have
     /// succeeded.
     async fn wait_for_revision(&self, response: &mut Response<Body>) -> Result<bool, EtcdError> {
-        let Some(revision) = messages::peek(response, |frame| header_revision(frame.data_ref()?)).await else {
+        let Some(revision) =
+            messages::peek(response, |frame| header_revision(frame.data_ref()?)).await
+        else {
             return Ok(false);
         };
-        tokio::time::timeout(MAX_DELAY, self.relay.reached(revision)).await.map_err(|_| EtcdError::Timeout)?;
+        tokio::time::timeout(MAX_DELAY, self.relay.reached(revision))
+            .await
+            .map_err(|_| EtcdError::Timeout)?;
         Ok(true)
     }
 }

@@ -4,8 +4,12 @@ use std::collections::BTreeSet;
 
 use stentor_mvcc::internal::work;
 use stentor_mvcc::{Attachments, LeaseId};
-use stentor_proto::etcdserverpb::request_op::Request::{RequestDeleteRange, RequestPut, RequestRange, RequestTxn};
-use stentor_proto::etcdserverpb::{DeleteRangeRequest, PutRequest, RangeRequest, RequestOp, TxnRequest};
+use stentor_proto::etcdserverpb::request_op::Request::{
+    RequestDeleteRange, RequestPut, RequestRange, RequestTxn,
+};
+use stentor_proto::etcdserverpb::{
+    DeleteRangeRequest, PutRequest, RangeRequest, RequestOp, TxnRequest,
+};
 use stentor_proto::storagepb::log_entry::Op;
 use stentor_proto::{EtcdError, KeyInterval, RangeEnd};
 
@@ -79,15 +83,24 @@ pub(super) struct Check<'a> {
 
 impl<'a> Check<'a> {
     pub(super) fn new(permissions: &'a Permissions, attachments: &'a Attachments) -> Check<'a> {
-        Check { permissions, attachments, scattered: BTreeSet::new() }
+        Check {
+            permissions,
+            attachments,
+            scattered: BTreeSet::new(),
+        }
     }
 
     /// Checks every range that the request accesses: in a transaction, those of all branches and compares.
     pub(super) fn request(mut self, request: &Request<'_>) -> Result<(), EtcdError> {
         match *request {
             // These access no keys.
-            Request::Any | Request::Administration | Request::ShowUser(_) | Request::ShowRole(_) => Ok(()),
-            Request::Range(range) => self.keys(Access::Read, &range.key, End::from_wire(&range.range_end)),
+            Request::Any
+            | Request::Administration
+            | Request::ShowUser(_)
+            | Request::ShowRole(_) => Ok(()),
+            Request::Range(range) => {
+                self.keys(Access::Read, &range.key, End::from_wire(&range.range_end))
+            }
             Request::Put(put) => self.put(put),
             Request::DeleteRange(delete) => self.delete(delete),
             Request::Txn(txn) => self.txn(txn),
@@ -106,7 +119,11 @@ impl<'a> Check<'a> {
 
     fn keys(&self, access: Access, start: &[u8], end: End<'_>) -> Result<(), EtcdError> {
         work::add(work::KEY);
-        if self.permissions.allow(access, (start, end)) { Ok(()) } else { Err(EtcdError::PermissionDenied) }
+        if self.permissions.allow(access, (start, end)) {
+            Ok(())
+        } else {
+            Err(EtcdError::PermissionDenied)
+        }
     }
 
     fn put(&mut self, put: &PutRequest) -> Result<(), EtcdError> {
@@ -121,12 +138,20 @@ impl<'a> Check<'a> {
     fn delete(&self, delete: &DeleteRangeRequest) -> Result<(), EtcdError> {
         let end = End::from_wire(&delete.range_end);
         self.keys(Access::Write, &delete.key, end)?;
-        if delete.prev_kv { self.keys(Access::Read, &delete.key, end) } else { Ok(()) }
+        if delete.prev_kv {
+            self.keys(Access::Read, &delete.key, end)
+        } else {
+            Ok(())
+        }
     }
 
     fn txn(&mut self, txn: &TxnRequest) -> Result<(), EtcdError> {
         for compare in &txn.compare {
-            self.keys(Access::Read, &compare.key, End::from_wire(&compare.range_end))?;
+            self.keys(
+                Access::Read,
+                &compare.key,
+                End::from_wire(&compare.range_end),
+            )?;
         }
         for RequestOp { request } in txn.success.iter().chain(&txn.failure) {
             match request {
@@ -146,13 +171,18 @@ impl<'a> Check<'a> {
     /// Checks the keys of a lease. There may be very many, so after each key it skips the others that the same
     /// permission covers.
     fn lease(&mut self, access: Access, lease: i64) -> Result<(), EtcdError> {
-        let Some(lease) = LeaseId::new(lease).filter(|lease| !self.scattered.contains(lease)) else { return Ok(()) };
+        let Some(lease) = LeaseId::new(lease).filter(|lease| !self.scattered.contains(lease))
+        else {
+            return Ok(());
+        };
         let mut next = self.attachments.keys_of(lease).next();
         while let Some(key) = next {
             work::add(work::LOOKUP);
             self.keys(access, key, End::Single)?;
-            next =
-                self.permissions.allowed_until(access, key).and_then(|end| self.attachments.first_key_from(lease, end));
+            next = self
+                .permissions
+                .allowed_until(access, key)
+                .and_then(|end| self.attachments.first_key_from(lease, end));
             if next.is_some() {
                 self.scattered.insert(lease);
             }

@@ -30,14 +30,22 @@ pub struct UserIdentity {
 
 impl From<&Login> for UserIdentity {
     fn from(login: &Login) -> UserIdentity {
-        UserIdentity { name: login.user.as_str().into(), issued_at: Some(login.auth_revision), expires_unix_ms: None }
+        UserIdentity {
+            name: login.user.as_str().into(),
+            issued_at: Some(login.auth_revision),
+            expires_unix_ms: None,
+        }
     }
 }
 
 impl Caller {
     /// Creates the caller for a user that is not identified by a token.
     pub fn named(name: impl Into<Arc<str>>) -> Caller {
-        Caller::User(UserIdentity { name: name.into(), issued_at: None, expires_unix_ms: None })
+        Caller::User(UserIdentity {
+            name: name.into(),
+            issued_at: None,
+            expires_unix_ms: None,
+        })
     }
 
     /// Returns the caller of a log entry.

@@ -7,13 +7,16 @@ use stentor_mvcc::Error;
 use stentor_proto::EtcdError;
 use stentor_proto::authpb::Permission;
 use stentor_proto::etcdserverpb::{
-    AuthRoleGrantPermissionRequest, AuthRoleRevokePermissionRequest, AuthUserAddRequest, AuthUserChangePasswordRequest,
-    AuthUserGrantRoleRequest, AuthUserRevokeRoleRequest,
+    AuthRoleGrantPermissionRequest, AuthRoleRevokePermissionRequest, AuthUserAddRequest,
+    AuthUserChangePasswordRequest, AuthUserGrantRoleRequest, AuthUserRevokeRoleRequest,
 };
 use stentor_proto::storagepb::auth_change::Change;
 use stentor_proto::storagepb::{AuthChange, Login};
 
-use super::{PasswordHash, ROOT, Role, STATE_KEY, User, range_of, role_key, role_record, user_key, user_record};
+use super::{
+    PasswordHash, ROOT, Role, STATE_KEY, User, range_of, role_key, role_record, user_key,
+    user_record,
+};
 use crate::tables::Group;
 use crate::{ApplyResponse, Auth};
 
@@ -24,23 +27,34 @@ enum Changed {
     /// Only whether authentication is enabled.
     State,
     /// These users and roles. Raises the auth revision.
-    Records { users: Vec<String>, roles: Vec<String> },
+    Records {
+        users: Vec<String>,
+        roles: Vec<String>,
+    },
 }
 
 impl Changed {
     fn user(name: &str) -> Changed {
-        Changed::Records { users: vec![name.to_owned()], roles: Vec::new() }
+        Changed::Records {
+            users: vec![name.to_owned()],
+            roles: Vec::new(),
+        }
     }
 
     fn role(name: &str) -> Changed {
-        Changed::Records { users: Vec::new(), roles: vec![name.to_owned()] }
+        Changed::Records {
+            users: Vec::new(),
+            roles: vec![name.to_owned()],
+        }
     }
 }
 
 /// Applies a change.
 pub(crate) fn change(group: &mut Group<'_>, request: &AuthChange) -> Result<ApplyResponse, Error> {
     // A change of a newer version was refused when the entry was decoded.
-    let Some(change) = &request.change else { return Ok(ApplyResponse::NoOp) };
+    let Some(change) = &request.change else {
+        return Ok(ApplyResponse::NoOp);
+    };
     let auth = Arc::make_mut(&mut group.extension.auth);
     let (users, roles) = match auth.change(change)? {
         Changed::Nothing => return Ok(ApplyResponse::Auth(group.revision())),
@@ -75,7 +89,10 @@ impl Auth {
             Change::Disable(_) if !self.is_enabled => return Ok(Changed::Nothing),
             Change::Disable(_) => {
                 self.is_enabled = false;
-                Changed::Records { users: Vec::new(), roles: Vec::new() }
+                Changed::Records {
+                    users: Vec::new(),
+                    roles: Vec::new(),
+                }
             }
             Change::UserAdd(request) => self.add_user(request, revision)?,
             Change::UserDelete(request) => {
@@ -125,15 +142,25 @@ impl Auth {
         if !self.is_enabled {
             return Err(EtcdError::AuthNotEnabled);
         }
-        self.identify(&login.into()).map(drop).map_err(|_| EtcdError::AuthOldRevision)
+        self.identify(&login.into())
+            .map(drop)
+            .map_err(|_| EtcdError::AuthOldRevision)
     }
 
     /// Refuses a change after which the cluster would have no administrator.
     fn keep_root(&self, concerns_root: bool) -> Result<(), EtcdError> {
-        if self.is_enabled && concerns_root { Err(EtcdError::InvalidAuthMgmt) } else { Ok(()) }
+        if self.is_enabled && concerns_root {
+            Err(EtcdError::InvalidAuthMgmt)
+        } else {
+            Ok(())
+        }
     }
 
-    fn add_user(&mut self, request: &AuthUserAddRequest, revision: u64) -> Result<Changed, EtcdError> {
+    fn add_user(
+        &mut self,
+        request: &AuthUserAddRequest,
+        revision: u64,
+    ) -> Result<Changed, EtcdError> {
         if request.name.is_empty() {
             return Err(EtcdError::UserEmpty);
         }
@@ -165,25 +192,38 @@ impl Auth {
         Ok(Changed::user(&request.name))
     }
 
-    fn grant_role(&mut self, request: &AuthUserGrantRoleRequest, revision: u64) -> Result<Changed, EtcdError> {
+    fn grant_role(
+        &mut self,
+        request: &AuthUserGrantRoleRequest,
+        revision: u64,
+    ) -> Result<Changed, EtcdError> {
         let AuthUserGrantRoleRequest { user: name, role } = request;
         let has_role = self.roles.contains_key(role) || role == ROOT;
         let user = self.user_mut(name)?;
         if !has_role {
             return Err(EtcdError::RoleNotFound);
         }
-        let Err(at) = user.roles.binary_search(role) else { return Ok(Changed::Nothing) };
+        let Err(at) = user.roles.binary_search(role) else {
+            return Ok(Changed::Nothing);
+        };
         user.roles.insert(at, role.clone());
         user.reset_permissions(revision);
         self.revision = revision;
         Ok(Changed::user(name))
     }
 
-    fn revoke_role(&mut self, request: &AuthUserRevokeRoleRequest, revision: u64) -> Result<Changed, EtcdError> {
+    fn revoke_role(
+        &mut self,
+        request: &AuthUserRevokeRoleRequest,
+        revision: u64,
+    ) -> Result<Changed, EtcdError> {
         let AuthUserRevokeRoleRequest { name, role } = request;
         self.keep_root(name == ROOT && role == ROOT)?;
         let user = self.user_mut(name)?;
-        let at = user.roles.binary_search(role).map_err(|_| EtcdError::RoleNotGranted)?;
+        let at = user
+            .roles
+            .binary_search(role)
+            .map_err(|_| EtcdError::RoleNotGranted)?;
         user.roles.remove(at);
         user.reset_permissions(revision);
         Ok(Changed::user(name))
@@ -198,7 +238,10 @@ impl Auth {
             user.roles.retain(|role| role != name);
             user.reset_permissions(revision);
         });
-        Ok(Changed::Records { users, roles: vec![name.to_owned()] })
+        Ok(Changed::Records {
+            users,
+            roles: vec![name.to_owned()],
+        })
     }
 
     fn grant_permission(
@@ -212,9 +255,15 @@ impl Auth {
         }
         let name = &request.name;
         let permissions = &mut self.role_mut(name)?.permissions;
-        match permissions.iter_mut().find(|p| is_same_range(p, &granted.key, &granted.range_end)) {
+        match permissions
+            .iter_mut()
+            .find(|p| is_same_range(p, &granted.key, &granted.range_end))
+        {
             Some(existing) => existing.perm_type = granted.perm_type,
-            None => permissions.insert(permissions.partition_point(|p| p.key <= granted.key), granted.clone()),
+            None => permissions.insert(
+                permissions.partition_point(|p| p.key <= granted.key),
+                granted.clone(),
+            ),
         }
         self.change_users_of(name, |user| user.reset_permissions(revision));
         Ok(Changed::role(name))
@@ -225,26 +274,42 @@ impl Auth {
         request: &AuthRoleRevokePermissionRequest,
         revision: u64,
     ) -> Result<Changed, EtcdError> {
-        let AuthRoleRevokePermissionRequest { role: name, key, range_end } = request;
+        let AuthRoleRevokePermissionRequest {
+            role: name,
+            key,
+            range_end,
+        } = request;
         let permissions = &mut self.role_mut(name)?.permissions;
-        let at = permissions.iter().position(|p| is_same_range(p, key, range_end));
+        let at = permissions
+            .iter()
+            .position(|p| is_same_range(p, key, range_end));
         permissions.remove(at.ok_or(EtcdError::PermissionNotGranted)?);
         self.change_users_of(name, |user| user.reset_permissions(revision));
         Ok(Changed::role(name))
     }
 
     fn user_mut(&mut self, name: &str) -> Result<&mut User, EtcdError> {
-        self.users.get_mut(name).map(Arc::make_mut).ok_or(EtcdError::UserNotFound)
+        self.users
+            .get_mut(name)
+            .map(Arc::make_mut)
+            .ok_or(EtcdError::UserNotFound)
     }
 
     fn role_mut(&mut self, name: &str) -> Result<&mut Role, EtcdError> {
-        self.roles.get_mut(name).map(Arc::make_mut).ok_or(EtcdError::RoleNotFound)
+        self.roles
+            .get_mut(name)
+            .map(Arc::make_mut)
+            .ok_or(EtcdError::RoleNotFound)
     }
 
     /// Changes all users with a role, and returns their names.
     fn change_users_of(&mut self, role: &str, change: impl Fn(&mut User)) -> Vec<String> {
-        let names: Vec<String> =
-            self.users.iter().filter(|(_, user)| user.has_role(role)).map(|(name, _)| name.clone()).collect();
+        let names: Vec<String> = self
+            .users
+            .iter()
+            .filter(|(_, user)| user.has_role(role))
+            .map(|(name, _)| name.clone())
+            .collect();
         for name in &names {
             if let Ok(user) = self.user_mut(name) {
                 change(user);

@@ -53,7 +53,13 @@ pub struct Auth {
 impl Default for Auth {
     fn default() -> Auth {
         // etcd's first revision is 1.
-        Auth { is_enabled: false, revision: 1, enabled_at: 0, users: Default::default(), roles: Default::default() }
+        Auth {
+            is_enabled: false,
+            revision: 1,
+            enabled_at: 0,
+            users: Default::default(),
+            roles: Default::default(),
+        }
     }
 }
 
@@ -148,7 +154,11 @@ impl Auth {
         let role = self.roles.get(name)?;
         if name == ROOT {
             let perm_type = authpb::permission::Type::Readwrite.into();
-            return Some(vec![Permission { perm_type, key: Bytes::new(), range_end: Bytes::from_static(b"\0") }]);
+            return Some(vec![Permission {
+                perm_type,
+                key: Bytes::new(),
+                range_end: Bytes::from_static(b"\0"),
+            }]);
         }
         Some(role.permissions.clone())
     }
@@ -160,8 +170,11 @@ impl Auth {
     /// changed, or authentication was disabled since. Returns `PermissionDenied` for an unknown user without a token.
     pub fn identify(&self, identity: &UserIdentity) -> Result<&User, EtcdError> {
         let user = self.user(&identity.name);
-        let Some(issued_at) = identity.issued_at else { return user.ok_or(EtcdError::PermissionDenied) };
-        let is_current = |user: &&User| issued_at >= user.credentials_revision && issued_at >= self.enabled_at;
+        let Some(issued_at) = identity.issued_at else {
+            return user.ok_or(EtcdError::PermissionDenied);
+        };
+        let is_current =
+            |user: &&User| issued_at >= user.credentials_revision && issued_at >= self.enabled_at;
         user.filter(is_current).ok_or(EtcdError::InvalidAuthToken)
     }
 
@@ -206,9 +219,11 @@ impl Auth {
             Caller::Member => 0,
             Caller::Anonymous | Caller::Unidentified(_) => self.enabled_at,
             // No permissions are left, and a new user of this name has a higher revision than the old one.
-            Caller::User(identity) => self
-                .user(&identity.name)
-                .map_or(u64::MAX, |user| user.access_revision.max(user.credentials_revision).max(self.enabled_at)),
+            Caller::User(identity) => self.user(&identity.name).map_or(u64::MAX, |user| {
+                user.access_revision
+                    .max(user.credentials_revision)
+                    .max(self.enabled_at)
+            }),
         }
     }
 
@@ -223,16 +238,31 @@ impl Auth {
 
     /// Returns all records for a snapshot.
     pub(crate) fn records(&self) -> impl Iterator<Item = (Vec<u8>, Vec<u8>)> {
-        let users = self.users.iter().map(|(name, user)| (user_key(name), user_record(name, user)));
-        let roles = self.roles.iter().map(|(name, role)| (role_key(name), role_record(name, role)));
+        let users = self
+            .users
+            .iter()
+            .map(|(name, user)| (user_key(name), user_record(name, user)));
+        let roles = self
+            .roles
+            .iter()
+            .map(|(name, role)| (role_key(name), role_record(name, role)));
         // A store without users needs no records.
         let state = (self.revision > 1).then(|| (STATE_KEY.to_vec(), self.state_record()));
         state.into_iter().chain(users).chain(roles)
     }
 
     fn without_users(record: AuthRecord) -> Auth {
-        let AuthRecord { enabled, revision, enabled_at_revision } = record;
-        Auth { is_enabled: enabled, revision, enabled_at: enabled_at_revision, ..Auth::default() }
+        let AuthRecord {
+            enabled,
+            revision,
+            enabled_at_revision,
+        } = record;
+        Auth {
+            is_enabled: enabled,
+            revision,
+            enabled_at: enabled_at_revision,
+            ..Auth::default()
+        }
     }
 
     /// Adds a stored user. Returns `None` if the record is invalid.
@@ -255,13 +285,22 @@ impl Auth {
     /// Adds a stored role. Returns `None` if its name is invalid.
     fn insert_role(&mut self, role: authpb::Role) -> Option<()> {
         let name = String::from_utf8(role.name.into()).ok()?;
-        self.roles.insert_mut(name, Arc::new(Role { permissions: role.key_permission }));
+        self.roles.insert_mut(
+            name,
+            Arc::new(Role {
+                permissions: role.key_permission,
+            }),
+        );
         Some(())
     }
 
     fn state_record(&self) -> Vec<u8> {
-        AuthRecord { enabled: self.is_enabled, revision: self.revision, enabled_at_revision: self.enabled_at }
-            .encode_to_vec()
+        AuthRecord {
+            enabled: self.is_enabled,
+            revision: self.revision,
+            enabled_at_revision: self.enabled_at,
+        }
+        .encode_to_vec()
     }
 }
 
@@ -277,22 +316,40 @@ fn user_record(name: &str, user: &User) -> Vec<u8> {
     let no_password = user.password_hash.is_none();
     let record = authpb::User {
         name: Bytes::copy_from_slice(name.as_bytes()),
-        password: user.password_hash.as_ref().map(|hash| hash.0.clone()).unwrap_or_default(),
+        password: user
+            .password_hash
+            .as_ref()
+            .map(|hash| hash.0.clone())
+            .unwrap_or_default(),
         roles: user.roles.clone(),
         options: Some(authpb::UserAddOptions { no_password }),
     };
-    UserRecord { user: Some(record), credentials_revision: user.credentials_revision }.encode_to_vec()
+    UserRecord {
+        user: Some(record),
+        credentials_revision: user.credentials_revision,
+    }
+    .encode_to_vec()
 }
 
 fn role_record(name: &str, role: &Role) -> Vec<u8> {
     let name = Bytes::copy_from_slice(name.as_bytes());
-    authpb::Role { name, key_permission: role.permissions.clone() }.encode_to_vec()
+    authpb::Role {
+        name,
+        key_permission: role.permissions.clone(),
+    }
+    .encode_to_vec()
 }
 
 pub(crate) fn load(engine: &dyn Engine) -> Result<Auth, Error> {
-    let mut auth = load_record(engine, STATE_KEY)?.map(Auth::without_users).unwrap_or_default();
-    load_rows(engine, USER_PREFIX, "user", |_, value| auth.insert_user(UserRecord::decode(value).ok()?))?;
-    load_rows(engine, ROLE_PREFIX, "role", |_, value| auth.insert_role(authpb::Role::decode(value).ok()?))?;
+    let mut auth = load_record(engine, STATE_KEY)?
+        .map(Auth::without_users)
+        .unwrap_or_default();
+    load_rows(engine, USER_PREFIX, "user", |_, value| {
+        auth.insert_user(UserRecord::decode(value).ok()?)
+    })?;
+    load_rows(engine, ROLE_PREFIX, "role", |_, value| {
+        auth.insert_role(authpb::Role::decode(value).ok()?)
+    })?;
     Ok(auth)
 }
 

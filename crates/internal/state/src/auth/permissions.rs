@@ -16,9 +16,14 @@ pub(super) struct Permissions {
 impl Permissions {
     pub(super) fn of<'a>(granted: impl Iterator<Item = &'a Permission> + Clone) -> Permissions {
         // An unknown type grants nothing, as in etcd.
-        let grants = |p: &Permission, kind: Type| p.perm_type == kind as i32 || p.perm_type == Type::Readwrite as i32;
+        let grants = |p: &Permission, kind: Type| {
+            p.perm_type == kind as i32 || p.perm_type == Type::Readwrite as i32
+        };
         let keys = |kind: Type| Keys::of(granted.clone().filter(|p| grants(p, kind)).map(bounds));
-        Permissions { read: keys(Type::Read), write: keys(Type::Write) }
+        Permissions {
+            read: keys(Type::Read),
+            write: keys(Type::Write),
+        }
     }
 
     fn keys(&self, access: Access) -> &Keys {
@@ -87,18 +92,26 @@ impl Keys {
 
     /// Returns the last interval that starts at or below a key.
     fn last_from(&self, key: &[u8]) -> Option<&Interval> {
-        self.0.get(self.0.partition_point(|(first, _)| &first[..] <= key).checked_sub(1)?)
+        self.0.get(
+            self.0
+                .partition_point(|(first, _)| &first[..] <= key)
+                .checked_sub(1)?,
+        )
     }
 
     /// Returns whether the set contains every key in the range.
     fn cover(&self, start: &[u8], end: End<'_>) -> bool {
-        let Some((_, last)) = self.last_from(start) else { return false };
+        let Some((_, last)) = self.last_from(start) else {
+            return false;
+        };
         let is_before_last = |key: &[u8]| last.as_ref().is_none_or(|last| key < &last[..]);
         match end {
             End::Single => is_before_last(start),
             End::Unbounded => last.is_none(),
             // An empty range needs permission for its start.
-            End::Before(end) => is_before_last(start) && last.as_ref().is_none_or(|last| end <= &last[..]),
+            End::Before(end) => {
+                is_before_last(start) && last.as_ref().is_none_or(|last| end <= &last[..])
+            }
         }
     }
 }
@@ -120,7 +133,11 @@ mod tests {
     use super::*;
 
     fn permission(perm_type: Type, key: &'static str, range_end: &'static str) -> Permission {
-        Permission { perm_type: perm_type.into(), key: key.into(), range_end: range_end.into() }
+        Permission {
+            perm_type: perm_type.into(),
+            key: key.into(),
+            range_end: range_end.into(),
+        }
     }
 
     #[test]
@@ -135,12 +152,24 @@ mod tests {
         ];
         let permissions = Permissions::of(granted.iter());
         let reads = |start: &str, end: &str| {
-            permissions.allow(Access::Read, (start.as_bytes(), End::from_wire(end.as_bytes())))
+            permissions.allow(
+                Access::Read,
+                (start.as_bytes(), End::from_wire(end.as_bytes())),
+            )
         };
         assert!(reads("a", "g") && reads("f", "") && reads("c", "f\0"));
-        assert!(!reads("a", "h") && !reads("g", "") && !reads("a", "\0") && !reads("l", "n") && !reads("", ""));
+        assert!(
+            !reads("a", "h")
+                && !reads("g", "")
+                && !reads("a", "\0")
+                && !reads("l", "n")
+                && !reads("", "")
+        );
         let writes = |start: &str, end: &str| {
-            permissions.allow(Access::Write, (start.as_bytes(), End::from_wire(end.as_bytes())))
+            permissions.allow(
+                Access::Write,
+                (start.as_bytes(), End::from_wire(end.as_bytes())),
+            )
         };
         assert!(writes("x", "\0") && writes("y", "z") && writes("b", "c"));
         assert!(!writes("b", "d") && !writes("m", "") && !writes("w", "\0"));

@@ -13,8 +13,8 @@ use stentor_proto::storagepb::SnapshotHeader;
 
 use super::bbolt::Writer;
 use super::schema::{
-    ALARM, AUTH, AUTH_ENABLED, AUTH_REVISION, AUTH_ROLES, AUTH_USERS, CLUSTER, ChangeKey, FINISHED_COMPACTION, KEY,
-    LEASE, MEMBERS, MEMBERS_REMOVED, META, SCHEDULED_COMPACTION,
+    ALARM, AUTH, AUTH_ENABLED, AUTH_REVISION, AUTH_ROLES, AUTH_USERS, CLUSTER, ChangeKey,
+    FINISHED_COMPACTION, KEY, LEASE, MEMBERS, MEMBERS_REMOVED, META, SCHEDULED_COMPACTION,
 };
 use crate::snapshot::TableRows;
 
@@ -35,7 +35,10 @@ pub enum ExportError {
 ///
 /// # Errors
 /// The snapshot is invalid, or writing failed.
-pub fn export(snapshot: impl Read, database: impl Write + Seek) -> Result<SnapshotHeader, ExportError> {
+pub fn export(
+    snapshot: impl Read,
+    database: impl Write + Seek,
+) -> Result<SnapshotHeader, ExportError> {
     let mut contents = SnapshotContents::open(snapshot)?;
     let header = contents.header().clone();
     let mut writer = Writer::new(database)?;
@@ -47,21 +50,38 @@ pub fn export(snapshot: impl Read, database: impl Write + Seek) -> Result<Snapsh
             Content::ExtensionRecord { key, value } => rows.add_record(&key, value)?,
             Content::Change(record) => {
                 last_revision = record.id.revision.get();
-                let key = ChangeKey { id: record.id, is_delete: record.is_delete() };
+                let key = ChangeKey {
+                    id: record.id,
+                    is_delete: record.is_delete(),
+                };
                 history.put(&key.encode(), &value(&record))?;
             }
         }
     }
     if header.revision > last_revision.max(1) {
         // etcd derives the revision from the last entry. Its own tool also adds an empty one to raise the revision.
-        history.put(&ChangeKey { id: change_id(header.revision)?, is_delete: false }.encode(), b"")?;
+        history.put(
+            &ChangeKey {
+                id: change_id(header.revision)?,
+                is_delete: false,
+            }
+            .encode(),
+            b"",
+        )?;
     }
     history.finish()?;
 
     let mut pairs = Vec::new();
     if header.compacted_revision >= 0 {
-        let compacted = ChangeKey { id: change_id(header.compacted_revision)?, is_delete: false }.encode();
-        pairs = vec![(FINISHED_COMPACTION.to_vec(), compacted.clone()), (SCHEDULED_COMPACTION.to_vec(), compacted)];
+        let compacted = ChangeKey {
+            id: change_id(header.compacted_revision)?,
+            is_delete: false,
+        }
+        .encode();
+        pairs = vec![
+            (FINISHED_COMPACTION.to_vec(), compacted.clone()),
+            (SCHEDULED_COMPACTION.to_vec(), compacted),
+        ];
     }
     fill(&mut writer, META, pairs)?;
     fill_tables(&mut writer, rows)?;
@@ -75,14 +95,20 @@ pub fn export(snapshot: impl Read, database: impl Write + Seek) -> Result<Snapsh
 
 /// Returns the first change of a revision.
 fn change_id(revision: i64) -> Result<ChangeId, RestoreError> {
-    let revision = Revision::new(revision).ok_or_else(|| RestoreError::Damaged("a revision is negative".to_owned()))?;
+    let revision = Revision::new(revision)
+        .ok_or_else(|| RestoreError::Damaged("a revision is negative".to_owned()))?;
     Ok(revision.into())
 }
 
 /// Returns the value of a change in etcd's history.
 fn value(record: &Record) -> Bytes {
     if record.is_delete() {
-        return KeyValue { key: record.key_bytes(), ..KeyValue::default() }.encode_to_vec().into();
+        return KeyValue {
+            key: record.key_bytes(),
+            ..KeyValue::default()
+        }
+        .encode_to_vec()
+        .into();
     }
     record.encoded_pair().clone()
 }
@@ -90,19 +116,46 @@ fn value(record: &Record) -> Bytes {
 /// Writes leases, users and roles.
 fn fill_tables<F: Write + Seek>(writer: &mut Writer<F>, rows: TableRows) -> io::Result<()> {
     // etcd's message has the same fields.
-    let leases = rows.leases.iter().map(|lease| (lease.id.to_be_bytes().to_vec(), lease.encode_to_vec()));
+    let leases = rows
+        .leases
+        .iter()
+        .map(|lease| (lease.id.to_be_bytes().to_vec(), lease.encode_to_vec()));
     fill(writer, LEASE, leases.collect())?;
     let auth = rows.auth.unwrap_or_default();
     let enabled = vec![u8::from(auth.enabled)];
     let revision = auth.revision.max(1).to_be_bytes().to_vec();
-    fill(writer, AUTH, vec![(AUTH_ENABLED.to_vec(), enabled), (AUTH_REVISION.to_vec(), revision)])?;
+    fill(
+        writer,
+        AUTH,
+        vec![
+            (AUTH_ENABLED.to_vec(), enabled),
+            (AUTH_REVISION.to_vec(), revision),
+        ],
+    )?;
     let users = rows.users.into_iter().filter_map(|user| user.user);
-    fill(writer, AUTH_USERS, users.map(|user| (user.name.to_vec(), user.encode_to_vec())).collect())?;
-    fill(writer, AUTH_ROLES, rows.roles.iter().map(|role| (role.name.to_vec(), role.encode_to_vec())).collect())
+    fill(
+        writer,
+        AUTH_USERS,
+        users
+            .map(|user| (user.name.to_vec(), user.encode_to_vec()))
+            .collect(),
+    )?;
+    fill(
+        writer,
+        AUTH_ROLES,
+        rows.roles
+            .iter()
+            .map(|role| (role.name.to_vec(), role.encode_to_vec()))
+            .collect(),
+    )
 }
 
 /// Writes a small bucket.
-fn fill<F: Write + Seek>(writer: &mut Writer<F>, name: &str, mut pairs: Vec<(Vec<u8>, Vec<u8>)>) -> io::Result<()> {
+fn fill<F: Write + Seek>(
+    writer: &mut Writer<F>,
+    name: &str,
+    mut pairs: Vec<(Vec<u8>, Vec<u8>)>,
+) -> io::Result<()> {
     pairs.sort_unstable();
     let mut bucket = writer.bucket(name)?;
     for (key, value) in pairs {

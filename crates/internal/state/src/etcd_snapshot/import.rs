@@ -17,8 +17,8 @@ use stentor_proto::storagepb::{AuthRecord, LeaseRecord, SnapshotHeader, UserReco
 
 use super::bbolt::Database;
 use super::schema::{
-    ALARM, AUTH, AUTH_ENABLED, AUTH_REVISION, AUTH_ROLES, AUTH_USERS, CLUSTER, CLUSTER_VERSION, ChangeKey,
-    FINISHED_COMPACTION, KEY, LEASE, META, SCHEDULED_COMPACTION, STORAGE_VERSION,
+    ALARM, AUTH, AUTH_ENABLED, AUTH_REVISION, AUTH_ROLES, AUTH_USERS, CLUSTER, CLUSTER_VERSION,
+    ChangeKey, FINISHED_COMPACTION, KEY, LEASE, META, SCHEDULED_COMPACTION, STORAGE_VERSION,
 };
 use crate::snapshot::TableRows;
 
@@ -107,7 +107,8 @@ impl<F: Read + Seek> EtcdSnapshot<F> {
                 // An empty store has revision 1.
                 revision: compacted.unwrap_or_default().max(1),
                 compacted_revision: compacted.unwrap_or(-1),
-                server_version: version.map_or("etcd".to_owned(), |version| format!("etcd {version}")),
+                server_version: version
+                    .map_or("etcd".to_owned(), |version| format!("etcd {version}")),
                 // The creation time is unknown, and all members of a new cluster need the same snapshot.
                 created_unix_ms: 0,
                 ..SnapshotHeader::default()
@@ -138,41 +139,70 @@ impl<F: Read + Seek> EtcdSnapshot<F> {
     /// # Errors
     /// Reading or writing failed.
     pub fn convert<W: Write>(mut self, out: W) -> Result<W, ImportError> {
-        let mut writer = SnapshotWriter::new(out, &self.header, self.rows.to_records()).map_err(ImportError::Write)?;
-        for entry in self.database.bucket(KEY)?.ok_or(ImportError::NotOfEtcd(KEY))? {
+        let mut writer = SnapshotWriter::new(out, &self.header, self.rows.to_records())
+            .map_err(ImportError::Write)?;
+        for entry in self
+            .database
+            .bucket(KEY)?
+            .ok_or(ImportError::NotOfEtcd(KEY))?
+        {
             let mut change = Change::decode(entry?)?;
             // Placeholders have no key.
-            let Some(state) = self.keys.get_mut(&change.pair.key[..]) else { continue };
+            let Some(state) = self.keys.get_mut(&change.pair.key[..]) else {
+                continue;
+            };
             if change.id == state.newest && !self.leases.contains(&change.pair.lease) {
                 change.pair.lease = 0;
             }
             let previous = state.written.replace(change.id);
-            writer.put(&change.record(previous)).map_err(ImportError::Write)?;
+            writer
+                .put(&change.record(previous))
+                .map_err(ImportError::Write)?;
         }
         writer.finish().map_err(ImportError::Write)
     }
 
     /// Reads all of history to check it and to complete the header.
     fn scan(&mut self) -> Result<(), ImportError> {
-        for entry in self.database.bucket(KEY)?.ok_or(ImportError::NotOfEtcd(KEY))? {
+        for entry in self
+            .database
+            .bucket(KEY)?
+            .ok_or(ImportError::NotOfEtcd(KEY))?
+        {
             let change = Change::decode(entry?)?;
             self.header.revision = self.header.revision.max(change.id.revision.get());
             if change.is_placeholder() {
                 continue;
             }
             self.header.logical_bytes += change.record(None).logical_bytes();
-            let Change { id, is_delete, pair } = change;
+            let Change {
+                id,
+                is_delete,
+                pair,
+            } = change;
             match self.keys.get_mut(&pair.key[..]) {
-                Some(state) => (state.newest, state.is_deleted, state.lease) = (id, is_delete, pair.lease),
+                Some(state) => {
+                    (state.newest, state.is_deleted, state.lease) = (id, is_delete, pair.lease)
+                }
                 None => {
-                    let state = KeyState { newest: id, is_deleted: is_delete, lease: pair.lease, written: None };
+                    let state = KeyState {
+                        newest: id,
+                        is_deleted: is_delete,
+                        lease: pair.lease,
+                        written: None,
+                    };
                     self.keys.insert(pair.key[..].into(), state);
                 }
             }
         }
-        self.header.total_keys = self.keys.values().filter(|state| !state.is_deleted).count() as u64;
+        self.header.total_keys =
+            self.keys.values().filter(|state| !state.is_deleted).count() as u64;
         let mut without_lease = 0;
-        for state in self.keys.values().filter(|state| state.lease != 0 && !self.leases.contains(&state.lease)) {
+        for state in self
+            .keys
+            .values()
+            .filter(|state| state.lease != 0 && !self.leases.contains(&state.lease))
+        {
             without_lease += 1;
             // `convert` omits the field: its tag in one byte, and the id.
             self.header.logical_bytes -= 1 + encoded_len_varint(state.lease as u64) as u64;
@@ -197,20 +227,35 @@ struct Change {
 
 impl Change {
     fn decode((key, value): (Bytes, Bytes)) -> Result<Change, ImportError> {
-        let ChangeKey { id, is_delete } =
-            ChangeKey::decode(&key).ok_or_else(|| damaged(format!("{} is not a revision", key.escape_ascii())))?;
-        let pair = KeyValue::decode(value).map_err(|_| damaged(format!("the pair of change {id} is malformed")))?;
-        let change = Change { id, is_delete, pair };
+        let ChangeKey { id, is_delete } = ChangeKey::decode(&key)
+            .ok_or_else(|| damaged(format!("{} is not a revision", key.escape_ascii())))?;
+        let pair = KeyValue::decode(value)
+            .map_err(|_| damaged(format!("the pair of change {id} is malformed")))?;
+        let change = Change {
+            id,
+            is_delete,
+            pair,
+        };
         let pair = &change.pair;
         let is_valid = id.revision > Revision::ZERO
             && if is_delete {
-                *pair == KeyValue { key: pair.key.clone(), ..KeyValue::default() } && !pair.key.is_empty()
+                *pair
+                    == KeyValue {
+                        key: pair.key.clone(),
+                        ..KeyValue::default()
+                    }
+                    && !pair.key.is_empty()
             } else {
                 let revisions = 1..=id.revision.get();
-                let is_put = pair.mod_revision == id.revision.get() && revisions.contains(&pair.create_revision);
+                let is_put = pair.mod_revision == id.revision.get()
+                    && revisions.contains(&pair.create_revision);
                 is_put && pair.version >= 1 && !pair.key.is_empty() || change.is_placeholder()
             };
-        if is_valid { Ok(change) } else { Err(damaged(format!("change {id} is invalid"))) }
+        if is_valid {
+            Ok(change)
+        } else {
+            Err(damaged(format!("change {id} is invalid")))
+        }
     }
 
     /// Returns whether this is an empty entry, which `etcdutl snapshot restore --bump-revision` writes to raise the
@@ -235,11 +280,19 @@ fn is_name(name: &[u8]) -> bool {
 impl<F: Read + Seek> Database<F> {
     /// Returns the pairs of a small bucket, which may be missing.
     fn pairs(&mut self, name: &str) -> Result<Vec<(Bytes, Bytes)>, ImportError> {
-        Ok(self.bucket(name)?.into_iter().flatten().collect::<Result<_, _>>()?)
+        Ok(self
+            .bucket(name)?
+            .into_iter()
+            .flatten()
+            .collect::<Result<_, _>>()?)
     }
 
     fn get(&mut self, name: &str, key: &[u8]) -> Result<Option<Bytes>, ImportError> {
-        Ok(self.pairs(name)?.into_iter().find(|(found, _)| found == key).map(|(_, value)| value))
+        Ok(self
+            .pairs(name)?
+            .into_iter()
+            .find(|(found, _)| found == key)
+            .map(|(_, value)| value))
     }
 
     /// Returns the version of etcd that wrote the snapshot, if it is stored. Refuses newer ones than supported.
@@ -249,14 +302,21 @@ impl<F: Read + Seek> Database<F> {
             Some(version) => Some(version),
             None => self.get(CLUSTER, CLUSTER_VERSION)?,
         };
-        let Some(stored) = stored else { return Ok(None) };
+        let Some(stored) = stored else {
+            return Ok(None);
+        };
         let parse = || {
             let text = str::from_utf8(&stored).ok()?;
             let mut numbers = text.split('.').map(|number| number.parse::<u64>().ok());
             Some((text, (numbers.next()??, numbers.next()??)))
         };
-        let (text, version) = parse().ok_or_else(|| damaged(format!("{} is not a version", stored.escape_ascii())))?;
-        if version > NEWEST { Err(ImportError::TooNew(text.to_owned())) } else { Ok(Some(text.to_owned())) }
+        let (text, version) = parse()
+            .ok_or_else(|| damaged(format!("{} is not a version", stored.escape_ascii())))?;
+        if version > NEWEST {
+            Err(ImportError::TooNew(text.to_owned()))
+        } else {
+            Ok(Some(text.to_owned()))
+        }
     }
 
     fn compacted_revision(&mut self) -> Result<Option<i64>, ImportError> {
@@ -264,7 +324,8 @@ impl<F: Read + Seek> Database<F> {
         // A scheduled compaction already makes earlier revisions unreadable.
         for key in [SCHEDULED_COMPACTION, FINISHED_COMPACTION] {
             if let Some(value) = self.get(META, key)? {
-                let at = ChangeKey::decode(&value).ok_or_else(|| damaged("the compacted revision is malformed"))?;
+                let at = ChangeKey::decode(&value)
+                    .ok_or_else(|| damaged("the compacted revision is malformed"))?;
                 compacted = compacted.max(Some(at.id.revision.get()));
             }
         }
@@ -277,30 +338,50 @@ impl<F: Read + Seek> Database<F> {
             // etcd's message has the same fields.
             let lease = LeaseRecord::decode(lease).ok();
             let lease = lease.filter(|lease| lease.id != 0 && lease.id.to_be_bytes() == id[..]);
-            rows.leases.push(lease.ok_or_else(|| damaged(format!("lease {} is malformed", id.escape_ascii())))?);
+            rows.leases.push(
+                lease
+                    .ok_or_else(|| damaged(format!("lease {} is malformed", id.escape_ascii())))?,
+            );
         }
-        let is_enabled = self.get(AUTH, AUTH_ENABLED)?.is_some_and(|enabled| enabled == [1][..]);
+        let is_enabled = self
+            .get(AUTH, AUTH_ENABLED)?
+            .is_some_and(|enabled| enabled == [1][..]);
         let revision = match self.get(AUTH, AUTH_REVISION)? {
             None => 1,
             Some(bytes) => {
-                let bytes = bytes[..].try_into().map_err(|_| damaged("the revision of authentication is malformed"))?;
+                let bytes = bytes[..]
+                    .try_into()
+                    .map_err(|_| damaged("the revision of authentication is malformed"))?;
                 u64::from_be_bytes(bytes).max(1)
             }
         };
         if revision > 1 {
             let enabled_at_revision = if is_enabled { revision } else { 0 };
-            rows.auth = Some(AuthRecord { enabled: is_enabled, revision, enabled_at_revision });
+            rows.auth = Some(AuthRecord {
+                enabled: is_enabled,
+                revision,
+                enabled_at_revision,
+            });
         }
         for (name, user) in self.pairs(AUTH_USERS)? {
-            let user = User::decode(user).ok().filter(|user| is_name(&name) && user.name == name);
-            let mut user = user.ok_or_else(|| damaged(format!("user {} is malformed", name.escape_ascii())))?;
+            let user = User::decode(user)
+                .ok()
+                .filter(|user| is_name(&name) && user.name == name);
+            let mut user =
+                user.ok_or_else(|| damaged(format!("user {} is malformed", name.escape_ascii())))?;
             user.roles.sort_unstable();
             // Like etcd, refuse signed tokens from before the last change.
-            rows.users.push(UserRecord { user: Some(user), credentials_revision: revision });
+            rows.users.push(UserRecord {
+                user: Some(user),
+                credentials_revision: revision,
+            });
         }
         for (name, role) in self.pairs(AUTH_ROLES)? {
-            let role = Role::decode(role).ok().filter(|role| is_name(&name) && role.name == name);
-            let mut role = role.ok_or_else(|| damaged(format!("role {} is malformed", name.escape_ascii())))?;
+            let role = Role::decode(role)
+                .ok()
+                .filter(|role| is_name(&name) && role.name == name);
+            let mut role =
+                role.ok_or_else(|| damaged(format!("role {} is malformed", name.escape_ascii())))?;
             role.key_permission.sort_by(|a, b| a.key.cmp(&b.key));
             rows.roles.push(role);
         }

@@ -26,7 +26,8 @@ pub struct KineKeys {
 impl KineKeys {
     /// Adds pairs as kine has listed them. Repeated pairs count once.
     pub fn add(&mut self, pairs: Vec<KeyValue>) {
-        self.pairs.extend(pairs.into_iter().map(|pair| (pair.mod_revision, pair)));
+        self.pairs
+            .extend(pairs.into_iter().map(|pair| (pair.mod_revision, pair)));
     }
 
     /// Returns the number of different pairs that were added.
@@ -44,20 +45,42 @@ impl KineKeys {
     pub fn write<W: Write>(self, revision: i64, out: W) -> io::Result<W> {
         let mut records = Vec::new();
         let mut ttls = BTreeSet::new();
-        for pair in self.pairs.into_values().filter(|pair| pair.key != COMPACTION_KEY) {
-            let is_valid = (1..=revision).contains(&pair.mod_revision) && !pair.key.is_empty() && pair.lease >= 0;
-            let at = Revision::new(pair.mod_revision).filter(|_| is_valid).ok_or_else(|| {
-                let text = format!("kine has listed an invalid pair at revision {}", pair.mod_revision);
-                io::Error::new(io::ErrorKind::InvalidData, text)
-            })?;
+        for pair in self
+            .pairs
+            .into_values()
+            .filter(|pair| pair.key != COMPACTION_KEY)
+        {
+            let is_valid = (1..=revision).contains(&pair.mod_revision)
+                && !pair.key.is_empty()
+                && pair.lease >= 0;
+            let at = Revision::new(pair.mod_revision)
+                .filter(|_| is_valid)
+                .ok_or_else(|| {
+                    let text = format!(
+                        "kine has listed an invalid pair at revision {}",
+                        pair.mod_revision
+                    );
+                    io::Error::new(io::ErrorKind::InvalidData, text)
+                })?;
             // kine has no leases: what it reports as the id of one is the key's TTL in seconds.
             ttls.extend((pair.lease > 0).then_some(pair.lease));
             // It doesn't count versions either, and version 0 would mean that the key doesn't exist.
-            let pair = KeyValue { version: 1, create_revision: pair.create_revision.clamp(1, at.get()), ..pair };
+            let pair = KeyValue {
+                version: 1,
+                create_revision: pair.create_revision.clamp(1, at.get()),
+                ..pair
+            };
             records.push(Record::put(at.into(), 0, None, &pair));
         }
-        let lease = |ttl| LeaseRecord { id: ttl, ttl_seconds: ttl, ..LeaseRecord::default() };
-        let rows = TableRows { leases: ttls.into_iter().map(lease).collect(), ..TableRows::default() };
+        let lease = |ttl| LeaseRecord {
+            id: ttl,
+            ttl_seconds: ttl,
+            ..LeaseRecord::default()
+        };
+        let rows = TableRows {
+            leases: ttls.into_iter().map(lease).collect(),
+            ..TableRows::default()
+        };
         let header = SnapshotHeader {
             format: FORMAT,
             revision: revision.saturating_add(1),
@@ -68,7 +91,9 @@ impl KineKeys {
             ..SnapshotHeader::default()
         };
         let mut writer = SnapshotWriter::new(out, &header, rows.to_records())?;
-        records.into_iter().try_for_each(|record| writer.put(&record))?;
+        records
+            .into_iter()
+            .try_for_each(|record| writer.put(&record))?;
         writer.finish()
     }
 }

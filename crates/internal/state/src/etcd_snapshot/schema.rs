@@ -59,7 +59,10 @@ impl ChangeKey {
         };
         let revision = Revision::new(i64::from_be_bytes(*revision))?;
         let sub = u32::try_from(u64::from_be_bytes(*sub)).ok()?;
-        Some(ChangeKey { id: ChangeId { revision, sub }, is_delete })
+        Some(ChangeKey {
+            id: ChangeId { revision, sub },
+            is_delete,
+        })
     }
 }
 
@@ -69,11 +72,20 @@ mod tests {
 
     #[test]
     fn keys_of_changes_survive_encoding() {
-        let id = ChangeId { revision: Revision::new(0x0102).unwrap(), sub: 3 };
-        let put = ChangeKey { id, is_delete: false };
+        let id = ChangeId {
+            revision: Revision::new(0x0102).unwrap(),
+            sub: 3,
+        };
+        let put = ChangeKey {
+            id,
+            is_delete: false,
+        };
         assert_eq!(put.encode(), b"\0\0\0\0\0\0\x01\x02_\0\0\0\0\0\0\0\x03");
         assert_eq!(ChangeKey::decode(&put.encode()), Some(put));
-        let delete = ChangeKey { id, is_delete: true };
+        let delete = ChangeKey {
+            id,
+            is_delete: true,
+        };
         assert_eq!(ChangeKey::decode(&delete.encode()), Some(delete));
         assert_eq!(ChangeKey::decode(&[&put.encode()[..], b"x"].concat()), None);
         assert_eq!(ChangeKey::decode(&[0xff; 17]), None);

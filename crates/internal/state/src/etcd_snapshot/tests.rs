@@ -14,9 +14,10 @@ use stentor_mvcc::internal::{Content, SnapshotContents};
 use stentor_proto::Revision;
 use stentor_proto::authpb::{Permission, UserAddOptions};
 use stentor_proto::etcdserverpb::{
-    AlarmMember, AlarmType, AuthEnableRequest, AuthRoleAddRequest, AuthRoleGrantPermissionRequest, AuthUserAddRequest,
-    AuthUserGrantRoleRequest, CompactionRequest, DeleteRangeRequest, LeaseCheckpoint, LeaseCheckpointRequest,
-    LeaseGrantRequest, LeaseRevokeRequest, PutRequest, RequestOp, TxnRequest, request_op,
+    AlarmMember, AlarmType, AuthEnableRequest, AuthRoleAddRequest, AuthRoleGrantPermissionRequest,
+    AuthUserAddRequest, AuthUserGrantRoleRequest, CompactionRequest, DeleteRangeRequest,
+    LeaseCheckpoint, LeaseCheckpointRequest, LeaseGrantRequest, LeaseRevokeRequest, PutRequest,
+    RequestOp, TxnRequest, request_op,
 };
 use stentor_proto::mvccpb::KeyValue;
 use stentor_proto::storagepb::auth_change::Change;
@@ -32,7 +33,11 @@ use crate::snapshot::{RestoreOptions, TableRows, restore};
 use crate::{ApplyResponse, Store};
 
 fn new_store() -> Store {
-    Store::open(MemoryEngine::open(&Disk::new()).unwrap(), Default::default()).unwrap()
+    Store::open(
+        MemoryEngine::open(&Disk::new()).unwrap(),
+        Default::default(),
+    )
+    .unwrap()
 }
 
 fn save(store: &Store) -> Vec<u8> {
@@ -65,9 +70,15 @@ fn rows(snapshot: &[u8]) -> TableRows {
         }
     }
     rows.leases.sort_by_key(|lease| lease.id);
-    rows.users.iter_mut().for_each(|user| user.credentials_revision = 0);
-    rows.users.sort_by_key(|user| user.user.as_ref().map(|user| user.name.clone()));
-    rows.auth = rows.auth.map(|auth| AuthRecord { enabled_at_revision: 0, ..auth });
+    rows.users
+        .iter_mut()
+        .for_each(|user| user.credentials_revision = 0);
+    rows.users
+        .sort_by_key(|user| user.user.as_ref().map(|user| user.name.clone()));
+    rows.auth = rows.auth.map(|auth| AuthRecord {
+        enabled_at_revision: 0,
+        ..auth
+    });
     rows
 }
 
@@ -86,34 +97,73 @@ struct Reached {
 fn change(store: &Store, rng: &mut StdRng, reached: &mut Reached) {
     let key = |rng: &mut StdRng| format!("key {}", rng.random_range(0..30));
     let put = |rng: &mut StdRng| {
-        let leases: Vec<i64> = store.view().leases().iter().map(|(id, _)| id.get()).collect();
-        let lease = leases.choose(rng).copied().filter(|_| rng.random_ratio(1, 3)).unwrap_or_default();
-        let len = if rng.random_ratio(1, 50) { 20_000 } else { rng.random_range(0..100) };
-        PutRequest { key: key(rng).into(), value: vec![rng.random(); len].into(), lease, ..Default::default() }
+        let leases: Vec<i64> = store
+            .view()
+            .leases()
+            .iter()
+            .map(|(id, _)| id.get())
+            .collect();
+        let lease = leases
+            .choose(rng)
+            .copied()
+            .filter(|_| rng.random_ratio(1, 3))
+            .unwrap_or_default();
+        let len = if rng.random_ratio(1, 50) {
+            20_000
+        } else {
+            rng.random_range(0..100)
+        };
+        PutRequest {
+            key: key(rng).into(),
+            value: vec![rng.random(); len].into(),
+            lease,
+            ..Default::default()
+        }
     };
     let id = rng.random_range(1..6);
     let op = match rng.random_range(0..20) {
-        0 => Op::LeaseGrant(LeaseGrantRequest { id, ttl: rng.random_range(1..1000) }),
+        0 => Op::LeaseGrant(LeaseGrantRequest {
+            id,
+            ttl: rng.random_range(1..1000),
+        }),
         1 if rng.random_ratio(1, 4) => Op::LeaseRevoke(LeaseRevokeRequest { id }),
         2 => {
-            let checkpoints = vec![LeaseCheckpoint { id, remaining_ttl: 5 }];
+            let checkpoints = vec![LeaseCheckpoint {
+                id,
+                remaining_ttl: 5,
+            }];
             Op::LeaseCheckpoint(LeaseCheckpointRequest { checkpoints })
         }
         3 if rng.random_ratio(1, 5) => {
             let revision = rng.random_range(1..=store.view().revision().get());
-            Op::Compact(CompactionRequest { revision, ..Default::default() })
+            Op::Compact(CompactionRequest {
+                revision,
+                ..Default::default()
+            })
         }
-        4..7 => Op::DeleteRange(DeleteRangeRequest { key: key(rng).into(), ..Default::default() }),
+        4..7 => Op::DeleteRange(DeleteRangeRequest {
+            key: key(rng).into(),
+            ..Default::default()
+        }),
         7 => {
             let (mut first, mut second) = (put(rng), put(rng));
             (first.key, second.key) = ("first".into(), "second".into());
-            let puts = [first, second].map(|put| RequestOp { request: Some(request_op::Request::RequestPut(put)) });
-            Op::Txn(TxnRequest { success: puts.to_vec(), ..Default::default() })
+            let puts = [first, second].map(|put| RequestOp {
+                request: Some(request_op::Request::RequestPut(put)),
+            });
+            Op::Txn(TxnRequest {
+                success: puts.to_vec(),
+                ..Default::default()
+            })
         }
         _ => Op::Put(put(rng)),
     };
     reached.large_values += u32::from(matches!(&op, Op::Put(put) if put.value.len() > 10_000));
-    let has_lease = store.view().leases().iter().any(|(lease, _)| lease.get() == id);
+    let has_lease = store
+        .view()
+        .leases()
+        .iter()
+        .any(|(lease, _)| lease.get() == id);
     reached.checkpoints += u32::from(has_lease && matches!(op, Op::LeaseCheckpoint(_)));
     match store.execute(op) {
         Ok(ApplyResponse::DeleteRange(_)) => reached.deletes += 1,
@@ -130,17 +180,33 @@ fn change(store: &Store, rng: &mut StdRng, reached: &mut Reached) {
 fn add_users(store: &Store) {
     let user = |name: &str, no_password| AuthUserAddRequest {
         name: name.to_owned(),
-        hashed_password: if no_password { String::new() } else { "$2b$04$hash".to_owned() },
+        hashed_password: if no_password {
+            String::new()
+        } else {
+            "$2b$04$hash".to_owned()
+        },
         options: Some(UserAddOptions { no_password }),
         ..Default::default()
     };
-    let grant = |user: &str, role: &str| AuthUserGrantRoleRequest { user: user.to_owned(), role: role.to_owned() };
-    let perm = |key: &'static str| Permission { key: key.into(), range_end: "z".into(), perm_type: 2 };
-    let allow = |key| AuthRoleGrantPermissionRequest { name: "reader".to_owned(), perm: Some(perm(key)) };
+    let grant = |user: &str, role: &str| AuthUserGrantRoleRequest {
+        user: user.to_owned(),
+        role: role.to_owned(),
+    };
+    let perm = |key: &'static str| Permission {
+        key: key.into(),
+        range_end: "z".into(),
+        perm_type: 2,
+    };
+    let allow = |key| AuthRoleGrantPermissionRequest {
+        name: "reader".to_owned(),
+        perm: Some(perm(key)),
+    };
     for change in [
         Change::UserAdd(user("root", false)),
         Change::UserAdd(user("certificate", true)),
-        Change::RoleAdd(AuthRoleAddRequest { name: "reader".to_owned() }),
+        Change::RoleAdd(AuthRoleAddRequest {
+            name: "reader".to_owned(),
+        }),
         Change::RoleGrantPermission(allow("b")),
         Change::RoleGrantPermission(allow("a")),
         Change::UserGrantRole(grant("root", "root")),
@@ -148,7 +214,11 @@ fn add_users(store: &Store) {
         Change::UserGrantRole(grant("certificate", "reader")),
         Change::Enable(AuthEnableRequest {}),
     ] {
-        store.execute(Op::Auth(AuthChange { change: Some(change) })).unwrap();
+        store
+            .execute(Op::Auth(AuthChange {
+                change: Some(change),
+            }))
+            .unwrap();
     }
 }
 
@@ -173,8 +243,15 @@ fn stores_are_equal_after_moving_to_etcd_and_back() {
 
         let moved = load(&converted, &RestoreOptions::default());
         let (old, new) = (store.view(), moved.view());
-        assert_eq!((old.revision(), old.compacted(), old.keys()), (new.revision(), new.compacted(), new.keys()));
-        assert_eq!(old.hash(Hashed::History(None)).unwrap(), new.hash(Hashed::History(None)).unwrap(), "seed {seed}");
+        assert_eq!(
+            (old.revision(), old.compacted(), old.keys()),
+            (new.revision(), new.compacted(), new.keys())
+        );
+        assert_eq!(
+            old.hash(Hashed::History(None)).unwrap(),
+            new.hash(Hashed::History(None)).unwrap(),
+            "seed {seed}"
+        );
         let mut at = old.compacted().unwrap_or(Revision::FIRST);
         while at <= old.revision() {
             assert_eq!(
@@ -193,22 +270,53 @@ fn stores_are_equal_after_moving_to_etcd_and_back() {
             moved.view().hash(Hashed::History(None)).unwrap(),
             "seed {seed}"
         );
-        assert_eq!(store.view().logical_bytes(), moved.view().logical_bytes(), "seed {seed}");
+        assert_eq!(
+            store.view().logical_bytes(),
+            moved.view().logical_bytes(),
+            "seed {seed}"
+        );
     }
-    let Reached { deletes, compactions, checkpoints, revoked, with_users, large_values } = reached;
-    let all = [deletes, compactions, checkpoints, revoked, with_users, large_values];
+    let Reached {
+        deletes,
+        compactions,
+        checkpoints,
+        revoked,
+        with_users,
+        large_values,
+    } = reached;
+    let all = [
+        deletes,
+        compactions,
+        checkpoints,
+        revoked,
+        with_users,
+        large_values,
+    ];
     assert!(all.iter().all(|count| *count > 5), "{reached:?}");
 }
 
 #[test]
 fn a_raised_revision_survives() {
     let store = new_store();
-    store.execute(Op::Put(PutRequest { key: "k".into(), ..Default::default() })).unwrap();
+    store
+        .execute(Op::Put(PutRequest {
+            key: "k".into(),
+            ..Default::default()
+        }))
+        .unwrap();
     for mark_compacted in [false, true] {
-        let options = RestoreOptions { bump_revision: 1000, mark_compacted, ..Default::default() };
+        let options = RestoreOptions {
+            bump_revision: 1000,
+            mark_compacted,
+            ..Default::default()
+        };
         let raised = load(&save(&store), &options);
         let etcd = EtcdSnapshot::open(Cursor::new(export_to_vec(&save(&raised)))).unwrap();
-        let moved = load(&etcd.convert(Vec::new()).unwrap(), &RestoreOptions::default()).view();
+        let moved = load(
+            &etcd.convert(Vec::new()).unwrap(),
+            &RestoreOptions::default(),
+        )
+        .view();
         assert_eq!((moved.revision().get(), moved.keys()), (1002, 1));
         assert_eq!(moved.compacted(), raised.view().compacted());
     }
@@ -220,7 +328,9 @@ fn database(buckets: &[(&str, Pairs)]) -> Vec<u8> {
     let mut writer = Writer::new(Cursor::new(Vec::new())).unwrap();
     for (name, pairs) in buckets {
         let mut bucket = writer.bucket(name).unwrap();
-        pairs.iter().for_each(|(key, value)| bucket.put(key, value).unwrap());
+        pairs
+            .iter()
+            .for_each(|(key, value)| bucket.put(key, value).unwrap());
         bucket.finish().unwrap();
     }
     writer.finish().unwrap().into_inner()
@@ -231,7 +341,11 @@ fn open(buckets: &[(&str, Pairs)]) -> Result<EtcdSnapshot<Cursor<Vec<u8>>>, Impo
 }
 
 fn change_key(revision: i64) -> Vec<u8> {
-    ChangeKey { id: Revision::new(revision).unwrap().into(), is_delete: false }.encode()
+    ChangeKey {
+        id: Revision::new(revision).unwrap().into(),
+        is_delete: false,
+    }
+    .encode()
 }
 
 fn put_entry(revision: i64, lease: i64) -> (Vec<u8>, Vec<u8>) {
@@ -248,27 +362,52 @@ fn put_entry(revision: i64, lease: i64) -> (Vec<u8>, Vec<u8>) {
 
 #[test]
 fn keys_of_missing_leases_never_expire() {
-    let lease = LeaseRecord { id: 7, ttl_seconds: 60, ..LeaseRecord::default() };
+    let lease = LeaseRecord {
+        id: 7,
+        ttl_seconds: 60,
+        ..LeaseRecord::default()
+    };
     let leases = vec![(7_i64.to_be_bytes().to_vec(), lease.encode_to_vec())];
     let history = vec![put_entry(2, 7), put_entry(3, -8), put_entry(4, 0)];
     let etcd = open(&[(KEY, history), (META, vec![]), (LEASE, leases)]).unwrap();
     assert_eq!(etcd.warnings(), [Warning::KeysWithoutLease(1)]);
-    let view = load(&etcd.convert(Vec::new()).unwrap(), &RestoreOptions::default()).view();
+    let view = load(
+        &etcd.convert(Vec::new()).unwrap(),
+        &RestoreOptions::default(),
+    )
+    .view();
     let lease_of = |key: &[u8]| view.pair_at(key, view.revision()).unwrap().unwrap().lease;
-    assert_eq!([lease_of(b"key 2"), lease_of(b"key 3"), lease_of(b"key 4")], [7, 0, 0]);
+    assert_eq!(
+        [lease_of(b"key 2"), lease_of(b"key 3"), lease_of(b"key 4")],
+        [7, 0, 0]
+    );
 }
 
 /// etcd has scheduled a compaction, but not deleted anything yet.
 #[test]
 fn scheduled_compactions_are_completed() {
     let history = vec![put_entry(2, 0), (change_key(9), vec![])];
-    let etcd = open(&[(KEY, history), (META, vec![(SCHEDULED_COMPACTION.to_vec(), change_key(10))])]).unwrap();
-    assert_eq!((etcd.header().revision, etcd.header().compacted_revision, etcd.header().total_keys), (10, 10, 1));
+    let etcd = open(&[
+        (KEY, history),
+        (META, vec![(SCHEDULED_COMPACTION.to_vec(), change_key(10))]),
+    ])
+    .unwrap();
+    assert_eq!(
+        (
+            etcd.header().revision,
+            etcd.header().compacted_revision,
+            etcd.header().total_keys
+        ),
+        (10, 10, 1)
+    );
 }
 
 #[test]
 fn corrupt_clusters_cause_a_warning() {
-    let alarm = AlarmMember { member_id: 1, alarm: AlarmType::Corrupt.into() };
+    let alarm = AlarmMember {
+        member_id: 1,
+        alarm: AlarmType::Corrupt.into(),
+    };
     let alarms = vec![(alarm.encode_to_vec(), vec![])];
     let etcd = open(&[(KEY, vec![]), (META, vec![]), (ALARM, alarms)]).unwrap();
     assert_eq!(etcd.warnings(), [Warning::Corrupt]);
@@ -278,13 +417,17 @@ fn corrupt_clusters_cause_a_warning() {
 fn foreign_databases_and_newer_versions_are_refused() {
     let version = |version: &str| {
         let cluster = vec![(CLUSTER_VERSION.to_vec(), version.as_bytes().to_vec())];
-        open(&[(KEY, vec![]), (META, vec![]), (CLUSTER, cluster)]).map(|etcd| etcd.header().server_version.clone())
+        open(&[(KEY, vec![]), (META, vec![]), (CLUSTER, cluster)])
+            .map(|etcd| etcd.header().server_version.clone())
     };
     assert_eq!(version("3.4.0").unwrap(), "etcd 3.4.0");
     assert!(matches!(version("3.8.0"), Err(ImportError::TooNew(found)) if found == "3.8.0"));
     assert!(matches!(version("4.0.0"), Err(ImportError::TooNew(_))));
     assert!(matches!(version("new"), Err(ImportError::Damaged(_))));
-    assert!(matches!(open(&[("logs", vec![])]), Err(ImportError::NotOfEtcd(KEY))));
+    assert!(matches!(
+        open(&[("logs", vec![])]),
+        Err(ImportError::NotOfEtcd(KEY))
+    ));
 }
 
 #[test]
@@ -306,7 +449,10 @@ fn damaged_databases_never_cause_a_panic() {
     let mut accepted = 0;
     let mut refused = 0;
     let step = quick_or_ci(7, 1);
-    for at in (0..database.len()).filter(|at| at % 4096 < 300 || at % 64 == 0).step_by(step) {
+    for at in (0..database.len())
+        .filter(|at| at % 4096 < 300 || at % 64 == 0)
+        .step_by(step)
+    {
         let mut damaged = database.clone();
         damaged[at] ^= 1 << (at % 8);
         match catch_unwind(|| read(damaged)) {
@@ -315,7 +461,10 @@ fn damaged_databases_never_cause_a_panic() {
             Err(_) => panic!("a change of byte {at} causes a panic"),
         }
     }
-    assert!(accepted > 300 / step && refused > 300 / step, "{accepted} {refused}");
+    assert!(
+        accepted > 300 / step && refused > 300 / step,
+        "{accepted} {refused}"
+    );
 }
 
 #[test]
@@ -330,15 +479,39 @@ fn keys_of_kine_keep_their_revisions_and_ttls() {
     let keys = || {
         let mut keys = KineKeys::default();
         keys.add(vec![pair("a", 7, 60), pair("b", 3, 0)]);
-        keys.add(vec![pair("b", 3, 0), pair("c", 5, 60), pair("compact_rev_key", 1, 0)]);
+        keys.add(vec![
+            pair("b", 3, 0),
+            pair("c", 5, 60),
+            pair("compact_rev_key", 1, 0),
+        ]);
         keys
     };
     assert_eq!(keys().count(), 4);
-    assert!(keys().write(6, Vec::new()).is_err(), "a pair is newer than the list");
+    assert!(
+        keys().write(6, Vec::new()).is_err(),
+        "a pair is newer than the list"
+    );
     let snapshot = keys().write(7, Vec::new()).unwrap();
-    assert_eq!(rows(&snapshot).leases, [LeaseRecord { id: 60, ttl_seconds: 60, ..LeaseRecord::default() }]);
+    assert_eq!(
+        rows(&snapshot).leases,
+        [LeaseRecord {
+            id: 60,
+            ttl_seconds: 60,
+            ..LeaseRecord::default()
+        }]
+    );
     let store = load(&snapshot, &RestoreOptions::default());
     assert_eq!(store.view().revision().get(), 8);
-    let header = EtcdSnapshot::open(Cursor::new(export_to_vec(&save(&store)))).unwrap().header().clone();
-    assert_eq!((header.revision, header.compacted_revision, header.total_keys), (8, 8, 3));
+    let header = EtcdSnapshot::open(Cursor::new(export_to_vec(&save(&store))))
+        .unwrap()
+        .header()
+        .clone();
+    assert_eq!(
+        (
+            header.revision,
+            header.compacted_revision,
+            header.total_keys
+        ),
+        (8, 8, 3)
+    );
 }

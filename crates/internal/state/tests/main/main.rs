@@ -18,7 +18,9 @@ fn open(disk: &Disk) -> Store {
 }
 
 fn read_all(mut snapshot: SnapshotReader) -> Vec<u8> {
-    std::iter::from_fn(|| snapshot.next_chunk(1 << 20).unwrap()).flatten().collect()
+    std::iter::from_fn(|| snapshot.next_chunk(1 << 20).unwrap())
+        .flatten()
+        .collect()
 }
 
 /// Returns a new store with the contents of a snapshot.

@@ -5,8 +5,8 @@ use rand::{Rng, SeedableRng};
 use stentor_mvcc::engine::memory::Disk;
 use stentor_proto::etcdserverpb::request_op::Request;
 use stentor_proto::etcdserverpb::{
-    CompactionRequest, DeleteRangeRequest, LeaseGrantRequest, LeaseRevokeRequest, PutRequest, RangeRequest, RequestOp,
-    TxnRequest,
+    CompactionRequest, DeleteRangeRequest, LeaseGrantRequest, LeaseRevokeRequest, PutRequest,
+    RangeRequest, RequestOp, TxnRequest,
 };
 use stentor_proto::mvccpb::event::EventType;
 use stentor_proto::mvccpb::{Event, KeyValue};
@@ -26,7 +26,11 @@ fn key(random: &mut StdRng) -> Vec<u8> {
 
 /// Changes the source in a random way.
 fn change(source: &Store, random: &mut StdRng) {
-    let lease = if random.random_bool(0.3) { random.random_range(1..4) } else { 0 };
+    let lease = if random.random_bool(0.3) {
+        random.random_range(1..4)
+    } else {
+        0
+    };
     let put = PutRequest {
         key: key(random).into(),
         value: random.random::<u32>().to_string().into(),
@@ -34,25 +38,48 @@ fn change(source: &Store, random: &mut StdRng) {
         ..PutRequest::default()
     };
     let (from, to) = (key(random), key(random));
-    let delete = DeleteRangeRequest { key: from.into(), range_end: to.into(), ..DeleteRangeRequest::default() };
-    let op = |request| RequestOp { request: Some(request) };
+    let delete = DeleteRangeRequest {
+        key: from.into(),
+        range_end: to.into(),
+        ..DeleteRangeRequest::default()
+    };
+    let op = |request| RequestOp {
+        request: Some(request),
+    };
     match random.random_range(0..10) {
         0..6 => drop(source.execute(Op::Put(put)).unwrap()),
         6 => drop(source.execute(Op::DeleteRange(delete)).unwrap()),
         7 => {
-            let other = PutRequest { key: [&put.key[..], b"/2"].concat().into(), ..put.clone() };
+            let other = PutRequest {
+                key: [&put.key[..], b"/2"].concat().into(),
+                ..put.clone()
+            };
             let success = vec![op(Request::RequestPut(other)), op(Request::RequestPut(put))];
-            drop(source.execute(Op::Txn(TxnRequest { success, ..TxnRequest::default() })).unwrap());
+            drop(
+                source
+                    .execute(Op::Txn(TxnRequest {
+                        success,
+                        ..TxnRequest::default()
+                    }))
+                    .unwrap(),
+            );
         }
         8 => drop(
             source
-                .execute(Op::DeleteRange(DeleteRangeRequest { key: put.key, ..DeleteRangeRequest::default() }))
+                .execute(Op::DeleteRange(DeleteRangeRequest {
+                    key: put.key,
+                    ..DeleteRangeRequest::default()
+                }))
                 .unwrap(),
         ),
         _ => {
             let id = random.random_range(1..4);
-            source.execute(Op::LeaseRevoke(LeaseRevokeRequest { id })).unwrap();
-            source.execute(Op::LeaseGrant(LeaseGrantRequest { id, ttl: 60 })).unwrap();
+            source
+                .execute(Op::LeaseRevoke(LeaseRevokeRequest { id }))
+                .unwrap();
+            source
+                .execute(Op::LeaseGrant(LeaseGrantRequest { id, ttl: 60 }))
+                .unwrap();
         }
     }
 }
@@ -75,17 +102,38 @@ fn events(view: &View, from: i64, to: i64) -> Vec<Event> {
         // A created key has no previous pair, and its last tombstone may be compacted.
         let is_new = pair.create_revision == pair.mod_revision;
         Event {
-            r#type: if record.is_delete() { EventType::Delete } else { EventType::Put }.into(),
+            r#type: if record.is_delete() {
+                EventType::Delete
+            } else {
+                EventType::Put
+            }
+            .into(),
             kv: Some(pair),
-            prev_kv: if is_new { None } else { view.pair_before(&record).unwrap() },
+            prev_kv: if is_new {
+                None
+            } else {
+                view.pair_before(&record).unwrap()
+            },
         }
     };
     history.map(|record| event(record.unwrap())).collect()
 }
 
 fn copy(relay: &Store, events: Vec<Event>, revision: i64, compacted: i64) {
-    let events = events.into_iter().map(|event| Event { prev_kv: None, ..event }).collect();
-    let response = relay.execute(Op::Relayed(Relayed { revision, events, compacted })).unwrap();
+    let events = events
+        .into_iter()
+        .map(|event| Event {
+            prev_kv: None,
+            ..event
+        })
+        .collect();
+    let response = relay
+        .execute(Op::Relayed(Relayed {
+            revision,
+            events,
+            compacted,
+        }))
+        .unwrap();
     assert_eq!(response, ApplyResponse::Relayed(relay.view().revision()));
 }
 
@@ -100,7 +148,9 @@ fn a_relay_equals_its_source() {
         let random = &mut StdRng::seed_from_u64(seed);
         let source = open(&Disk::new());
         for id in 1..4 {
-            source.execute(Op::LeaseGrant(LeaseGrantRequest { id, ttl: 60 })).unwrap();
+            source
+                .execute(Op::LeaseGrant(LeaseGrantRequest { id, ttl: 60 }))
+                .unwrap();
         }
         (0..random.random_range(0..60)).for_each(|_| change(&source, random));
         let disk = Disk::new();
@@ -109,11 +159,28 @@ fn a_relay_equals_its_source() {
         let floor = source.view().revision().get();
         let mut list = pairs(&source.view(), 0);
         list.sort_by_key(|pair| pair.mod_revision);
-        let mut listed = list.chunk_by(|a, b| a.mod_revision == b.mod_revision).peekable();
+        let mut listed = list
+            .chunk_by(|a, b| a.mod_revision == b.mod_revision)
+            .peekable();
         while listed.peek().is_some() {
-            let some: Vec<_> = listed.by_ref().take(random.random_range(1..5)).flatten().cloned().collect();
+            let some: Vec<_> = listed
+                .by_ref()
+                .take(random.random_range(1..5))
+                .flatten()
+                .cloned()
+                .collect();
             let last = some.last().unwrap().mod_revision;
-            copy(&relay, some.into_iter().map(|kv| Event { kv: Some(kv), ..Event::default() }).collect(), last, 0);
+            copy(
+                &relay,
+                some.into_iter()
+                    .map(|kv| Event {
+                        kv: Some(kv),
+                        ..Event::default()
+                    })
+                    .collect(),
+                last,
+                0,
+            );
         }
         copy(&relay, Vec::new(), floor, floor);
 
@@ -123,7 +190,11 @@ fn a_relay_equals_its_source() {
             let newest = source.view().revision().get();
             // Sometimes entries are proposed again, which must not change anything.
             let repeats = random.random_bool(0.2);
-            let from = if repeats { (known - 3).max(floor + 1) } else { known + 1 };
+            let from = if repeats {
+                (known - 3).max(floor + 1)
+            } else {
+                known + 1
+            };
             repeated += u32::from(repeats);
             if from <= newest {
                 copy(&relay, events(&source.view(), from, newest), newest, 0);
@@ -140,14 +211,29 @@ fn a_relay_equals_its_source() {
             let oldest = view.compacted().unwrap().get();
             assert_eq!(view.revision().get(), newest, "seed {seed}");
             for at in oldest..=newest {
-                assert_eq!(pairs(&view, at), pairs(&source.view(), at), "seed {seed}, revision {at}");
+                assert_eq!(
+                    pairs(&view, at),
+                    pairs(&source.view(), at),
+                    "seed {seed}, revision {at}"
+                );
             }
-            let (ours, theirs) = (events(&view, oldest + 1, newest), events(&source.view(), oldest + 1, newest));
+            let (ours, theirs) = (
+                events(&view, oldest + 1, newest),
+                events(&source.view(), oldest + 1, newest),
+            );
             assert_eq!(ours, theirs, "seed {seed}");
-            deletes += ours.iter().filter(|event| event.r#type() == EventType::Delete).count();
-            leased += ours.iter().filter(|event| event.kv.as_ref().unwrap().lease != 0).count();
+            deletes += ours
+                .iter()
+                .filter(|event| event.r#type() == EventType::Delete)
+                .count();
+            leased += ours
+                .iter()
+                .filter(|event| event.kv.as_ref().unwrap().lease != 0)
+                .count();
             if random.random_bool(0.1) && newest > oldest {
-                relay.compact(revision(random.random_range(oldest + 1..=newest))).unwrap();
+                relay
+                    .compact(revision(random.random_range(oldest + 1..=newest)))
+                    .unwrap();
                 drop(view);
                 relay.finish_compactions().unwrap();
                 compactions += 1;
@@ -161,18 +247,50 @@ fn a_relay_equals_its_source() {
 #[test]
 fn a_relay_refuses_changes_of_its_own() {
     let relay = open(&Disk::new());
-    let pair =
-        KeyValue { key: "k".into(), create_revision: 5, mod_revision: 9, version: 3, lease: 7, ..Default::default() };
-    copy(&relay, vec![Event { kv: Some(pair), ..Event::default() }], 9, 0);
-    let put = PutRequest { key: "k".into(), ..PutRequest::default() };
-    let compact = Op::Compact(CompactionRequest { revision: 9, ..CompactionRequest::default() });
+    let pair = KeyValue {
+        key: "k".into(),
+        create_revision: 5,
+        mod_revision: 9,
+        version: 3,
+        lease: 7,
+        ..Default::default()
+    };
+    copy(
+        &relay,
+        vec![Event {
+            kv: Some(pair),
+            ..Event::default()
+        }],
+        9,
+        0,
+    );
+    let put = PutRequest {
+        key: "k".into(),
+        ..PutRequest::default()
+    };
+    let compact = Op::Compact(CompactionRequest {
+        revision: 9,
+        ..CompactionRequest::default()
+    });
     // A compaction would mark an incomplete copy as complete.
-    assert!(matches!(relay.execute(compact.clone()), Err(stentor_mvcc::Error::Refused(EtcdError::NotLeader))));
+    assert!(matches!(
+        relay.execute(compact.clone()),
+        Err(stentor_mvcc::Error::Refused(EtcdError::NotLeader))
+    ));
     copy(&relay, Vec::new(), 10, 9);
-    assert!(matches!(relay.execute(compact), Err(stentor_mvcc::Error::Refused(EtcdError::Compacted))));
-    for op in [Op::Put(put), Op::LeaseGrant(LeaseGrantRequest { id: 7, ttl: 60 })] {
+    assert!(matches!(
+        relay.execute(compact),
+        Err(stentor_mvcc::Error::Refused(EtcdError::Compacted))
+    ));
+    for op in [
+        Op::Put(put),
+        Op::LeaseGrant(LeaseGrantRequest { id: 7, ttl: 60 }),
+    ] {
         let refused = relay.execute(op).unwrap_err();
-        assert!(matches!(refused, stentor_mvcc::Error::Refused(EtcdError::NotLeader)), "{refused}");
+        assert!(
+            matches!(refused, stentor_mvcc::Error::Refused(EtcdError::NotLeader)),
+            "{refused}"
+        );
     }
     assert!(relay.view().is_relay());
 

@@ -6,7 +6,9 @@ use stentor_mvcc::Options;
 use stentor_mvcc::engine::memory::{Disk, MemoryEngine};
 use stentor_mvcc::snapshot::RestoreError;
 use stentor_proto::Revision;
-use stentor_proto::etcdserverpb::{AlarmRequest, DeleteRangeRequest, LeaseGrantRequest, PutRequest};
+use stentor_proto::etcdserverpb::{
+    AlarmRequest, DeleteRangeRequest, LeaseGrantRequest, PutRequest,
+};
 use stentor_proto::storagepb::{BeginLineage, Identity, log_entry::Op};
 use stentor_state::snapshot::{RestoreOptions, restore};
 use stentor_state::{Store, set_identity};
@@ -18,15 +20,48 @@ fn engine() -> MemoryEngine {
 }
 
 fn filled() -> Store {
-    let store = Store::open(engine(), Options { wall_clock: || 1_800_000_000_000, ..Options::default() }).unwrap();
-    store.set_identity(&Identity { cluster_id: 1, member_id: 2, ..Identity::default() }).unwrap();
-    store.execute(Op::LeaseGrant(LeaseGrantRequest { id: -9, ttl: 60 })).unwrap();
+    let store = Store::open(
+        engine(),
+        Options {
+            wall_clock: || 1_800_000_000_000,
+            ..Options::default()
+        },
+    )
+    .unwrap();
+    store
+        .set_identity(&Identity {
+            cluster_id: 1,
+            member_id: 2,
+            ..Identity::default()
+        })
+        .unwrap();
+    store
+        .execute(Op::LeaseGrant(LeaseGrantRequest { id: -9, ttl: 60 }))
+        .unwrap();
     for (key, lease) in [("a", 0), ("b", 0), ("a", -9), ("c", 0)] {
-        store.execute(Op::Put(PutRequest { key: key.into(), value: "v".into(), lease, ..Default::default() })).unwrap();
+        store
+            .execute(Op::Put(PutRequest {
+                key: key.into(),
+                value: "v".into(),
+                lease,
+                ..Default::default()
+            }))
+            .unwrap();
     }
-    store.execute(Op::DeleteRange(DeleteRangeRequest { key: "b".into(), ..Default::default() })).unwrap();
+    store
+        .execute(Op::DeleteRange(DeleteRangeRequest {
+            key: "b".into(),
+            ..Default::default()
+        }))
+        .unwrap();
     store.compact(Revision::new(4).unwrap()).unwrap();
-    store.execute(Op::Alarm(AlarmRequest { action: 1, member_id: 2, alarm: 1 })).unwrap();
+    store
+        .execute(Op::Alarm(AlarmRequest {
+            action: 1,
+            member_id: 2,
+            alarm: 1,
+        }))
+        .unwrap();
     store
 }
 
@@ -37,13 +72,27 @@ pub(crate) fn snapshot(store: &Store) -> Vec<u8> {
 #[test]
 fn the_identity_is_not_part_of_a_snapshot() {
     let snapshot = snapshot(&filled());
-    for own in [None, Some(Identity { cluster_id: 7, member_id: 8, ..Identity::default() })] {
+    for own in [
+        None,
+        Some(Identity {
+            cluster_id: 7,
+            member_id: 8,
+            ..Identity::default()
+        }),
+    ] {
         let engine = engine();
-        own.iter().for_each(|own| set_identity(&engine, own).unwrap());
+        own.iter()
+            .for_each(|own| set_identity(&engine, own).unwrap());
         restore(&mut &snapshot[..], &engine, &RestoreOptions::default()).unwrap();
         let again = restore(&mut &snapshot[..], &engine, &RestoreOptions::default()).unwrap_err();
         assert!(matches!(again, RestoreError::NotEmpty), "{again}");
-        assert_eq!(Store::open(engine, Options::default()).unwrap().identity().unwrap(), own);
+        assert_eq!(
+            Store::open(engine, Options::default())
+                .unwrap()
+                .identity()
+                .unwrap(),
+            own
+        );
     }
 }
 
@@ -51,7 +100,14 @@ fn the_identity_is_not_part_of_a_snapshot() {
 fn only_snapshots_between_members_have_the_lineage() {
     let store = filled();
     let begin = |id| {
-        store.execute(Op::BeginLineage(BeginLineage { id, bump_unix_ms: Some(1), is_fork: false, parent: 0 })).unwrap()
+        store
+            .execute(Op::BeginLineage(BeginLineage {
+                id,
+                bump_unix_ms: Some(1),
+                is_fork: false,
+                parent: 0,
+            }))
+            .unwrap()
     };
     assert_eq!(begin(5), begin(6), "the first one wins");
     assert_eq!(store.view().revision().get(), 1_000_000_006);
@@ -66,7 +122,10 @@ fn only_snapshots_between_members_have_the_lineage() {
 #[test]
 fn restores_can_drop_alarms() {
     let engine = engine();
-    let options = RestoreOptions { drop_alarms: true, ..RestoreOptions::default() };
+    let options = RestoreOptions {
+        drop_alarms: true,
+        ..RestoreOptions::default()
+    };
     restore(&mut &snapshot(&filled())[..], &engine, &options).unwrap();
     let view = Store::open(engine, Options::default()).unwrap().view();
     assert_eq!((view.all_alarms().count(), view.leases().len()), (0, 1));
@@ -79,14 +138,26 @@ fn stored_formats_do_not_change_by_accident() {
     let store = filled();
     store.checkpoint_index().unwrap();
     let mut checkpoint = Vec::new();
-    store.engine().load_blob("index").unwrap().unwrap().read_to_end(&mut checkpoint).unwrap();
+    store
+        .engine()
+        .load_blob("index")
+        .unwrap()
+        .unwrap()
+        .read_to_end(&mut checkpoint)
+        .unwrap();
     // Not a CRC, which is constant over data that is followed by its own CRC.
     let sha256 = |bytes: &[u8]| {
         let mut trailer = stentor_mvcc::snapshot::Trailer::default();
         trailer.update(bytes);
-        trailer.finish()[..8].iter().map(|byte| format!("{byte:02x}")).collect::<String>()
+        trailer.finish()[..8]
+            .iter()
+            .map(|byte| format!("{byte:02x}"))
+            .collect::<String>()
     };
-    assert_eq!([sha256(&snapshot(&store)), sha256(&checkpoint)], ["b81a2ba3c9a5ebf0", "3db4d5d27e479403"]);
+    assert_eq!(
+        [sha256(&snapshot(&store)), sha256(&checkpoint)],
+        ["b81a2ba3c9a5ebf0", "3db4d5d27e479403"]
+    );
 }
 
 #[test]
@@ -94,7 +165,12 @@ fn each_backup_adds_its_cluster_to_the_ancestors() {
     let mut store = filled();
     for cluster_id in 2..=20 {
         store = restored(&snapshot(&store));
-        store.set_identity(&Identity { cluster_id, ..Identity::default() }).unwrap();
+        store
+            .set_identity(&Identity {
+                cluster_id,
+                ..Identity::default()
+            })
+            .unwrap();
     }
     assert_eq!(store.view().ancestors(), Vec::from_iter(4..20));
     let member = restored(&read_all(store.member_snapshot("0.1.0").unwrap().1));

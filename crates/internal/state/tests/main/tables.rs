@@ -13,8 +13,8 @@ use stentor_mvcc::engine::memory::{Disk, MemoryEngine};
 use stentor_mvcc::{LogPosition, Options};
 use stentor_proto::etcdserverpb::request_op::Request;
 use stentor_proto::etcdserverpb::{
-    AlarmRequest, CompactionRequest, DeleteRangeRequest, LeaseCheckpoint, LeaseCheckpointRequest, LeaseGrantRequest,
-    LeaseRevokeRequest, PutRequest, RequestOp, TxnRequest,
+    AlarmRequest, CompactionRequest, DeleteRangeRequest, LeaseCheckpoint, LeaseCheckpointRequest,
+    LeaseGrantRequest, LeaseRevokeRequest, PutRequest, RequestOp, TxnRequest,
 };
 use stentor_proto::storagepb::{LogEntry, log_entry::Op};
 use stentor_proto::{EtcdError, Revision};
@@ -44,7 +44,12 @@ impl Model {
         self.check_alarms(op)?;
         Ok(Some(match op {
             Op::Put(put) => return self.put(put).map(|()| None),
-            Op::Txn(txn) => return puts(&txn.success).into_iter().try_for_each(|put| self.put(put)).map(|()| None),
+            Op::Txn(txn) => {
+                return puts(&txn.success)
+                    .into_iter()
+                    .try_for_each(|put| self.put(put))
+                    .map(|()| None);
+            }
             Op::DeleteRange(delete) => {
                 self.changes += i64::from(self.keys.remove(&delete.key).is_some());
                 return Ok(None);
@@ -54,23 +59,37 @@ impl Model {
                 self.is_compacted = true;
                 ApplyResponse::Compact(self.revision())
             }
-            Op::LeaseGrant(grant) if self.leases.contains_key(&grant.id) => return Err(EtcdError::LeaseExist),
+            Op::LeaseGrant(grant) if self.leases.contains_key(&grant.id) => {
+                return Err(EtcdError::LeaseExist);
+            }
             Op::LeaseGrant(grant) => {
-                self.leases.insert(grant.id, Lease { ttl_seconds: grant.ttl, remaining_seconds: None });
+                self.leases.insert(
+                    grant.id,
+                    Lease {
+                        ttl_seconds: grant.ttl,
+                        remaining_seconds: None,
+                    },
+                );
                 ApplyResponse::LeaseGrant(self.revision())
             }
             Op::LeaseRevoke(revoke) => {
-                self.leases.remove(&revoke.id).ok_or(EtcdError::LeaseNotFound)?;
+                self.leases
+                    .remove(&revoke.id)
+                    .ok_or(EtcdError::LeaseNotFound)?;
                 let before = self.keys.len();
                 self.keys.retain(|_, lease| *lease != revoke.id);
                 let deleted = (before - self.keys.len()) as u64;
                 self.changes += i64::from(deleted > 0);
-                ApplyResponse::LeaseRevoke { revision: self.revision(), deleted }
+                ApplyResponse::LeaseRevoke {
+                    revision: self.revision(),
+                    deleted,
+                }
             }
             Op::LeaseCheckpoint(request) => {
                 for checkpoint in &request.checkpoints {
                     if let Some(lease) = self.leases.get_mut(&checkpoint.id) {
-                        lease.remaining_seconds = Some(checkpoint.remaining_ttl).filter(|seconds| *seconds != 0);
+                        lease.remaining_seconds =
+                            Some(checkpoint.remaining_ttl).filter(|seconds| *seconds != 0);
                     }
                 }
                 ApplyResponse::LeaseCheckpoint
@@ -90,7 +109,10 @@ impl Model {
         let needs_space = match op {
             Op::Alarm(_) | Op::LeaseCheckpoint(_) => return Ok(()),
             Op::Put(put) => !is_small(put),
-            Op::Txn(txn) => !puts(&txn.success).into_iter().chain(puts(&txn.failure)).all(is_small),
+            Op::Txn(txn) => !puts(&txn.success)
+                .into_iter()
+                .chain(puts(&txn.failure))
+                .all(is_small),
             other => matches!(other, Op::LeaseGrant(_)),
         };
         if is_raised(AlarmKind::Corrupt) {
@@ -114,11 +136,19 @@ impl Model {
     }
 
     fn alarm(&mut self, request: &AlarmRequest) -> Vec<Alarm> {
-        let kind = [None, Some(AlarmKind::NoSpace), Some(AlarmKind::Corrupt)][request.alarm as usize];
+        let kind =
+            [None, Some(AlarmKind::NoSpace), Some(AlarmKind::Corrupt)][request.alarm as usize];
         let is_selected = |alarm: &Alarm| {
-            kind.is_none_or(|kind| kind == alarm.kind) && [0, alarm.member_id].contains(&request.member_id)
+            kind.is_none_or(|kind| kind == alarm.kind)
+                && [0, alarm.member_id].contains(&request.member_id)
         };
-        match (request.action, kind.map(|kind| Alarm { member_id: request.member_id, kind })) {
+        match (
+            request.action,
+            kind.map(|kind| Alarm {
+                member_id: request.member_id,
+                kind,
+            }),
+        ) {
             (0, _) => self.alarms.iter().copied().filter(is_selected).collect(),
             (_, None) => Vec::new(),
             (1, Some(alarm)) => {
@@ -131,12 +161,33 @@ impl Model {
 
     fn assert_equals(&self, store: &Store, seed: u64) {
         let view = store.view();
-        assert_eq!((view.revision(), view.keys()), (self.revision(), self.keys.len() as u64), "seed {seed}");
-        let leases: BTreeMap<_, _> = view.leases().iter().map(|(id, lease)| (id.get(), *lease)).collect();
+        assert_eq!(
+            (view.revision(), view.keys()),
+            (self.revision(), self.keys.len() as u64),
+            "seed {seed}"
+        );
+        let leases: BTreeMap<_, _> = view
+            .leases()
+            .iter()
+            .map(|(id, lease)| (id.get(), *lease))
+            .collect();
         assert_eq!(leases, self.leases, "seed {seed}");
-        assert_eq!(view.all_alarms().collect::<BTreeSet<_>>(), self.alarms, "seed {seed}");
-        let attached: BTreeMap<_, _> = view.attachments().iter().map(|(key, id)| (key.clone(), id.get())).collect();
-        let expected = self.keys.clone().into_iter().filter(|(_, lease)| *lease != 0).collect();
+        assert_eq!(
+            view.all_alarms().collect::<BTreeSet<_>>(),
+            self.alarms,
+            "seed {seed}"
+        );
+        let attached: BTreeMap<_, _> = view
+            .attachments()
+            .iter()
+            .map(|(key, id)| (key.clone(), id.get()))
+            .collect();
+        let expected = self
+            .keys
+            .clone()
+            .into_iter()
+            .filter(|(_, lease)| *lease != 0)
+            .collect();
         assert_eq!(attached, expected, "seed {seed}");
     }
 }
@@ -157,32 +208,64 @@ fn key(rng: &mut StdRng) -> Bytes {
 
 fn put(rng: &mut StdRng) -> PutRequest {
     let ignore_value = rng.random_bool(0.1);
-    let len =
-        if ignore_value { 0 } else { *[1, SMALL_OVERWRITE_BYTES - 1, SMALL_OVERWRITE_BYTES].choose(rng).unwrap() };
+    let len = if ignore_value {
+        0
+    } else {
+        *[1, SMALL_OVERWRITE_BYTES - 1, SMALL_OVERWRITE_BYTES]
+            .choose(rng)
+            .unwrap()
+    };
     let lease = *[0, 0, 1, -3].choose(rng).unwrap();
-    PutRequest { key: key(rng), value: vec![0; len].into(), lease, ignore_value, ..Default::default() }
+    PutRequest {
+        key: key(rng),
+        value: vec![0; len].into(),
+        lease,
+        ignore_value,
+        ..Default::default()
+    }
 }
 
 /// Returns a branch with at most one put, which may be nested.
 fn branch(rng: &mut StdRng) -> Vec<RequestOp> {
     let request = match rng.random_range(0..4) {
         0 => return Vec::new(),
-        1 => Request::RequestTxn(TxnRequest { success: branch(rng), ..Default::default() }),
+        1 => Request::RequestTxn(TxnRequest {
+            success: branch(rng),
+            ..Default::default()
+        }),
         _ => Request::RequestPut(put(rng)),
     };
-    vec![RequestOp { request: Some(request) }]
+    vec![RequestOp {
+        request: Some(request),
+    }]
 }
 
 fn op(rng: &mut StdRng) -> Op {
     let id = *[1, -3].choose(rng).unwrap();
     match rng.random_range(0..20) {
         0..=4 => Op::Put(put(rng)),
-        5..=7 => Op::Txn(TxnRequest { success: branch(rng), failure: branch(rng), ..Default::default() }),
-        8 => Op::DeleteRange(DeleteRangeRequest { key: key(rng), ..Default::default() }),
-        9 => Op::Compact(CompactionRequest { revision: 1, physical: false }),
-        10..=12 => Op::LeaseGrant(LeaseGrantRequest { id, ttl: rng.random_range(1..100) }),
+        5..=7 => Op::Txn(TxnRequest {
+            success: branch(rng),
+            failure: branch(rng),
+            ..Default::default()
+        }),
+        8 => Op::DeleteRange(DeleteRangeRequest {
+            key: key(rng),
+            ..Default::default()
+        }),
+        9 => Op::Compact(CompactionRequest {
+            revision: 1,
+            physical: false,
+        }),
+        10..=12 => Op::LeaseGrant(LeaseGrantRequest {
+            id,
+            ttl: rng.random_range(1..100),
+        }),
         13 => {
-            let checkpoints = vec![LeaseCheckpoint { id, remaining_ttl: rng.random_range(0..3) }];
+            let checkpoints = vec![LeaseCheckpoint {
+                id,
+                remaining_ttl: rng.random_range(0..3),
+            }];
             Op::LeaseCheckpoint(LeaseCheckpointRequest { checkpoints })
         }
         14 | 15 => Op::LeaseRevoke(LeaseRevokeRequest { id }),
@@ -196,7 +279,10 @@ fn op(rng: &mut StdRng) -> Op {
 }
 
 fn open(disk: &Disk) -> Store {
-    let options = Options { durability: Durability::Buffered, ..Options::default() };
+    let options = Options {
+        durability: Durability::Buffered,
+        ..Options::default()
+    };
     Store::open(MemoryEngine::open(disk).unwrap(), options).unwrap()
 }
 
@@ -221,14 +307,27 @@ fn run(seed: u64, reached: &mut BTreeSet<String>) {
             2 => {
                 disk = Disk::new();
                 let engine = MemoryEngine::open(&disk).unwrap();
-                restore(&mut &snapshot(&store)[..], &engine, &RestoreOptions::default()).unwrap();
+                restore(
+                    &mut &snapshot(&store)[..],
+                    &engine,
+                    &RestoreOptions::default(),
+                )
+                .unwrap();
                 store.replace(Arc::new(engine)).unwrap();
             }
             _ => {
                 let ops: Vec<Op> = (0..rng.random_range(1..=3)).map(|_| op(rng)).collect();
-                let entry = |op: &Op| LogEntry { op: Some(op.clone()), ..LogEntry::default() };
-                let last = LogPosition { term: 1, index: (past.len() - 1 + ops.len()) as u64 };
-                let outcomes = store.apply(&ops.iter().map(entry).collect::<Vec<_>>(), last).unwrap();
+                let entry = |op: &Op| LogEntry {
+                    op: Some(op.clone()),
+                    ..LogEntry::default()
+                };
+                let last = LogPosition {
+                    term: 1,
+                    index: (past.len() - 1 + ops.len()) as u64,
+                };
+                let outcomes = store
+                    .apply(&ops.iter().map(entry).collect::<Vec<_>>(), last)
+                    .unwrap();
                 assert_eq!(outcomes.len(), ops.len());
                 for (op, outcome) in ops.iter().zip(outcomes) {
                     let mut model = past.last().unwrap().clone();
@@ -237,11 +336,17 @@ fn run(seed: u64, reached: &mut BTreeSet<String>) {
                     assert_eq!(outcome, model.apply(op), "seed {seed}: {op:?}");
                     reached.insert(match outcome {
                         Err(refusal) => format!("{refusal:?}"),
-                        Ok(Some(ApplyResponse::LeaseRevoke { deleted: 1.., .. })) => "revoke with keys".to_owned(),
-                        Ok(Some(ApplyResponse::LeaseCheckpoint)) if model.leases != past.last().unwrap().leases => {
+                        Ok(Some(ApplyResponse::LeaseRevoke { deleted: 1.., .. })) => {
+                            "revoke with keys".to_owned()
+                        }
+                        Ok(Some(ApplyResponse::LeaseCheckpoint))
+                            if model.leases != past.last().unwrap().leases =>
+                        {
                             "lease checkpointed".to_owned()
                         }
-                        Ok(_) if matches!(op, Op::Put(_)) && !model.alarms.is_empty() => "small overwrite".to_owned(),
+                        Ok(_) if matches!(op, Op::Put(_)) && !model.alarms.is_empty() => {
+                            "small overwrite".to_owned()
+                        }
                         Ok(_) => "other".to_owned(),
                     });
                     past.push(model);
@@ -256,9 +361,23 @@ fn run(seed: u64, reached: &mut BTreeSet<String>) {
 fn leases_and_alarms_agree_with_the_model() {
     let cases = settings::count("STENTOR_CASES", 300);
     let mut reached = BTreeSet::new();
-    (settings::seed(1)..).take(cases).for_each(|seed| run(seed, &mut reached));
+    (settings::seed(1)..)
+        .take(cases)
+        .for_each(|seed| run(seed, &mut reached));
     let refusals = ["Corrupt", "NoSpace", "LeaseExist", "LeaseNotFound"];
-    let effects = ["revoke with keys", "lease checkpointed", "small overwrite", "crash lost entries"];
-    let missing: Vec<_> = refusals.into_iter().chain(effects).filter(|name| !reached.contains(*name)).collect();
-    assert!(cases < 200 || missing.is_empty(), "{cases} cases never reached {missing:?}");
+    let effects = [
+        "revoke with keys",
+        "lease checkpointed",
+        "small overwrite",
+        "crash lost entries",
+    ];
+    let missing: Vec<_> = refusals
+        .into_iter()
+        .chain(effects)
+        .filter(|name| !reached.contains(*name))
+        .collect();
+    assert!(
+        cases < 200 || missing.is_empty(),
+        "{cases} cases never reached {missing:?}"
+    );
 }

@@ -21,7 +21,11 @@ const AHEAD_BYTES: usize = 32 << 10;
 type Sender = mpsc::Sender<Result<(Vec<u8>, Charge), axum::Error>>;
 
 /// Returns a body with the data of `body`, and the future that reads it, which ends with either body.
-pub(crate) fn read_ahead(body: Body, connection: Arc<ConnectionState>, window: usize) -> (Body, impl Future + Send) {
+pub(crate) fn read_ahead(
+    body: Body,
+    connection: Arc<ConnectionState>,
+    window: usize,
+) -> (Body, impl Future + Send) {
     let (sender, receiver) = mpsc::channel(0);
     let (reading, cancel_on_drop) = forward(body, sender, connection, window).remote_handle();
     let data = receiver.map_ok(move |(bytes, _charge)| {
@@ -61,5 +65,9 @@ async fn forward(
             }
         }
     }
-    if let Some(Err(error)) = end { service.send(Err(error)).await } else { Ok(()) }
+    if let Some(Err(error)) = end {
+        service.send(Err(error)).await
+    } else {
+        Ok(())
+    }
 }

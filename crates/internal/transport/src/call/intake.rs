@@ -79,8 +79,12 @@ impl<'a> Intake<'a> {
         priority: Priority,
         window: Option<usize>,
     ) -> Self {
-        let headers: usize = headers.iter().map(|(name, value)| HEADER_BYTES + name.as_str().len() + value.len()).sum();
-        let head_bytes = CALL_BYTES + uri.path_and_query().map_or(0, |path| path.as_str().len()) + headers;
+        let headers: usize = headers
+            .iter()
+            .map(|(name, value)| HEADER_BYTES + name.as_str().len() + value.len())
+            .sum();
+        let head_bytes =
+            CALL_BYTES + uri.path_and_query().map_or(0, |path| path.as_str().len()) + headers;
         Intake {
             connection,
             priority,
@@ -105,13 +109,21 @@ impl<'a> Intake<'a> {
     }
 
     fn admit_as(&mut self, purpose: Purpose, body_bytes: usize) -> Result<(), Status> {
-        let ConnectionState { account, unread, .. } = self.connection;
+        let ConnectionState {
+            account, unread, ..
+        } = self.connection;
         let bytes = self.head_bytes + body_bytes;
         // The bytes that waiting uploads have sent are charged already.
-        let expected = self.announced.set(bytes).saturating_sub(unread.payload_bytes()).max(bytes);
+        let expected = self
+            .announced
+            .set(bytes)
+            .saturating_sub(unread.payload_bytes())
+            .max(bytes);
         self.purpose = if account.has_room(purpose, expected) {
             Purpose::Call
-        } else if self.priority == Priority::Urgent && bytes <= SMALL_BYTES && account.has_room(Purpose::Reserve, bytes)
+        } else if self.priority == Priority::Urgent
+            && bytes <= SMALL_BYTES
+            && account.has_room(Purpose::Reserve, bytes)
         {
             Purpose::Reserve
         } else {
@@ -125,7 +137,9 @@ impl<'a> Intake<'a> {
     /// # Errors
     /// Returns the error of [`Intake::admit`].
     pub(crate) async fn make_room(&mut self, bytes: usize, present: usize) -> Result<(), Status> {
-        let Some(window) = self.window else { return Ok(()) };
+        let Some(window) = self.window else {
+            return Ok(());
+        };
         if self.upload.is_none() {
             self.charge.set(self.head_bytes + present);
         }
@@ -134,15 +148,25 @@ impl<'a> Intake<'a> {
             return Ok(());
         }
         self.body_bytes = bytes;
-        if bytes <= BLOCK_BYTES { self.admit(bytes) } else { self.reserve(bytes, present, window).await }
+        if bytes <= BLOCK_BYTES {
+            self.admit(bytes)
+        } else {
+            self.reserve(bytes, present, window).await
+        }
     }
 
     /// Boxed, so that it doesn't enlarge the future of every call.
-    fn reserve(&mut self, bytes: usize, present: usize, window: usize) -> BoxFuture<'_, Result<(), Status>> {
+    fn reserve(
+        &mut self,
+        bytes: usize,
+        present: usize,
+        window: usize,
+    ) -> BoxFuture<'_, Result<(), Status>> {
         Box::pin(async move {
             // A message has grown by decompression. Calls that hold memory while they wait for more could deadlock.
             if self.upload.take().is_some() {
-                self.charge.set_for(Purpose::Request, self.head_bytes + present);
+                self.charge
+                    .set_for(Purpose::Request, self.head_bytes + present);
                 self.due = BodyDeadline::default();
             }
             let pool = self.connection.account.uploads();
@@ -153,13 +177,15 @@ impl<'a> Intake<'a> {
                 None => {
                     self.admit_as(Purpose::Parked, present + window)?;
                     self.announced.set(window);
-                    self.charge.set_waiting(Purpose::Parked, self.head_bytes + present);
+                    self.charge
+                        .set_waiting(Purpose::Parked, self.head_bytes + present);
                     let _parked = self.connection.unread.park();
                     pool.reserve(bytes).await
                 }
             };
             self.announced.set(0);
-            self.charge.set_for(Purpose::Upload, self.head_bytes + bytes);
+            self.charge
+                .set_for(Purpose::Upload, self.head_bytes + bytes);
             self.due = BodyDeadline::at(upload.evicted());
             self.upload = Some(Box::new(upload));
             Ok(())
@@ -170,7 +196,8 @@ impl<'a> Intake<'a> {
     pub(crate) fn complete(&mut self) {
         self.announced.set(0);
         if self.upload.is_none() {
-            self.charge.set_waiting(self.purpose, self.head_bytes + self.body_bytes);
+            self.charge
+                .set_waiting(self.purpose, self.head_bytes + self.body_bytes);
         }
     }
 
@@ -181,7 +208,10 @@ impl<'a> Intake<'a> {
     pub(crate) async fn make_room_for_decoding(&mut self, bytes: usize) -> Result<(), Status> {
         if bytes > CALL_BYTES {
             let account = &self.connection.account;
-            self.decoding = Some(Box::new(self.serve(Box::pin(account.decoding(bytes)).as_mut()).await?));
+            self.decoding = Some(Box::new(
+                self.serve(Box::pin(account.decoding(bytes)).as_mut())
+                    .await?,
+            ));
         }
         Ok(())
     }
@@ -234,8 +264,12 @@ impl<'a> Intake<'a> {
 
     fn keep_as_buffer(&mut self) {
         self.upload = None;
-        let decoded_bytes = self.decoding.take().map_or(0, |decoding| decoding.1.bytes());
-        self.charge.set_for(Purpose::Request, self.charge.bytes() + decoded_bytes);
+        let decoded_bytes = self
+            .decoding
+            .take()
+            .map_or(0, |decoding| decoding.1.bytes());
+        self.charge
+            .set_for(Purpose::Request, self.charge.bytes() + decoded_bytes);
     }
 
     /// Returns the charge for what the response may keep of the request.

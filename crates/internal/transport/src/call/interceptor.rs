@@ -66,13 +66,24 @@ pub struct Interceptor {
 
 impl Interceptor {
     /// Creates an interceptor that calls `intercept` for each gRPC call. `intercept` must not block.
-    pub fn new(intercept: impl Fn(CallInfo<'_>) -> Result<Admitted, Refusal> + Send + Sync + 'static) -> Interceptor {
-        Interceptor { intercept: Arc::new(intercept), on_refusal: Arc::new(|_, _| ()) }
+    pub fn new(
+        intercept: impl Fn(CallInfo<'_>) -> Result<Admitted, Refusal> + Send + Sync + 'static,
+    ) -> Interceptor {
+        Interceptor {
+            intercept: Arc::new(intercept),
+            on_refusal: Arc::new(|_, _| ()),
+        }
     }
 
     /// Calls `on_refusal` for each call whose refusal is final, with its status. `on_refusal` must not block.
-    pub fn on_refusal(self, on_refusal: impl Fn(CallInfo<'_>, &Status) + Send + Sync + 'static) -> Interceptor {
-        Interceptor { on_refusal: Arc::new(on_refusal), ..self }
+    pub fn on_refusal(
+        self,
+        on_refusal: impl Fn(CallInfo<'_>, &Status) + Send + Sync + 'static,
+    ) -> Interceptor {
+        Interceptor {
+            on_refusal: Arc::new(on_refusal),
+            ..self
+        }
     }
 
     /// Decides whether to serve a call.

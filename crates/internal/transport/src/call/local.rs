@@ -29,6 +29,8 @@ impl LocalGrpc {
     /// memory budget closes the connection.
     pub fn execute(&self, task: impl Future<Output = ()> + Send + 'static) {
         let kill = self.0.connection.account.close_token().clone();
-        self.0.server.spawn(WorkAccount::client(), kill.run_until_cancelled_owned(task));
+        self.0
+            .server
+            .spawn(WorkAccount::client(), kill.run_until_cancelled_owned(task));
     }
 }

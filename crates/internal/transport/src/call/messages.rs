@@ -59,7 +59,14 @@ impl Messages {
                 other => Encoding::Unknown(String::from_utf8_lossy(other).into_owned()),
             },
         };
-        Messages { limit, encoding, partial: Vec::new(), rest: Bytes::new(), rest_capacity: 0, largest: 0 }
+        Messages {
+            limit,
+            encoding,
+            partial: Vec::new(),
+            rest: Bytes::new(),
+            rest_capacity: 0,
+            largest: 0,
+        }
     }
 
     /// Returns whether there are bytes that [`Messages::next`] has not returned.
@@ -99,7 +106,10 @@ impl Messages {
             // An empty slice would still keep its buffer in memory.
             self.push(Bytes::new());
         }
-        if let Some(complete) = complete.as_ref().filter(|complete| complete.bytes.len() > BATCH_BYTES) {
+        if let Some(complete) = complete
+            .as_ref()
+            .filter(|complete| complete.bytes.len() > BATCH_BYTES)
+        {
             self.largest = self.largest.max(complete.bytes.len());
         }
         Ok(complete)
@@ -118,13 +128,18 @@ impl Messages {
             end += length;
             count += 1;
         }
-        (count > 0).then(|| Complete { bytes: self.rest.split_to(end), count })
+        (count > 0).then(|| Complete {
+            bytes: self.rest.split_to(end),
+            count,
+        })
     }
 
     /// Moves bytes from `rest` to the incomplete message, and returns it if that completes it.
     fn assemble(&mut self) -> Result<Option<Bytes>, Status> {
         self.fill(PREFIX_BYTES);
-        let Some(prefix) = Prefix::read(&self.partial) else { return Ok(None) };
+        let Some(prefix) = Prefix::read(&self.partial) else {
+            return Ok(None);
+        };
         if prefix.length > self.limit {
             return Err(message_too_large(prefix.length, self.limit));
         }
@@ -136,20 +151,25 @@ impl Messages {
         match prefix.flag {
             0 => Ok(Some(framed)),
             1 => self.decompress(&framing::unframe(framed)).map(Some),
-            flag => Err(Status::internal(format!("grpc: received unexpected payload format {flag}"))),
+            flag => Err(Status::internal(format!(
+                "grpc: received unexpected payload format {flag}"
+            ))),
         }
     }
 
     /// Moves bytes from `rest` to the incomplete message, until that has `length` bytes.
     fn fill(&mut self, length: usize) {
-        let more = length.saturating_sub(self.partial.len()).min(self.rest.len());
+        let more = length
+            .saturating_sub(self.partial.len())
+            .min(self.rest.len());
         let needed = self.partial.len() + more;
         if needed > self.partial.capacity() {
             // The announced length is only an upper bound, since it costs the client nothing.
             let capacity = (self.partial.capacity() * 2).min(length).max(needed);
             self.partial.reserve_exact(capacity - self.partial.len());
         }
-        self.partial.extend_from_slice(self.rest.get(..more).unwrap_or_default());
+        self.partial
+            .extend_from_slice(self.rest.get(..more).unwrap_or_default());
         self.rest.advance(more);
     }
 
@@ -158,21 +178,29 @@ impl Messages {
         match &self.encoding {
             Encoding::Gzip => {}
             Encoding::Identity => {
-                return Err(Status::internal("grpc: compressed flag set with identity or empty encoding"));
+                return Err(Status::internal(
+                    "grpc: compressed flag set with identity or empty encoding",
+                ));
             }
             Encoding::Unknown(name) => {
-                let text = format!("grpc: Decompressor is not installed for grpc-encoding {name:?}");
+                let text =
+                    format!("grpc: Decompressor is not installed for grpc-encoding {name:?}");
                 return Err(Status::unimplemented(text));
             }
         }
         let limit = self.limit;
         let mut decoder = MultiGzDecoder::new(body).take(limit as u64 + 1);
         let mut framed = Vec::new();
-        let length = framing::append(&mut framed, |to| decoder.read_to_end(to)).map_err(|error: io::Error| {
-            Status::internal(format!("grpc: failed to decompress the received message: {error}"))
-        })?;
+        let length = framing::append(&mut framed, |to| decoder.read_to_end(to)).map_err(
+            |error: io::Error| {
+                Status::internal(format!(
+                    "grpc: failed to decompress the received message: {error}"
+                ))
+            },
+        )?;
         if length > limit {
-            let text = format!("grpc: received message after decompression larger than max {limit}");
+            let text =
+                format!("grpc: received message after decompression larger than max {limit}");
             return Err(Status::resource_exhausted(text));
         }
         // Spare capacity would not be charged.

@@ -36,9 +36,13 @@ impl BodyDeadline {
 
     /// Ready with an error after the deadline.
     pub(crate) fn poll<T>(&mut self, cx: &mut Context<'_>) -> Poll<Result<T, Status>> {
-        let due = self.0.get_or_insert_with(|| Box::pin(tokio::time::sleep(MESSAGE_TIME)));
+        let due = self
+            .0
+            .get_or_insert_with(|| Box::pin(tokio::time::sleep(MESSAGE_TIME)));
         ready!(due.as_mut().poll(cx));
-        Poll::Ready(Err(Status::deadline_exceeded("timed out waiting for the request body")))
+        Poll::Ready(Err(Status::deadline_exceeded(
+            "timed out waiting for the request body",
+        )))
     }
 }
 
@@ -47,7 +51,9 @@ fn poll_data<B>(body: &mut B, cx: &mut Context<'_>) -> Poll<Result<Option<Bytes>
 where
     B: Body<Data = Bytes, Error: Into<BoxError>> + Unpin,
 {
-    let frame = ready!(Pin::new(body).poll_frame(cx)).transpose().map_err(|error| interrupted(error.into()))?;
+    let frame = ready!(Pin::new(body).poll_frame(cx))
+        .transpose()
+        .map_err(|error| interrupted(error.into()))?;
     // Trailers are the last frame, and no service reads them.
     Poll::Ready(Ok(frame.and_then(|frame| frame.into_data().ok())))
 }
@@ -56,20 +62,33 @@ where
 ///
 /// # Errors
 /// Fails if the body is larger than `limit` or late, if the memory budget has no room, or if the client has left.
-pub(crate) async fn read_http<B>(mut body: B, limit: usize, intake: &mut Intake<'_>) -> Result<Bytes, Status>
+pub(crate) async fn read_http<B>(
+    mut body: B,
+    limit: usize,
+    intake: &mut Intake<'_>,
+) -> Result<Bytes, Status>
 where
     B: Body<Data = Bytes, Error: Into<BoxError>> + Unpin,
 {
     intake.admit(0)?;
-    let announced = body.size_hint().upper().map_or(limit, |bytes| bytes.min(limit as u64) as usize);
+    let announced = body
+        .size_hint()
+        .upper()
+        .map_or(limit, |bytes| bytes.min(limit as u64) as usize);
     let mut whole = Vec::new();
     while let Some(data) = intake.receive(|cx| poll_data(&mut body, cx)).await? {
         let needed = whole.len() + data.len();
         if needed > limit {
-            return Err(Status::resource_exhausted(format!("the body is larger than {limit} bytes")));
+            return Err(Status::resource_exhausted(format!(
+                "the body is larger than {limit} bytes"
+            )));
         }
         // A body of unknown length is probably small.
-        let capacity = if 2 * needed <= BLOCK_BYTES { needed.next_power_of_two() } else { announced };
+        let capacity = if 2 * needed <= BLOCK_BYTES {
+            needed.next_power_of_two()
+        } else {
+            announced
+        };
         // The handler makes a converted copy.
         intake.make_room(2 * capacity, needed).await?;
         whole.reserve_exact(capacity.saturating_sub(whole.len()));
@@ -92,8 +111,20 @@ pub(crate) struct RequestBody<B> {
 }
 
 impl<B: Body<Data = Bytes, Error: Into<BoxError>> + Unpin> RequestBody<B> {
-    pub(crate) fn new(body: B, received: Option<Traffic>, messages: Messages, charge: Charge) -> Self {
-        RequestBody { body, received, messages, charge, has_failed: false, due: BodyDeadline::default() }
+    pub(crate) fn new(
+        body: B,
+        received: Option<Traffic>,
+        messages: Messages,
+        charge: Charge,
+    ) -> Self {
+        RequestBody {
+            body,
+            received,
+            messages,
+            charge,
+            has_failed: false,
+            due: BodyDeadline::default(),
+        }
     }
 
     /// Reads the request of a call that isn't a client stream. It is empty if the client has sent no message.
@@ -113,7 +144,9 @@ impl<B: Body<Data = Bytes, Error: Into<BoxError>> + Unpin> RequestBody<B> {
                 return Err(Status::internal("the request has more than one message"));
             }
             let bytes = message.len().max(self.messages.announced_bytes());
-            intake.make_room(bytes, self.messages.memory_bytes()).await?;
+            intake
+                .make_room(bytes, self.messages.memory_bytes())
+                .await?;
         }
         Ok(message)
     }
@@ -129,7 +162,9 @@ impl<B: Body<Data = Bytes, Error: Into<BoxError>> + Unpin> RequestBody<B> {
     fn poll_data(&mut self, cx: &mut Context<'_>) -> Poll<Result<Option<Bytes>, Status>> {
         let data = ready!(poll_data(&mut self.body, cx));
         match (&self.received, &data) {
-            (Some(received), Ok(Some(data))) => _ = received.method.received_bytes.inc_by(data.len() as u64),
+            (Some(received), Ok(Some(data))) => {
+                _ = received.method.received_bytes.inc_by(data.len() as u64)
+            }
             (Some(received), Err(_)) => received.client_left.store(true, Relaxed),
             (_, Ok(None)) if self.messages.is_unfinished() => {
                 return Poll::Ready(Err(Status::internal("the request ends within a message")));
@@ -148,7 +183,9 @@ impl<B: Body<Data = Bytes, Error: Into<BoxError>> + Unpin> RequestBody<B> {
             if complete.is_some() {
                 return Poll::Ready(Ok(complete));
             }
-            let Some(data) = ready!(self.poll_data(cx))? else { return Poll::Ready(Ok(None)) };
+            let Some(data) = ready!(self.poll_data(cx))? else {
+                return Poll::Ready(Ok(None));
+            };
             self.messages.push(data);
         }
     }
@@ -159,7 +196,10 @@ impl<B: Body<Data = Bytes, Error: Into<BoxError>> + Unpin> Body for RequestBody<
     type Data = Bytes;
     type Error = Status;
 
-    fn poll_frame(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<Result<Frame<Bytes>, Status>>> {
+    fn poll_frame(
+        self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+    ) -> Poll<Option<Result<Frame<Bytes>, Status>>> {
         let this = self.get_mut();
         if this.has_failed {
             return Poll::Ready(None);
@@ -174,6 +214,9 @@ impl<B: Body<Data = Bytes, Error: Into<BoxError>> + Unpin> Body for RequestBody<
             this.charge.set(0);
             this.has_failed = true;
         }
-        Poll::Ready(next.transpose().map(|next| next.map(|complete| Frame::data(complete.bytes))))
+        Poll::Ready(
+            next.transpose()
+                .map(|next| next.map(|complete| Frame::data(complete.bytes))),
+        )
     }
 }

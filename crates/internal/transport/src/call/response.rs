@@ -145,7 +145,8 @@ impl ResponseBody {
     /// Ready when the service may be asked for more. A stream that has prepared data continues, since that frees it.
     fn poll_room(&mut self, cx: &mut Context<'_>) -> Poll<()> {
         let account = self.open.account();
-        let is_busy = self.is_pending && !self.idle.as_ref().is_some_and(|idle| idle.0.load(Relaxed));
+        let is_busy =
+            self.is_pending && !self.idle.as_ref().is_some_and(|idle| idle.0.load(Relaxed));
         let may_wait = match self.pace {
             Pace::Whole => !self.messages.at_boundary(),
             Pace::Stream => self.prepared.is_none() && !is_busy,
@@ -168,7 +169,9 @@ impl ResponseBody {
             return charged(bytes, CALL_BYTES, account);
         }
         if bytes.len() >= FULL_FRAME_BYTES {
-            self.prepared.get_or_insert_with(|| account.for_response()).set(PREPARED_BYTES);
+            self.prepared
+                .get_or_insert_with(|| account.for_response())
+                .set(PREPARED_BYTES);
         } else {
             self.prepared = None;
         }
@@ -201,15 +204,26 @@ impl Body for ResponseBody {
     type Data = Bytes;
     type Error = axum::Error;
 
-    fn poll_frame(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<Result<Frame<Bytes>, axum::Error>>> {
+    fn poll_frame(
+        self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+    ) -> Poll<Option<Result<Frame<Bytes>, axum::Error>>> {
         let this = self.get_mut();
         if this.open.account().is_closed() {
             // Stops now, so that no more memory is used before the connection's task ends.
-            return Poll::Ready(Some(Err(axum::Error::new("the connection is being closed"))));
+            return Poll::Ready(Some(Err(axum::Error::new(
+                "the connection is being closed",
+            ))));
         }
         let has_room = this.body.is_none() || this.poll_room(cx).is_ready();
-        let Some(body) = &mut this.body else { return Poll::Ready(None) };
-        let polled = if has_room { Pin::new(body).poll_frame(cx) } else { Poll::Pending };
+        let Some(body) = &mut this.body else {
+            return Poll::Ready(None);
+        };
+        let polled = if has_room {
+            Pin::new(body).poll_frame(cx)
+        } else {
+            Poll::Pending
+        };
         this.is_pending = polled.is_pending();
         let Poll::Ready(frame) = polled else {
             this.prepared = None;
@@ -237,7 +251,9 @@ impl Body for ResponseBody {
     }
 
     fn size_hint(&self) -> SizeHint {
-        self.body.as_ref().map_or_else(|| SizeHint::with_exact(0), Body::size_hint)
+        self.body
+            .as_ref()
+            .map_or_else(|| SizeHint::with_exact(0), Body::size_hint)
     }
 }
 
@@ -279,8 +295,14 @@ mod tests {
     #[tokio::test]
     async fn a_service_is_polled_once_more_at_shutdown() {
         let stop = CancellationToken::new();
-        let ends = EndConditions { stop: Some(Box::pin(stop.clone().cancelled_owned())), ..EndConditions::default() };
-        let body = axum::body::Body::new(Last { stop, has_said: false });
+        let ends = EndConditions {
+            stop: Some(Box::pin(stop.clone().cancelled_owned())),
+            ..EndConditions::default()
+        };
+        let body = axum::body::Body::new(Last {
+            stop,
+            has_said: false,
+        });
         let open = OpenStream::new(&Arc::new(ConnectionState::default()));
         let mut body = ResponseBody::new(body, None, ends, Pace::Stream, None, open);
         let last = body.frame().await.unwrap().unwrap().into_data().unwrap();

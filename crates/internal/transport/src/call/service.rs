@@ -54,17 +54,29 @@ pub struct App {
 impl App {
     /// Creates an app that serves gRPC and HTTP on the same port.
     pub fn new(grpc: Routes, http: Router) -> App {
-        App { grpc: grpc_router(grpc), ..App::http_only(http) }
+        App {
+            grpc: grpc_router(grpc),
+            ..App::http_only(http)
+        }
     }
 
     /// Creates an app that serves only HTTP.
     pub fn http_only(http: Router) -> App {
-        App { grpc: Router::new(), http, interceptor: None, serves_grpc: true, browsers: BrowserRules::default() }
+        App {
+            grpc: Router::new(),
+            http,
+            interceptor: None,
+            serves_grpc: true,
+            browsers: BrowserRules::default(),
+        }
     }
 
     /// Refuses gRPC requests of clients. HTTP handlers can still call the services through [`LocalGrpc`].
     pub fn with_local_grpc_only(self) -> App {
-        App { serves_grpc: false, ..self }
+        App {
+            serves_grpc: false,
+            ..self
+        }
     }
 
     /// Serves the web pages that these rules allow.
@@ -74,15 +86,25 @@ impl App {
 
     /// Calls `interceptor` before each gRPC call.
     pub fn with_interceptor(self, interceptor: Interceptor) -> App {
-        App { interceptor: Some(interceptor), ..self }
+        App {
+            interceptor: Some(interceptor),
+            ..self
+        }
     }
 }
 
 fn grpc_router(routes: Routes) -> Router {
-    routes.into_axum_router().fallback(|request: Request<Body>| async move {
-        let service = request.uri().path().trim_start_matches('/').rsplit_once('/').map_or("", |(service, _)| service);
-        tonic::Status::unimplemented(format!("unknown service {service}")).into_http::<Body>()
-    })
+    routes
+        .into_axum_router()
+        .fallback(|request: Request<Body>| async move {
+            let service = request
+                .uri()
+                .path()
+                .trim_start_matches('/')
+                .rsplit_once('/')
+                .map_or("", |(service, _)| service);
+            tonic::Status::unimplemented(format!("unknown service {service}")).into_http::<Body>()
+        })
 }
 
 /// The source of a gRPC call.
@@ -114,8 +136,16 @@ impl Client {
         self.connection.set_established();
         let open = OpenStream::new(&self.connection);
         // A call of a foreign web page is refused like its other requests.
-        if self.app.serves_grpc && is_grpc(&request) && self.app.browsers.allows_grpc(&request, self.is_encrypted) {
-            Box::pin(serve_grpc(self.clone(), request, open, Origin::Connection(executor.clone())))
+        if self.app.serves_grpc
+            && is_grpc(&request)
+            && self.app.browsers.allows_grpc(&request, self.is_encrypted)
+        {
+            Box::pin(serve_grpc(
+                self.clone(),
+                request,
+                open,
+                Origin::Connection(executor.clone()),
+            ))
         } else {
             Box::pin(serve_http(self.clone(), request, open))
         }
@@ -134,14 +164,21 @@ type Served = Result<Response<ResponseBody>, Infallible>;
 /// Returns whether a request is a gRPC call. gRPC requires HTTP/2.
 fn is_grpc(request: &Request<Incoming>) -> bool {
     request.version() == Version::HTTP_2
-        && request.headers().get(CONTENT_TYPE).is_some_and(|kind| kind.as_bytes().starts_with(GRPC.as_bytes()))
+        && request
+            .headers()
+            .get(CONTENT_TYPE)
+            .is_some_and(|kind| kind.as_bytes().starts_with(GRPC.as_bytes()))
 }
 
 async fn serve_http(client: Arc<Client>, request: Request<Incoming>, open: OpenStream) -> Served {
     let settings = &client.server.settings;
     let (parts, body) = request.into_parts();
     let limit = settings.max_message_bytes.saturating_mul(JSON_FACTOR);
-    let window = if parts.version == Version::HTTP_2 { settings.stream_window_bytes as usize } else { 0 };
+    let window = if parts.version == Version::HTTP_2 {
+        settings.stream_window_bytes as usize
+    } else {
+        0
+    };
     // Health checks arrive here.
     let mut intake = Intake::new(&client.connection, &parts, Priority::Urgent, Some(window));
     let body = match read_http(body, limit, &mut intake).await {
@@ -157,17 +194,38 @@ async fn serve_http(client: Arc<Client>, request: Request<Incoming>, open: OpenS
     request.extensions_mut().insert(LocalGrpc(client.clone()));
     client.describe(request.extensions_mut());
     let serve = |request| client.app.http.clone().call(request);
-    let response = intake.serve(pin!(client.app.browsers.serve(request, client.is_encrypted, serve))).await?;
-    let pace = if response.body().size_hint().exact().is_some() { Pace::Whole } else { Pace::Stream };
+    let response = intake
+        .serve(pin!(client.app.browsers.serve(
+            request,
+            client.is_encrypted,
+            serve
+        )))
+        .await?;
+    let pace = if response.body().size_hint().exact().is_some() {
+        Pace::Whole
+    } else {
+        Pace::Stream
+    };
     let kept = intake.into_kept();
-    Ok(response.map(|body| ResponseBody::new(body, None, EndConditions::default(), pace, kept, open)))
+    Ok(response
+        .map(|body| ResponseBody::new(body, None, EndConditions::default(), pace, kept, open)))
 }
 
-pub(crate) async fn serve_grpc<B>(client: Arc<Client>, request: Request<B>, open: OpenStream, origin: Origin) -> Served
+pub(crate) async fn serve_grpc<B>(
+    client: Arc<Client>,
+    request: Request<B>,
+    open: OpenStream,
+    origin: Origin,
+) -> Served
 where
     B: http_body::Body<Data = Bytes, Error: Into<BoxError>> + Send + Unpin + 'static,
 {
-    let ServerState { settings, metrics, stop, .. } = &*client.server;
+    let ServerState {
+        settings,
+        metrics,
+        stop,
+        ..
+    } = &*client.server;
     let method = metrics.grpc.method(request.uri().path());
     let kind = method.map(|method| method.kind);
     let mut call = method.map(Call::start);
@@ -175,7 +233,11 @@ where
     let mut deadline = status::timeout(request.headers()).map(|time| Box::pin(sleep(time)));
     let path = request.uri().path();
     let may_be_slow = kind == Some(MethodKind::Unary) && !settings.waiting_calls.contains(&path);
-    let priority = if settings.urgent_calls.contains(&path) { Priority::Urgent } else { Priority::Normal };
+    let priority = if settings.urgent_calls.contains(&path) {
+        Priority::Urgent
+    } else {
+        Priority::Normal
+    };
     let path = may_be_slow.then(|| path.to_owned());
     let begun = Instant::now();
 
@@ -191,7 +253,12 @@ where
     let messages = Messages::new(settings.max_message_bytes, &mut parts.headers);
     let window = settings.stream_window_bytes as usize;
     let is_remote = matches!(origin, Origin::Connection(_));
-    let mut intake = Intake::new(&client.connection, &parts, priority, is_remote.then_some(window));
+    let mut intake = Intake::new(
+        &client.connection,
+        &parts,
+        priority,
+        is_remote.then_some(window),
+    );
     let (mut response, interruption) = {
         let serving = pin!(async {
             intake.admit(0)?;
@@ -200,11 +267,14 @@ where
             let mut single = Bytes::new();
             let body = match origin {
                 _ if kind.is_some_and(|kind| !kind.client_streams()) => {
-                    single = RequestBody::new(body, received, messages, charge).single(&mut intake).await?;
+                    single = RequestBody::new(body, received, messages, charge)
+                        .single(&mut intake)
+                        .await?;
                     Body::from(single.clone())
                 }
                 Origin::Connection(executor) => {
-                    let (body, reading) = read_ahead(Body::new(body), client.connection.clone(), window);
+                    let (body, reading) =
+                        read_ahead(Body::new(body), client.connection.clone(), window);
                     executor.execute(reading);
                     Body::new(RequestBody::new(body, received, messages, charge))
                 }
@@ -217,17 +287,40 @@ where
                     if pace == Pace::Whole && priority == Priority::Normal && account.must_wait() {
                         account.room().await;
                     }
-                    let Some(interceptor) = &client.app.interceptor else { return Ok(Admitted::default()) };
-                    let Parts { uri, headers, extensions, .. } = &parts;
+                    let Some(interceptor) = &client.app.interceptor else {
+                        return Ok(Admitted::default());
+                    };
+                    let Parts {
+                        uri,
+                        headers,
+                        extensions,
+                        ..
+                    } = &parts;
                     let message = single.get(PREFIX_BYTES..).unwrap_or_default();
-                    interceptor.intercept(CallInfo { path: uri.path(), kind, headers, extensions, message }).await
+                    interceptor
+                        .intercept(CallInfo {
+                            path: uri.path(),
+                            kind,
+                            headers,
+                            extensions,
+                            message,
+                        })
+                        .await
                 });
                 intake.serve(admission).await?
             };
             drop(single);
             parts.extensions.extend(admitted.extensions);
-            intake.make_room_for_decoding(admitted.decoded_bytes).await?;
-            let handler = pin!(client.app.grpc.clone().call(Request::from_parts(parts, body)));
+            intake
+                .make_room_for_decoding(admitted.decoded_bytes)
+                .await?;
+            let handler = pin!(
+                client
+                    .app
+                    .grpc
+                    .clone()
+                    .call(Request::from_parts(parts, body))
+            );
             let Ok(response) = intake.serve(handler).await;
             Ok::<_, tonic::Status>((response, admitted.interruption))
         });
@@ -245,8 +338,15 @@ where
     if let Some(path) = path {
         warn_if_slow(&path, begun.elapsed(), settings.slow_call, client.id);
     }
-    let stop = kind.is_some_and(MethodKind::server_streams).then(|| Box::pin(stop.clone().cancelled_owned()));
-    let ends = EndConditions { deadline, stop, interruption, ..EndConditions::default() };
+    let stop = kind
+        .is_some_and(MethodKind::server_streams)
+        .then(|| Box::pin(stop.clone().cancelled_owned()));
+    let ends = EndConditions {
+        deadline,
+        stop,
+        interruption,
+        ..EndConditions::default()
+    };
     let idle = response.extensions_mut().remove();
     let kept = intake.into_kept();
     Ok(response.map(|body| ResponseBody::new(body, call, ends, pace, kept, open).with_idle(idle)))
@@ -254,7 +354,9 @@ where
 
 fn deadline_response() -> Response<Body> {
     let mut response = Response::new(Body::empty());
-    response.headers_mut().insert(CONTENT_TYPE, HeaderValue::from_static(GRPC));
+    response
+        .headers_mut()
+        .insert(CONTENT_TYPE, HeaderValue::from_static(GRPC));
     let (code, message) = status::DEADLINE;
     status::write(response.headers_mut(), code, message);
     response

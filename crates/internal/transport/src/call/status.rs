@@ -12,11 +12,15 @@ const MESSAGE: HeaderName = HeaderName::from_static("grpc-message");
 const TIMEOUT: HeaderName = HeaderName::from_static("grpc-timeout");
 
 /// The client's deadline has passed.
-pub(crate) const DEADLINE: (Code, &str) = (Code::DeadlineExceeded, "etcdserver: context deadline exceeded");
+pub(crate) const DEADLINE: (Code, &str) = (
+    Code::DeadlineExceeded,
+    "etcdserver: context deadline exceeded",
+);
 /// The server is shutting down. Clients switch to another member only for this code.
 pub(crate) const STOPPED: (Code, &str) = (Code::Unavailable, "etcdserver: server stopped");
 /// The memory budget has no room for a request. Clients retry it after a pause.
-pub(crate) const TOO_MANY_REQUESTS: (Code, &str) = (Code::ResourceExhausted, "etcdserver: too many requests");
+pub(crate) const TOO_MANY_REQUESTS: (Code, &str) =
+    (Code::ResourceExhausted, "etcdserver: too many requests");
 
 /// Prefix of tonic's message for a request above the size limit, and its code.
 const TONIC_TOO_LARGE: &str = "Error, decoded message length too large";
@@ -60,8 +64,10 @@ pub(crate) fn settle(headers: &mut HeaderMap) -> Option<Code> {
 
 fn rewrite_too_large(message: &HeaderValue) -> Option<HeaderValue> {
     let text = message.to_str().ok()?.replace("%20", " ");
-    let mut numbers =
-        text.strip_prefix(TONIC_TOO_LARGE)?.split(|c: char| !c.is_ascii_digit()).filter(|digits| !digits.is_empty());
+    let mut numbers = text
+        .strip_prefix(TONIC_TOO_LARGE)?
+        .split(|c: char| !c.is_ascii_digit())
+        .filter(|digits| !digits.is_empty());
     let found = numbers.next()?;
     let limit = numbers.next()?;
     HeaderValue::try_from(too_large(found, limit)).ok()
@@ -100,7 +106,10 @@ mod tests {
             (STOPPED, EtcdError::Stopped),
             (TOO_MANY_REQUESTS, EtcdError::RequestTooManyRequests),
         ] {
-            assert_eq!((code, text), (tonic::Status::from(error).code(), error.text()));
+            assert_eq!(
+                (code, text),
+                (tonic::Status::from(error).code(), error.text())
+            );
         }
     }
 
@@ -134,10 +143,17 @@ mod tests {
             write(&mut headers, Code::OutOfRange, text);
             assert_eq!(settle(&mut headers), Some(Code::ResourceExhausted));
             assert_eq!(headers[STATUS], "8");
-            assert_eq!(headers[MESSAGE], "grpc: received message larger than max (9 vs. 4)");
+            assert_eq!(
+                headers[MESSAGE],
+                "grpc: received message larger than max (9 vs. 4)"
+            );
         }
         let mut headers = HeaderMap::new();
-        write(&mut headers, Code::OutOfRange, "etcdserver: mvcc: required revision has been compacted");
+        write(
+            &mut headers,
+            Code::OutOfRange,
+            "etcdserver: mvcc: required revision has been compacted",
+        );
         assert_eq!(settle(&mut headers), Some(Code::OutOfRange));
         assert_eq!(settle(&mut HeaderMap::new()), None);
     }

@@ -19,5 +19,8 @@ impl AsRef<[u8]> for Charged {
 pub(crate) fn charged(bytes: Bytes, overhead: usize, account: &MemoryAccount) -> Bytes {
     let mut charge = account.charge(Purpose::Queue);
     charge.set(bytes.len() + overhead);
-    Bytes::from_owner(Charged { bytes, _charge: charge })
+    Bytes::from_owner(Charged {
+        bytes,
+        _charge: charge,
+    })
 }

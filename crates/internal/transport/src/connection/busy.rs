@@ -22,7 +22,11 @@ impl BusyQueue {
 
     /// Returns the handle for a new connection.
     pub(crate) fn handle(&self) -> BusyHandle {
-        BusyHandle { semaphore: PollSemaphore::new(self.0.clone()), is_queued: false, permit: None }
+        BusyHandle {
+            semaphore: PollSemaphore::new(self.0.clone()),
+            is_queued: false,
+            permit: None,
+        }
     }
 }
 
@@ -46,7 +50,10 @@ impl BusyHandle {
     }
 
     /// Ready if the connection may run. Dropping the result lets the next one run, so keep it for one poll only.
-    pub(crate) fn poll_ready(&mut self, cx: &mut Context<'_>) -> Poll<Option<OwnedSemaphorePermit>> {
+    pub(crate) fn poll_ready(
+        &mut self,
+        cx: &mut Context<'_>,
+    ) -> Poll<Option<OwnedSemaphorePermit>> {
         if self.is_queued {
             self.permit = ready!(self.semaphore.poll_acquire(cx));
             self.is_queued = false;

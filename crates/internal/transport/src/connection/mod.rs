@@ -72,8 +72,16 @@ fn builder(settings: &Settings, executor: RequestExecutor) -> auto::Builder<Requ
 /// Serves a connection until the client disconnects or violates the protocol, or until it is closed for lack of memory
 /// or aborted. When the server stops, the connection finishes its requests and accepts no new ones.
 pub(crate) async fn run(stream: Box<dyn ByteStream>, client: Arc<Client>, busy: BusyHandle) {
-    let Client { server, connection: state, .. } = &*client;
-    let io = TokioIo::new(ServerIo::new(stream, PingRule::new(server.settings.keepalive.min_time), state.clone()));
+    let Client {
+        server,
+        connection: state,
+        ..
+    } = &*client;
+    let io = TokioIo::new(ServerIo::new(
+        stream,
+        PingRule::new(server.settings.keepalive.min_time),
+        state.clone(),
+    ));
     let executor = RequestExecutor::default();
     let service = service_fn(|request| client.serve(request, &executor));
     let builder = builder(&server.settings, executor.clone());
@@ -94,7 +102,10 @@ pub(crate) async fn run(stream: Box<dyn ByteStream>, client: Arc<Client>, busy: 
             // Waiting uploads can't have sent more than they have announced.
             uploaded.set_waiting(
                 Purpose::Parked,
-                state.unread.payload_bytes().min(state.account.announced().load(Relaxed)),
+                state
+                    .unread
+                    .payload_bytes()
+                    .min(state.account.announced().load(Relaxed)),
             );
             polled
         });

@@ -60,8 +60,16 @@ pub(super) struct Requests {
 impl Requests {
     /// Creates the set of requests received through `executor`.
     pub(super) fn new(executor: RequestExecutor, busy: BusyHandle) -> Requests {
-        let wakes = Arc::new(Wakes { due: AtomicU8::new(CONNECTION), task: AtomicWaker::new() });
-        let waker = |part| Waker::from(Arc::new(PartWaker { part, wakes: wakes.clone() }));
+        let wakes = Arc::new(Wakes {
+            due: AtomicU8::new(CONNECTION),
+            task: AtomicWaker::new(),
+        });
+        let waker = |part| {
+            Waker::from(Arc::new(PartWaker {
+                part,
+                wakes: wakes.clone(),
+            }))
+        };
         let of_connection = waker(CONNECTION);
         let of_requests = waker(REQUESTS);
         Requests {
@@ -98,7 +106,11 @@ impl Requests {
             }
             let started = std::mem::take(&mut *self.executor.0.lock());
             if !started.is_empty() {
-                self.running.extend(started.into_iter().map(|future| Request::new(future, self.round.clone())));
+                self.running.extend(
+                    started
+                        .into_iter()
+                        .map(|future| Request::new(future, self.round.clone())),
+                );
                 self.of_requests.wake_by_ref();
             }
             WorkAccount::count_rounds(rounds);
@@ -176,7 +188,12 @@ struct Request {
 
 impl Request {
     fn new(future: BoxFuture<'static, ()>, round: Arc<Round>) -> Request {
-        Request { future, round, last_round: 0, polls: 0 }
+        Request {
+            future,
+            round,
+            last_round: 0,
+            polls: 0,
+        }
     }
 }
 
@@ -185,7 +202,11 @@ impl Future for Request {
 
     fn poll(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<()> {
         let round = self.round.number.load(Ordering::Relaxed);
-        self.polls = if self.last_round == round { self.polls + 1 } else { 1 };
+        self.polls = if self.last_round == round {
+            self.polls + 1
+        } else {
+            1
+        };
         self.last_round = round;
         self.round.polls_in_turn.fetch_add(1, Ordering::Relaxed);
         if self.polls > POLLS_PER_ROUND {
@@ -222,7 +243,9 @@ impl Wakes {
 
     /// Finishes the current turn unless work is pending. Later work wakes the task.
     fn end(&self) -> bool {
-        self.due.compare_exchange(RUNNING, 0, Ordering::AcqRel, Ordering::Acquire).is_ok()
+        self.due
+            .compare_exchange(RUNNING, 0, Ordering::AcqRel, Ordering::Acquire)
+            .is_ok()
     }
 
     fn wake(&self, part: u8) {
@@ -260,7 +283,10 @@ mod tests {
     use crate::connection::busy::BusyQueue;
 
     /// Simulates a connection that starts the requests it receives, and ends after all of them.
-    async fn connection(executor: RequestExecutor, mut requests: mpsc::UnboundedReceiver<oneshot::Receiver<()>>) {
+    async fn connection(
+        executor: RequestExecutor,
+        mut requests: mpsc::UnboundedReceiver<oneshot::Receiver<()>>,
+    ) {
         let running = Arc::new(AtomicUsize::new(0));
         let ended = Arc::new(Notify::new());
         while let Some(request) = requests.recv().await {
@@ -292,10 +318,16 @@ mod tests {
                 total.fetch_add(1, Ordering::SeqCst);
                 turns += 1;
                 cx.waker().wake_by_ref();
-                if turns == TURNS { Poll::Ready(()) } else { Poll::Pending }
+                if turns == TURNS {
+                    Poll::Ready(())
+                } else {
+                    Poll::Pending
+                }
             });
             let mut requests = Requests::new(RequestExecutor::default(), queue.handle());
-            tasks.spawn(poll_fn(move |cx| requests.poll_with(Pin::new(&mut connection), cx)));
+            tasks.spawn(poll_fn(move |cx| {
+                requests.poll_with(Pin::new(&mut connection), cx)
+            }));
         }
         let mut last = None;
         tasks.spawn(poll_fn(move |cx| {
@@ -303,7 +335,11 @@ mod tests {
             let waited = now - last.replace(now).unwrap_or(now);
             assert!(waited <= MAX_TURNS, "waited for {waited} turns");
             cx.waker().wake_by_ref();
-            if now == CONNECTIONS * TURNS { Poll::Ready(()) } else { Poll::Pending }
+            if now == CONNECTIONS * TURNS {
+                Poll::Ready(())
+            } else {
+                Poll::Pending
+            }
         }));
         tasks.join_all().await;
     }
@@ -331,14 +367,27 @@ mod tests {
             Poll::<()>::Pending
         });
         let mut requests = Requests::new(executor, BusyQueue::new().handle());
-        assert!(requests.poll_with(Pin::new(&mut connection), &mut Context::from_waker(Waker::noop())).is_pending());
-        assert!((STREAMS..=3 * STREAMS).contains(&longest_wait), "{longest_wait}");
+        assert!(
+            requests
+                .poll_with(
+                    Pin::new(&mut connection),
+                    &mut Context::from_waker(Waker::noop())
+                )
+                .is_pending()
+        );
+        assert!(
+            (STREAMS..=3 * STREAMS).contains(&longest_wait),
+            "{longest_wait}"
+        );
     }
 
     /// A lost wakeup would make this test wait forever.
     #[test]
     fn wakeups_from_other_threads_are_not_lost() {
-        let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(2).build().unwrap();
+        let runtime = tokio::runtime::Builder::new_multi_thread()
+            .worker_threads(2)
+            .build()
+            .unwrap();
         for _ in 0..200 {
             let (queue, requests) = mpsc::unbounded_channel();
             let executor = RequestExecutor::default();
@@ -360,7 +409,9 @@ mod tests {
                 })
                 .collect();
             drop(queue);
-            responders.into_iter().for_each(|thread| thread.join().unwrap());
+            responders
+                .into_iter()
+                .for_each(|thread| thread.join().unwrap());
             runtime.block_on(serving).unwrap();
         }
     }
@@ -370,7 +421,14 @@ mod tests {
         let executor = RequestExecutor::default();
         let mut requests = Requests::new(executor.clone(), BusyQueue::new().handle());
         let connection = async { executor.execute(std::future::ready(executor.clone())) };
-        assert!(requests.poll_with(std::pin::pin!(connection), &mut Context::from_waker(Waker::noop())).is_ready());
+        assert!(
+            requests
+                .poll_with(
+                    std::pin::pin!(connection),
+                    &mut Context::from_waker(Waker::noop())
+                )
+                .is_ready()
+        );
         drop(requests);
         assert_eq!(Arc::strong_count(&executor.0), 1);
     }

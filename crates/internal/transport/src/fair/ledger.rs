@@ -26,22 +26,39 @@ impl<T: Default> Ledger<T> {
 
     /// Returns what all connections of an address hold.
     pub fn of_address(&self, address: IpAddr) -> usize {
-        self.addresses.get(&address).map_or(0, |address| address.total)
+        self.addresses
+            .get(&address)
+            .map_or(0, |address| address.total)
     }
 
     /// Returns what a connection holds.
     pub fn of_connection(&self, client: ClientId) -> usize {
-        self.addresses.get(&client.address()).and_then(|address| address.connections.get(&client)).map_or(0, |e| e.0)
+        self.addresses
+            .get(&client.address())
+            .and_then(|address| address.connections.get(&client))
+            .map_or(0, |e| e.0)
     }
 
     /// Returns the note of a connection, unless it holds nothing.
     pub fn note(&mut self, client: ClientId) -> Option<&mut T> {
-        Some(&mut self.addresses.get_mut(&client.address())?.connections.get_mut(&client)?.1)
+        Some(
+            &mut self
+                .addresses
+                .get_mut(&client.address())?
+                .connections
+                .get_mut(&client)?
+                .1,
+        )
     }
 
     /// Returns the note of each connection, with the amount of its address.
     pub(crate) fn notes(&self) -> impl Iterator<Item = (usize, &T)> {
-        self.addresses.values().flat_map(|address| address.connections.values().map(|(_, note)| (address.total, note)))
+        self.addresses.values().flat_map(|address| {
+            address
+                .connections
+                .values()
+                .map(|(_, note)| (address.total, note))
+        })
     }
 
     /// Replaces what a connection holds by the result of `change`, which may also edit its note.
@@ -61,16 +78,25 @@ impl<T: Default> Ledger<T> {
 
     /// Returns whether both a connection and its address hold at least their even share of `amount`.
     pub(crate) fn has_share(&self, client: ClientId, amount: usize) -> bool {
-        let Some(address) = self.addresses.get(&client.address()) else { return false };
+        let Some(address) = self.addresses.get(&client.address()) else {
+            return false;
+        };
         let share = amount / self.addresses.len();
         address.total >= share && self.of_connection(client) >= share / address.connections.len()
     }
 
     /// Returns the connection with the greatest `weight`, which is called with the amount of its address, its own
     /// amount and its note.
-    pub fn heaviest<W: Ord>(&self, weight: impl Fn(usize, usize, &T) -> W) -> Option<(ClientId, &T)> {
-        let all = self.addresses.values().flat_map(|address| address.connections.iter().map(|c| (address.total, c)));
-        let (_, (client, (_, note))) = all.max_by_key(|(total, (_, (amount, note)))| weight(*total, *amount, note))?;
+    pub fn heaviest<W: Ord>(
+        &self,
+        weight: impl Fn(usize, usize, &T) -> W,
+    ) -> Option<(ClientId, &T)> {
+        let all = self
+            .addresses
+            .values()
+            .flat_map(|address| address.connections.iter().map(|c| (address.total, c)));
+        let (_, (client, (_, note))) =
+            all.max_by_key(|(total, (_, (amount, note)))| weight(*total, *amount, note))?;
         Some((*client, note))
     }
 }

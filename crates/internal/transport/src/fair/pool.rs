@@ -36,7 +36,11 @@ pub(crate) struct MemoryPool {
 impl MemoryPool {
     pub(crate) fn new(bytes: usize) -> MemoryPool {
         let part = |bytes| FairSemaphore::with_limits(bytes, bytes / 4 * 3, bytes);
-        MemoryPool { main: part(bytes - bytes / 8), reserve: part(bytes / 8), bytes }
+        MemoryPool {
+            main: part(bytes - bytes / 8),
+            reserve: part(bytes / 8),
+            bytes,
+        }
     }
 
     /// Waits for memory for the current client. Cancel safe.
@@ -47,7 +51,11 @@ impl MemoryPool {
             permits = self.main.acquire(bytes.min(self.bytes / 2), bytes as u64) => permits,
             permits = self.reserve.acquire(bytes, bytes as u64), if bytes <= self.bytes / 32 => permits,
         };
-        Reservation { permits, moved: Arc::default(), progress: WorkAccount::progress() }
+        Reservation {
+            permits,
+            moved: Arc::default(),
+            progress: WorkAccount::progress(),
+        }
     }
 }
 
@@ -88,10 +96,24 @@ impl Reservation {
                 let client = inspect();
                 let bytes = progress.load(Relaxed).wrapping_sub(before);
                 before = before.wrapping_add(bytes);
-                still = if moved.swap(0, Relaxed) == 0 { still + 1 } else { 0 };
-                slow = if bytes < client.held / GREEDY_SECONDS { slow + 1 } else { 0 };
-                paused = if bytes < PROGRESS_BYTES { paused + 1 } else { 0 };
-                if client.is_awaited && paused >= PAUSE_SECONDS || client.is_greedy && slow >= PAUSE_SECONDS {
+                still = if moved.swap(0, Relaxed) == 0 {
+                    still + 1
+                } else {
+                    0
+                };
+                slow = if bytes < client.held / GREEDY_SECONDS {
+                    slow + 1
+                } else {
+                    0
+                };
+                paused = if bytes < PROGRESS_BYTES {
+                    paused + 1
+                } else {
+                    0
+                };
+                if client.is_awaited && paused >= PAUSE_SECONDS
+                    || client.is_greedy && slow >= PAUSE_SECONDS
+                {
                     break;
                 }
             }
@@ -109,14 +131,24 @@ mod tests {
 
     const MIB: usize = 1 << 20;
 
-    async fn reserve(pool: &MemoryPool, (host, connection): (u8, u64), bytes: usize) -> Reservation {
-        WorkAccount::scope(ClientId::new(([10, 0, 0, host], 1).into(), connection), pool.reserve(bytes)).await
+    async fn reserve(
+        pool: &MemoryPool,
+        (host, connection): (u8, u64),
+        bytes: usize,
+    ) -> Reservation {
+        WorkAccount::scope(
+            ClientId::new(([10, 0, 0, host], 1).into(), connection),
+            pool.reserve(bytes),
+        )
+        .await
     }
 
     #[test]
     fn neither_one_address_nor_one_large_upload_makes_others_wait() {
         let pool = MemoryPool::new(64 * MIB);
-        let mut held: Vec<_> = (0..).map_while(|n| reserve(&pool, (1, n), MIB).now_or_never()).collect();
+        let mut held: Vec<_> = (0..)
+            .map_while(|n| reserve(&pool, (1, n), MIB).now_or_never())
+            .collect();
         assert_eq!(held.len(), 48);
         assert!(reserve(&pool, (2, 99), 20 * MIB).now_or_never().is_some());
         held.truncate(1);
@@ -140,7 +172,10 @@ mod tests {
         ] {
             let pool = MemoryPool::new(512 * MIB);
             let held = reserve(&pool, (1, 1), length).await;
-            let _rest = [reserve(&pool, (3, 3), 200 * MIB).await, reserve(&pool, (4, 4), 256 * MIB).await];
+            let _rest = [
+                reserve(&pool, (3, 3), 200 * MIB).await,
+                reserve(&pool, (4, 4), 256 * MIB).await,
+            ];
             let begun = Instant::now();
             let transfer = async {
                 sleep(Duration::from_millis(500)).await;
@@ -154,7 +189,10 @@ mod tests {
                 () = transfer => None,
                 _ = reserve(&pool, waiter.unwrap_or_default(), usize::MAX), if waiter.is_some() => unreachable!(),
             };
-            assert_eq!(ended, expected, "{length} bytes, {burst} every {pause} s, while {waiter:?} waits");
+            assert_eq!(
+                ended, expected,
+                "{length} bytes, {burst} every {pause} s, while {waiter:?} waits"
+            );
         }
     }
 }

@@ -70,13 +70,24 @@ impl Queue {
     /// Returns whether another connection of the client's address is waiting.
     pub(super) fn has_neighbour_of(&self, client: ClientId) -> bool {
         let address = self.0.shares.get(&client.address());
-        address.is_some_and(|address| address.below.order.values().any(|next| next.client != client))
+        address.is_some_and(|address| {
+            address
+                .below
+                .order
+                .values()
+                .any(|next| next.client != client)
+        })
     }
 }
 
 impl<K, T> Default for Level<K, T> {
     fn default() -> Level<K, T> {
-        Level { even: 0, shares: BTreeMap::new(), order: BTreeMap::new(), updates: 0 }
+        Level {
+            even: 0,
+            shares: BTreeMap::new(),
+            order: BTreeMap::new(),
+            updates: 0,
+        }
     }
 }
 
@@ -91,13 +102,19 @@ impl<K: Ord, T: Default> Level<K, T> {
         }
         share.charges += scaled(cost);
         if let Some(next) = change(&mut share.below) {
-            self.order.insert(*share.place.insert((share.charges + scaled(next.cost), next.number)), next);
+            self.order.insert(
+                *share
+                    .place
+                    .insert((share.charges + scaled(next.cost), next.number)),
+                next,
+            );
         }
         self.even += scaled(cost) / self.shares.len() as u128;
         self.updates += 1;
         if self.updates >= self.shares.len() / 16 {
             self.updates = 0;
-            self.shares.retain(|_, share| share.place.is_some() || share.charges > self.even);
+            self.shares
+                .retain(|_, share| share.place.is_some() || share.charges > self.even);
         }
     }
 }

@@ -77,10 +77,15 @@ impl FairSemaphore {
     pub async fn acquire(&self, permits: usize, cost: u64) -> Permits {
         let ticket = self.0.lock().enqueue(permits, cost);
         // Created before the wait, so that a cancelled call leaves the queue, or returns what it was just given.
-        let permits = Permits { semaphore: self.clone(), ticket };
+        let permits = Permits {
+            semaphore: self.clone(),
+            ticket,
+        };
         poll_fn(|cx| {
             let mut state = self.0.lock();
-            let Some(waker) = state.waiting.get_mut(&ticket.number) else { return Poll::Ready(()) };
+            let Some(waker) = state.waiting.get_mut(&ticket.number) else {
+                return Poll::Ready(());
+            };
             waker.clone_from(cx.waker());
             Poll::Pending
         })
@@ -100,9 +105,15 @@ impl Allocation {
     fn enqueue(&mut self, permits: usize, cost: u64) -> Ticket {
         self.last_number += 1;
         let client = WorkAccount::client();
-        let ticket = Ticket { client, number: self.last_number, cost: cost.max(1), permits: permits.min(self.permits) };
+        let ticket = Ticket {
+            client,
+            number: self.last_number,
+            cost: cost.max(1),
+            permits: permits.min(self.permits),
+        };
         self.waiting.insert(ticket.number, Waker::noop().clone());
-        self.queue.update(client, 0, |calls| _ = calls.insert(ticket.number, ticket));
+        self.queue
+            .update(client, 0, |calls| _ = calls.insert(ticket.number, ticket));
         self.admit();
         ticket
     }
@@ -110,14 +121,18 @@ impl Allocation {
     /// Removes a call from the queue and charges `cost`. Returns its waker, or `None` if it wasn't waiting.
     fn dequeue(&mut self, ticket: Ticket, cost: u64) -> Option<Waker> {
         let waker = self.waiting.remove(&ticket.number)?;
-        self.queue.update(ticket.client, cost, |calls| _ = calls.remove(&ticket.number));
+        self.queue.update(ticket.client, cost, |calls| {
+            _ = calls.remove(&ticket.number)
+        });
         Some(waker)
     }
 
     /// Returns the call whose turn it is, if there are enough permits for it.
     fn next(&self) -> Option<Ticket> {
-        let next =
-            self.queue.by_address().find(|next| self.held.of_address(next.client.address()) < self.per_address)?;
+        let next = self
+            .queue
+            .by_address()
+            .find(|next| self.held.of_address(next.client.address()) < self.per_address)?;
         let free = self.permits.saturating_sub(self.held.total());
         (free > 0 && next.permits <= free + self.overdraft).then_some(next)
     }
@@ -139,7 +154,11 @@ impl Permits {
     /// Charges the client for the part of the call's real cost that exceeds the estimate.
     pub fn charge(&self, cost: u64) {
         if cost > self.ticket.cost {
-            self.semaphore.0.lock().queue.update(self.ticket.client, cost - self.ticket.cost, |_| ());
+            self.semaphore.0.lock().queue.update(
+                self.ticket.client,
+                cost - self.ticket.cost,
+                |_| (),
+            );
         }
     }
 
@@ -149,10 +168,18 @@ impl Permits {
         let client = self.ticket.client;
         move || {
             let state = semaphore.0.lock();
-            let Allocation { permits, held, queue, waiting, .. } = &*state;
+            let Allocation {
+                permits,
+                held,
+                queue,
+                waiting,
+                ..
+            } = &*state;
             let own = held.of_connection(client);
             let share = *permits / GREEDY_SHARE;
-            let other_address_waits = queue.by_address().any(|next| next.client.address() != client.address());
+            let other_address_waits = queue
+                .by_address()
+                .any(|next| next.client.address() != client.address());
             Contention {
                 held: own,
                 is_awaited: !waiting.is_empty(),
@@ -167,7 +194,9 @@ impl Drop for Permits {
     fn drop(&mut self) {
         let mut state = self.semaphore.0.lock();
         if state.dequeue(self.ticket, 0).is_none() {
-            state.held.update(self.ticket.client, |held, _| held - self.ticket.permits);
+            state
+                .held
+                .update(self.ticket.client, |held, _| held - self.ticket.permits);
         }
         state.admit();
     }
@@ -182,7 +211,11 @@ mod tests {
     use crate::ClientId;
 
     /// Waits for one permit on behalf of a connection from an address.
-    async fn acquire_for(semaphore: &FairSemaphore, (address, connection): (u8, u64), cost: u64) -> Permits {
+    async fn acquire_for(
+        semaphore: &FairSemaphore,
+        (address, connection): (u8, u64),
+        cost: u64,
+    ) -> Permits {
         let client = ClientId::new(([10, 0, 0, address], 1).into(), connection);
         WorkAccount::scope(client, semaphore.acquire(1, cost)).await
     }
@@ -208,7 +241,12 @@ mod tests {
     #[tokio::test]
     async fn any_number_of_calls_can_wait() {
         let clients = (0..20_000).map(|connection| (1, connection));
-        assert!(turns(clients.clone().map(|client| (client, 1, 1))).await.into_iter().eq(clients));
+        assert!(
+            turns(clients.clone().map(|client| (client, 1, 1)))
+                .await
+                .into_iter()
+                .eq(clients)
+        );
     }
 
     #[tokio::test(start_paused = true)]
@@ -218,7 +256,10 @@ mod tests {
         let mut large = Box::pin(semaphore.acquire(4, 4));
         assert!(large.as_mut().now_or_never().is_none());
         let mut small = Box::pin(semaphore.acquire(1, 1));
-        assert!(small.as_mut().now_or_never().is_none(), "the free permits are reserved for the first call");
+        assert!(
+            small.as_mut().now_or_never().is_none(),
+            "the free permits are reserved for the first call"
+        );
         drop(held);
         let large = large.await;
         assert!(small.as_mut().now_or_never().is_none());
@@ -228,16 +269,30 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn clients_take_turns_by_cost() {
-        let calls = [(0, 100), (0, 100), (0, 100), (0, 100), (1, 50), (1, 50), (2, 1)];
+        let calls = [
+            (0, 100),
+            (0, 100),
+            (0, 100),
+            (0, 100),
+            (1, 50),
+            (1, 50),
+            (2, 1),
+        ];
         let order = turns(calls.map(|(connection, cost)| ((1, connection), cost, cost))).await;
-        assert_eq!(order, [2, 1, 0, 1, 0, 0, 0].map(|connection| (1, connection)));
+        assert_eq!(
+            order,
+            [2, 1, 0, 1, 0, 0, 0].map(|connection| (1, connection))
+        );
     }
 
     #[tokio::test(start_paused = true)]
     async fn many_connections_of_one_address_have_one_share() {
         let many = (0..20).map(|connection| ((1, connection), 10, 10));
         let order = turns(many.chain([((2, 20), 10, 10); 3])).await;
-        assert_eq!(order[..6], [(1, 0), (2, 20), (1, 1), (2, 20), (1, 2), (2, 20)]);
+        assert_eq!(
+            order[..6],
+            [(1, 0), (2, 20), (1, 1), (2, 20), (1, 2), (2, 20)]
+        );
     }
 
     #[tokio::test(start_paused = true)]

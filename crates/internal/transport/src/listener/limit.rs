@@ -131,7 +131,10 @@ impl Slot {
 
     fn close(&self) {
         let socket = self.socket.lock().take();
-        socket.into_iter().flat_map(|socket| socket.waiting).for_each(Waker::wake);
+        socket
+            .into_iter()
+            .flat_map(|socket| socket.waiting)
+            .for_each(Waker::wake);
     }
 }
 
@@ -144,31 +147,67 @@ impl Table {
     /// the address with the most connections loses the one that has been idle for longest.
     fn choose(&self, port: Port, newcomer: IpAddr, now: Instant) -> Vec<Arc<Slot>> {
         let own = self.open.of_address(newcomer);
-        let all = || self.open.notes().filter_map(|(held, slot)| Some((held, slot.as_ref()?)));
-        let unused = [Stage::Silent, Stage::Handshake, Stage::Established]
-            .map(|stage| (all().filter(|(_, slot)| slot.stage() == stage).count(), stage));
-        let is_flooded =
-            port != Port::Metrics && unused.iter().map(|(count, _)| count).sum::<usize>() * 2 > self.open.total();
+        let all = || {
+            self.open
+                .notes()
+                .filter_map(|(held, slot)| Some((held, slot.as_ref()?)))
+        };
+        let unused = [Stage::Silent, Stage::Handshake, Stage::Established].map(|stage| {
+            (
+                all().filter(|(_, slot)| slot.stage() == stage).count(),
+                stage,
+            )
+        });
+        let is_flooded = port != Port::Metrics
+            && unused.iter().map(|(count, _)| count).sum::<usize>() * 2 > self.open.total();
         // Only the most common stage counts as the flood, since honest connections pass through all of them.
-        let flood = unused.into_iter().max().map(|(_, stage)| stage).filter(|_| is_flooded);
+        let flood = unused
+            .into_iter()
+            .max()
+            .map(|(_, stage)| stage)
+            .filter(|_| is_flooded);
         let rank = |held: usize, slot: &Slot| {
             let stage = slot.stage();
             let is_stuck = stage < Stage::Established && now >= slot.opened + HANDSHAKE_GRACE;
             let goes_first = is_stuck || Some(stage) == flood;
-            let is_busy = port != Port::Metrics && slot.state.get().is_some_and(|state| state.open_streams() > 0);
+            let is_busy = port != Port::Metrics
+                && slot
+                    .state
+                    .get()
+                    .is_some_and(|state| state.open_streams() > 0);
             // With a difference of one, two addresses would keep interrupting each other's calls.
-            let may_go = if is_busy { port == Port::Clients && held > own + 1 } else { goes_first || held >= own };
-            let active = if port == Port::Metrics { 0 } else { slot.active.load(Relaxed) };
-            may_go.then_some(((!goes_first, Reverse(held), is_busy), active, slot.id.connection()))
+            let may_go = if is_busy {
+                port == Port::Clients && held > own + 1
+            } else {
+                goes_first || held >= own
+            };
+            let active = if port == Port::Metrics {
+                0
+            } else {
+                slot.active.load(Relaxed)
+            };
+            may_go.then_some((
+                (!goes_first, Reverse(held), is_busy),
+                active,
+                slot.id.connection(),
+            ))
         };
-        let mut ranked: Vec<_> = all().filter_map(|(held, slot)| Some((rank(held, slot)?, slot))).collect();
-        let Some(first) = ranked.iter().map(|((class, ..), _)| *class).min() else { return Vec::new() };
+        let mut ranked: Vec<_> = all()
+            .filter_map(|(held, slot)| Some((rank(held, slot)?, slot)))
+            .collect();
+        let Some(first) = ranked.iter().map(|((class, ..), _)| *class).min() else {
+            return Vec::new();
+        };
         ranked.retain(|((class, ..), _)| *class == first);
         let count = self.open.total().div_ceil(CONNECTIONS_PER_CLOSED);
         if count < ranked.len() {
             ranked.select_nth_unstable_by_key(count, |(rank, _)| *rank);
         }
-        ranked.into_iter().take(count).map(|(_, slot)| slot.clone()).collect()
+        ranked
+            .into_iter()
+            .take(count)
+            .map(|(_, slot)| slot.clone())
+            .collect()
     }
 
     /// Makes room for a connection from `newcomer` if possible, and returns the connections to close.
@@ -214,16 +253,36 @@ impl ConnectionLimit {
 
     /// Admits a connection, or closes it if there is no room.
     fn admit(&self, stream: Box<dyn ByteStream>, peer: SocketAddr) -> Option<LimitedIo> {
-        let PortLimit { port, most, accepted, table, gauges } = &*self.0;
+        let PortLimit {
+            port,
+            most,
+            accepted,
+            table,
+            gauges,
+        } = &*self.0;
         let id = ClientId::new(peer, accepted.fetch_add(1, Relaxed) + 1);
-        let socket = Mutex::new(Some(Socket { stream, waiting: [Waker::noop().clone(), Waker::noop().clone()] }));
+        let socket = Mutex::new(Some(Socket {
+            stream,
+            waiting: [Waker::noop().clone(), Waker::noop().clone()],
+        }));
         let opened = Instant::now();
         let active = AtomicU64::new(id.connection());
-        let slot = Arc::new(Slot { id, opened, active, has_received: false.into(), state: OnceLock::new(), socket });
+        let slot = Arc::new(Slot {
+            id,
+            opened,
+            active,
+            has_received: false.into(),
+            state: OnceLock::new(),
+            socket,
+        });
 
         let mut table = table.lock();
         let is_full = table.open.total() >= *most;
-        let replaced = if is_full { table.make_room(*port, id.address(), opened) } else { Vec::new() };
+        let replaced = if is_full {
+            table.make_room(*port, id.address(), opened)
+        } else {
+            Vec::new()
+        };
         let has_room = table.open.total() < *most;
         if has_room {
             table.open.update(id, |_, note| {
@@ -252,7 +311,10 @@ impl ConnectionLimit {
             return None;
         }
         gauges.open.inc();
-        Some(LimitedIo { slot, limit: self.clone() })
+        Some(LimitedIo {
+            slot,
+            limit: self.clone(),
+        })
     }
 }
 
@@ -279,7 +341,11 @@ impl<L: Listener> Listener for Limited<L> {
             }
             let accepted = self.listener.accept().await?;
             if let Some(io) = self.limit.admit(accepted.stream, accepted.peer) {
-                return Ok(Accepted { slot: Some(io.slot.clone()), stream: Box::new(io), ..accepted });
+                return Ok(Accepted {
+                    slot: Some(io.slot.clone()),
+                    stream: Box::new(io),
+                    ..accepted
+                });
             }
         }
     }
@@ -303,11 +369,16 @@ impl LimitedIo {
         poll: impl FnOnce(Pin<&mut dyn ByteStream>, &mut Context<'_>) -> Poll<io::Result<T>>,
     ) -> Poll<io::Result<T>> {
         let mut socket = self.slot.socket.lock();
-        let Some(socket) = &mut *socket else { return Poll::Ready(Err(io::ErrorKind::ConnectionAborted.into())) };
+        let Some(socket) = &mut *socket else {
+            return Poll::Ready(Err(io::ErrorKind::ConnectionAborted.into()));
+        };
         let polled = poll(Pin::new(&mut *socket.stream), cx);
         match polled {
             Poll::Pending => socket.waiting[direction].clone_from(cx.waker()),
-            Poll::Ready(_) => self.slot.active.store(self.limit.0.accepted.load(Relaxed), Relaxed),
+            Poll::Ready(_) => self
+                .slot
+                .active
+                .store(self.limit.0.accepted.load(Relaxed), Relaxed),
         }
         polled
     }
@@ -315,7 +386,13 @@ impl LimitedIo {
 
 impl Drop for LimitedIo {
     fn drop(&mut self) {
-        let PortLimit { port, most, table, gauges, .. } = &*self.limit.0;
+        let PortLimit {
+            port,
+            most,
+            table,
+            gauges,
+            ..
+        } = &*self.limit.0;
         let mut table = table.lock();
         if table.remove(self.slot.id) {
             gauges.open.dec();
@@ -325,13 +402,22 @@ impl Drop for LimitedIo {
         let has_recovered = open <= most - most.div_ceil(8) && mem::take(&mut table.is_reached);
         drop(table);
         if has_recovered {
-            info!(from = port.label(), open, limit = most, "accepting new connections again");
+            info!(
+                from = port.label(),
+                open,
+                limit = most,
+                "accepting new connections again"
+            );
         }
     }
 }
 
 impl AsyncRead for LimitedIo {
-    fn poll_read(self: Pin<&mut Self>, cx: &mut Context<'_>, buffer: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
+    fn poll_read(
+        self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+        buffer: &mut ReadBuf<'_>,
+    ) -> Poll<io::Result<()>> {
         let polled = self.poll(READ, cx, |stream, cx| stream.poll_read(cx, buffer));
         if polled.is_ready() {
             self.slot.has_received.store(true, Relaxed);
@@ -341,7 +427,11 @@ impl AsyncRead for LimitedIo {
 }
 
 impl AsyncWrite for LimitedIo {
-    fn poll_write(self: Pin<&mut Self>, cx: &mut Context<'_>, bytes: &[u8]) -> Poll<io::Result<usize>> {
+    fn poll_write(
+        self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+        bytes: &[u8],
+    ) -> Poll<io::Result<usize>> {
         self.poll(WRITE, cx, |stream, cx| stream.poll_write(cx, bytes))
     }
 
@@ -350,11 +440,17 @@ impl AsyncWrite for LimitedIo {
         cx: &mut Context<'_>,
         slices: &[io::IoSlice<'_>],
     ) -> Poll<io::Result<usize>> {
-        self.poll(WRITE, cx, |stream, cx| stream.poll_write_vectored(cx, slices))
+        self.poll(WRITE, cx, |stream, cx| {
+            stream.poll_write_vectored(cx, slices)
+        })
     }
 
     fn is_write_vectored(&self) -> bool {
-        self.slot.socket.lock().as_ref().is_some_and(|socket| socket.stream.is_write_vectored())
+        self.slot
+            .socket
+            .lock()
+            .as_ref()
+            .is_some_and(|socket| socket.stream.is_write_vectored())
     }
 
     fn poll_flush(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
@@ -398,21 +494,39 @@ mod tests {
             state.set_established();
         }
         let call = matches!(kind, Idle | Busy).then(|| OpenStream::new(&state));
-        Some(Connection { io, client, _call: call.filter(|_| kind == Busy) })
+        Some(Connection {
+            io,
+            client,
+            _call: call.filter(|_| kind == Busy),
+        })
     }
 
     fn filled(port: Port, open: &[(u8, Kind)]) -> (ConnectionLimit, Vec<Connection>) {
         let limit = ConnectionLimit::new(port, open.len(), &metrics().1);
-        let open = open.iter().map(|&(address, kind)| connect(&limit, address, kind).unwrap()).collect();
+        let open = open
+            .iter()
+            .map(|&(address, kind)| connect(&limit, address, kind).unwrap())
+            .collect();
         (limit, open)
     }
 
     /// Returns the position of the connection that one from `address` replaces.
     fn replaced(limit: &ConnectionLimit, open: &[Connection], address: u8) -> Option<usize> {
         let new = connect(limit, address, Silent);
-        let closed = open.iter().position(|connection| connection.io.slot.socket.lock().is_none());
-        let ConnectionGauges { open: count, refused, replaced, .. } = &limit.0.gauges;
-        let expected = (open.len() as i64, u64::from(new.is_none()), u64::from(closed.is_some()));
+        let closed = open
+            .iter()
+            .position(|connection| connection.io.slot.socket.lock().is_none());
+        let ConnectionGauges {
+            open: count,
+            refused,
+            replaced,
+            ..
+        } = &limit.0.gauges;
+        let expected = (
+            open.len() as i64,
+            u64::from(new.is_none()),
+            u64::from(closed.is_some()),
+        );
         assert_eq!((count.get(), refused.get(), replaced.get()), expected);
         assert_eq!(new.is_some(), closed.is_some());
         closed
@@ -421,22 +535,86 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn the_address_with_the_most_connections_makes_room() {
         for (port, open, newcomer, expected) in [
-            (Port::Clients, [(1, Idle), (2, Busy), (2, Idle), (2, Idle)], 3, Some(2)),
-            (Port::Clients, [(1, Idle), (2, Busy), (2, Idle), (2, Idle)], 2, Some(2)),
-            (Port::Clients, [(1, Idle), (2, Busy), (2, Busy), (2, Busy)], 1, Some(1)),
-            (Port::Clients, [(1, Idle), (2, Busy), (2, Busy), (2, Busy)], 2, None),
-            (Port::Clients, [(1, Busy), (2, Busy), (3, Busy), (4, Busy)], 5, None),
+            (
+                Port::Clients,
+                [(1, Idle), (2, Busy), (2, Idle), (2, Idle)],
+                3,
+                Some(2),
+            ),
+            (
+                Port::Clients,
+                [(1, Idle), (2, Busy), (2, Idle), (2, Idle)],
+                2,
+                Some(2),
+            ),
+            (
+                Port::Clients,
+                [(1, Idle), (2, Busy), (2, Busy), (2, Busy)],
+                1,
+                Some(1),
+            ),
+            (
+                Port::Clients,
+                [(1, Idle), (2, Busy), (2, Busy), (2, Busy)],
+                2,
+                None,
+            ),
+            (
+                Port::Clients,
+                [(1, Busy), (2, Busy), (3, Busy), (4, Busy)],
+                5,
+                None,
+            ),
             // A new connection has time for its first request, unless there is a crowd of them.
-            (Port::Clients, [(1, Idle), (1, Idle), (1, Idle), (1, Silent)], 1, Some(0)),
-            (Port::Clients, [(1, Idle), (1, Silent), (1, Silent), (1, Silent)], 1, Some(1)),
-            (Port::Clients, [(1, Unused), (1, Silent), (1, Silent), (1, Silent)], 1, Some(1)),
-            (Port::Clients, [(1, Silent), (1, Unused), (1, Unused), (1, Unused)], 1, Some(1)),
-            (Port::Members, [(1, Busy), (1, Busy), (1, Busy), (1, Busy)], 2, None),
-            (Port::Members, [(1, Busy), (1, Busy), (1, Busy), (2, Idle)], 3, Some(3)),
-            (Port::Metrics, [(1, Idle), (2, Busy), (2, Busy), (2, Silent)], 2, Some(1)),
+            (
+                Port::Clients,
+                [(1, Idle), (1, Idle), (1, Idle), (1, Silent)],
+                1,
+                Some(0),
+            ),
+            (
+                Port::Clients,
+                [(1, Idle), (1, Silent), (1, Silent), (1, Silent)],
+                1,
+                Some(1),
+            ),
+            (
+                Port::Clients,
+                [(1, Unused), (1, Silent), (1, Silent), (1, Silent)],
+                1,
+                Some(1),
+            ),
+            (
+                Port::Clients,
+                [(1, Silent), (1, Unused), (1, Unused), (1, Unused)],
+                1,
+                Some(1),
+            ),
+            (
+                Port::Members,
+                [(1, Busy), (1, Busy), (1, Busy), (1, Busy)],
+                2,
+                None,
+            ),
+            (
+                Port::Members,
+                [(1, Busy), (1, Busy), (1, Busy), (2, Idle)],
+                3,
+                Some(3),
+            ),
+            (
+                Port::Metrics,
+                [(1, Idle), (2, Busy), (2, Busy), (2, Silent)],
+                2,
+                Some(1),
+            ),
         ] {
             let (limit, open) = filled(port, &open);
-            assert_eq!(replaced(&limit, &open, newcomer), expected, "{port:?}, from {newcomer}: {limit:#?}");
+            assert_eq!(
+                replaced(&limit, &open, newcomer),
+                expected,
+                "{port:?}, from {newcomer}: {limit:#?}"
+            );
         }
     }
 
@@ -451,15 +629,23 @@ mod tests {
     async fn the_connection_that_was_idle_for_longest_is_closed_at_once() {
         let (limit, mut open) = filled(Port::Clients, &[(1, Idle); 3]);
         open[0].io.write_all(b"x").await.unwrap();
-        let Connection { mut io, mut client, .. } = open.remove(1);
+        let Connection {
+            mut io, mut client, ..
+        } = open.remove(1);
         let reading = tokio::spawn(async move { io.read(&mut [0]).await });
         tokio::task::yield_now().await;
         let new = connect(&limit, 1, Idle).unwrap();
         assert_eq!(client.read(&mut [0]).await.unwrap(), 0);
-        assert_eq!(reading.await.unwrap().unwrap_err().kind(), io::ErrorKind::ConnectionAborted);
+        assert_eq!(
+            reading.await.unwrap().unwrap_err().kind(),
+            io::ErrorKind::ConnectionAborted
+        );
         assert!(limit.0.table.lock().is_reached);
         drop((new, open));
         let table = limit.0.table.lock();
-        assert!(!table.is_reached && table.open.total() == 0 && limit.0.gauges.open.get() == 0, "{table:?}");
+        assert!(
+            !table.is_reached && table.open.total() == 0 && limit.0.gauges.open.get() == 0,
+            "{table:?}"
+        );
     }
 }

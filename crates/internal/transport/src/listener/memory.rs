@@ -20,7 +20,10 @@ pub struct MemoryPort {
 impl MemoryPort {
     /// Creates a port whose connections buffer this many bytes in each direction.
     pub fn with_buffer(bytes: usize) -> MemoryPort {
-        MemoryPort { listener: Arc::default(), buffer_bytes: bytes }
+        MemoryPort {
+            listener: Arc::default(),
+            buffer_bytes: bytes,
+        }
     }
 
     /// Returns a listener, which receives all further connections in place of an earlier one.
@@ -36,7 +39,12 @@ impl MemoryPort {
     /// The connection is refused if the port has no listener.
     pub fn connect(&self) -> io::Result<DuplexStream> {
         let (client, server) = tokio::io::duplex(self.buffer_bytes);
-        match self.listener.lock().as_ref().map(|listener| listener.send(server)) {
+        match self
+            .listener
+            .lock()
+            .as_ref()
+            .map(|listener| listener.send(server))
+        {
             Some(Ok(())) => Ok(client),
             _ => Err(io::ErrorKind::ConnectionRefused.into()),
         }

@@ -48,7 +48,13 @@ pub struct Accepted {
 impl Accepted {
     /// Describes a connection without TLS.
     pub fn new(stream: impl ByteStream, peer: SocketAddr) -> Accepted {
-        Accepted { stream: Box::new(stream), peer, certificate_name: None, is_encrypted: false, slot: None }
+        Accepted {
+            stream: Box::new(stream),
+            peer,
+            certificate_name: None,
+            is_encrypted: false,
+            slot: None,
+        }
     }
 }
 
@@ -89,7 +95,10 @@ impl TcpAcceptor {
                 bound => bound,
             },
             Some(address) => Self::bind_to((address, port).into()),
-            None => Err(io::Error::new(io::ErrorKind::InvalidInput, "not an IP address")),
+            None => Err(io::Error::new(
+                io::ErrorKind::InvalidInput,
+                "not an IP address",
+            )),
         }
     }
 
@@ -98,7 +107,11 @@ impl TcpAcceptor {
     /// # Errors
     /// Fails if the address is in use or doesn't belong to this machine.
     pub fn bind_to(address: SocketAddr) -> io::Result<TcpAcceptor> {
-        let socket = if address.is_ipv6() { TcpSocket::new_v6()? } else { TcpSocket::new_v4()? };
+        let socket = if address.is_ipv6() {
+            TcpSocket::new_v6()?
+        } else {
+            TcpSocket::new_v4()?
+        };
         // Makes the port available immediately after a restart, even if connections are still in the state TIME_WAIT.
         socket.set_reuseaddr(true)?;
         let options = SockRef::from(&socket);
@@ -107,7 +120,11 @@ impl TcpAcceptor {
             options.set_only_v6(false)?;
         }
         // Accepted connections inherit this.
-        options.set_tcp_keepalive(&TcpKeepalive::new().with_time(KEEPALIVE_TIME).with_interval(KEEPALIVE_INTERVAL))?;
+        options.set_tcp_keepalive(
+            &TcpKeepalive::new()
+                .with_time(KEEPALIVE_TIME)
+                .with_interval(KEEPALIVE_INTERVAL),
+        )?;
         socket.bind(address)?;
         let socket = socket.listen(BACKLOG)?;
         let address = socket.local_addr()?;
@@ -120,7 +137,10 @@ impl TcpAcceptor {
     /// Fails if the socket can't be registered with the current runtime.
     pub fn from_std(socket: std::net::TcpListener) -> io::Result<TcpAcceptor> {
         socket.set_nonblocking(true)?;
-        Ok(TcpAcceptor { address: socket.local_addr()?, socket: TcpListener::from_std(socket)? })
+        Ok(TcpAcceptor {
+            address: socket.local_addr()?,
+            socket: TcpListener::from_std(socket)?,
+        })
     }
 }
 
@@ -130,7 +150,10 @@ impl Listener for TcpAcceptor {
         // Responses are written in large pieces, so Nagle's algorithm would only delay them.
         stream.set_nodelay(true)?;
         // A socket for both families reports 10.0.0.1 as ::ffff:10.0.0.1.
-        Ok(Accepted::new(stream, SocketAddr::new(peer.ip().to_canonical(), peer.port())))
+        Ok(Accepted::new(
+            stream,
+            SocketAddr::new(peer.ip().to_canonical(), peer.port()),
+        ))
     }
 
     fn local_addr(&self) -> SocketAddr {
@@ -150,13 +173,19 @@ mod tests {
     async fn wildcard_addresses_accept_both_families_with_keepalive() {
         let mut clients: Vec<IpAddr> = vec![Ipv4Addr::LOCALHOST.into()];
         // Some containers have no IPv6.
-        clients.extend(std::net::TcpListener::bind("[::1]:0").map(|_| IpAddr::from(Ipv6Addr::LOCALHOST)));
+        clients.extend(
+            std::net::TcpListener::bind("[::1]:0").map(|_| IpAddr::from(Ipv6Addr::LOCALHOST)),
+        );
         for url in ["http://0.0.0.0:0", "http://[::]:0", "http://:0"] {
             let mut listener = TcpAcceptor::bind(&Url::parse_listen(url).unwrap()).unwrap();
             for &client in &clients {
-                let _stream = TcpStream::connect((client, listener.local_addr().port())).await.unwrap();
+                let _stream = TcpStream::connect((client, listener.local_addr().port()))
+                    .await
+                    .unwrap();
                 assert_eq!(listener.accept().await.unwrap().peer.ip(), client, "{url}");
-                let _stream = TcpStream::connect((client, listener.local_addr().port())).await.unwrap();
+                let _stream = TcpStream::connect((client, listener.local_addr().port()))
+                    .await
+                    .unwrap();
                 let (accepted, _) = listener.socket.accept().await.unwrap();
                 assert!(SockRef::from(&accepted).keepalive().unwrap());
             }

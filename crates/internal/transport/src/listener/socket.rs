@@ -29,7 +29,9 @@ impl SocketAcceptor {
             None => TcpAcceptor::bind(url).map(SocketAcceptor::Tcp),
             Some(path) => UnixAcceptor::bind(path).map(SocketAcceptor::Unix),
         };
-        bound.map_err(|error| io::Error::new(error.kind(), format!("can't listen on {url}: {error}")))
+        bound.map_err(|error| {
+            io::Error::new(error.kind(), format!("can't listen on {url}: {error}"))
+        })
     }
 }
 
@@ -37,7 +39,10 @@ impl Listener for SocketAcceptor {
     async fn accept(&mut self) -> io::Result<Accepted> {
         match self {
             SocketAcceptor::Tcp(acceptor) => acceptor.accept().await,
-            SocketAcceptor::Unix(acceptor) => Ok(Accepted::new(acceptor.socket.accept().await?.0, self.local_addr())),
+            SocketAcceptor::Unix(acceptor) => Ok(Accepted::new(
+                acceptor.socket.accept().await?.0,
+                self.local_addr(),
+            )),
         }
     }
 
@@ -66,7 +71,10 @@ impl UnixAcceptor {
         if is_abandoned(path)? {
             fs::remove_file(path)?;
         }
-        Ok(UnixAcceptor { socket: UnixListener::bind(path)?, path: path.to_path_buf() })
+        Ok(UnixAcceptor {
+            socket: UnixListener::bind(path)?,
+            path: path.to_path_buf(),
+        })
     }
 }
 

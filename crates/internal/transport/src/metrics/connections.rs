@@ -31,12 +31,22 @@ pub(crate) struct ConnectionGauges {
 impl ConnectionMetrics {
     pub(super) fn new(registry: &mut Registry) -> ConnectionMetrics {
         ConnectionMetrics {
-            open: registry.add("stentor_connections", "Number of open connections, including those in a TLS handshake"),
-            limit: registry.add("stentor_connection_limit", "Maximum number of open connections"),
-            refused: registry
-                .add("stentor_connections_refused", "Number of connections refused because the limit was reached"),
-            replaced: registry
-                .add("stentor_connections_replaced", "Number of connections closed to make room for new ones"),
+            open: registry.add(
+                "stentor_connections",
+                "Number of open connections, including those in a TLS handshake",
+            ),
+            limit: registry.add(
+                "stentor_connection_limit",
+                "Maximum number of open connections",
+            ),
+            refused: registry.add(
+                "stentor_connections_refused",
+                "Number of connections refused because the limit was reached",
+            ),
+            replaced: registry.add(
+                "stentor_connections_replaced",
+                "Number of connections closed to make room for new ones",
+            ),
         }
     }
 

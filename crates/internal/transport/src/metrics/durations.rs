@@ -22,16 +22,25 @@ struct Inner {
 impl Durations {
     /// Creates a histogram with these upper bounds, in ascending seconds, and one bucket for longer durations.
     pub fn new(bounds: impl IntoIterator<Item = f64>) -> Durations {
-        let nanos = bounds.into_iter().map(|bound| Duration::from_secs_f64(bound).as_nanos() as u64);
-        let buckets = nanos.chain([u64::MAX]).map(|bound| (bound, AtomicU64::new(0))).collect();
-        Durations(Arc::new(Inner { buckets, sum_nanos: AtomicU64::new(0) }))
+        let nanos = bounds
+            .into_iter()
+            .map(|bound| Duration::from_secs_f64(bound).as_nanos() as u64);
+        let buckets = nanos
+            .chain([u64::MAX])
+            .map(|bound| (bound, AtomicU64::new(0)))
+            .collect();
+        Durations(Arc::new(Inner {
+            buckets,
+            sum_nanos: AtomicU64::new(0),
+        }))
     }
 
     /// Counts one duration.
     pub fn observe(&self, duration: Duration) {
         let nanos = u64::try_from(duration.as_nanos()).unwrap_or(u64::MAX);
         let buckets = &self.0.buckets;
-        if let Some((_, count)) = buckets.get(buckets.partition_point(|(bound, _)| *bound < nanos)) {
+        if let Some((_, count)) = buckets.get(buckets.partition_point(|(bound, _)| *bound < nanos))
+        {
             count.fetch_add(1, Relaxed);
             self.0.sum_nanos.fetch_add(nanos, Relaxed);
         }
@@ -39,7 +48,11 @@ impl Durations {
 
     /// Returns the number of durations in the buckets whose upper bound is above `bound`.
     pub fn count_above(&self, bound: Duration) -> u64 {
-        let above = self.0.buckets.iter().filter(|(nanos, _)| u128::from(*nanos) > bound.as_nanos());
+        let above = self
+            .0
+            .buckets
+            .iter()
+            .filter(|(nanos, _)| u128::from(*nanos) > bound.as_nanos());
         above.map(|(_, count)| count.load(Relaxed)).sum()
     }
 }
@@ -47,11 +60,26 @@ impl Durations {
 impl EncodeMetric for Durations {
     fn encode(&self, mut encoder: MetricEncoder<'_>) -> Result<(), fmt::Error> {
         let seconds = |nanos: u64| nanos as f64 / 1e9;
-        let bound = |nanos| if nanos == u64::MAX { f64::INFINITY } else { seconds(nanos) };
-        let buckets: Vec<_> =
-            self.0.buckets.iter().map(|(nanos, count)| (bound(*nanos), count.load(Relaxed))).collect();
+        let bound = |nanos| {
+            if nanos == u64::MAX {
+                f64::INFINITY
+            } else {
+                seconds(nanos)
+            }
+        };
+        let buckets: Vec<_> = self
+            .0
+            .buckets
+            .iter()
+            .map(|(nanos, count)| (bound(*nanos), count.load(Relaxed)))
+            .collect();
         let count = buckets.iter().map(|(_, count)| count).sum();
-        encoder.encode_histogram::<NoLabelSet>(seconds(self.0.sum_nanos.load(Relaxed)), count, &buckets, None)
+        encoder.encode_histogram::<NoLabelSet>(
+            seconds(self.0.sum_nanos.load(Relaxed)),
+            count,
+            &buckets,
+            None,
+        )
     }
 
     fn metric_type(&self) -> MetricType {
@@ -76,7 +104,10 @@ mod tests {
         for millis in [0, 250, 251, 3_600_000] {
             durations.observe(Duration::from_millis(millis));
         }
-        assert_eq!([0, 250].map(|millis| durations.count_above(Duration::from_millis(millis))), [4, 2]);
+        assert_eq!(
+            [0, 250].map(|millis| durations.count_above(Duration::from_millis(millis))),
+            [4, 2]
+        );
         let mut registry = Registry::default();
         registry.register("d", "d", durations);
         let mut text = String::new();

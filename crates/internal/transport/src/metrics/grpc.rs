@@ -41,7 +41,9 @@ pub fn code_name(code: Code) -> &'static str {
 }
 
 /// Upper bounds in seconds: the defaults of Prometheus' Go library.
-const HANDLING_BUCKETS: [f64; 11] = [0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1.0, 2.5, 5.0, 10.0];
+const HANDLING_BUCKETS: [f64; 11] = [
+    0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1.0, 2.5, 5.0, 10.0,
+];
 
 /// A gRPC method: the service with its package, the name of the method, and its kind.
 pub type Method = (&'static str, &'static str, MethodKind);
@@ -68,15 +70,26 @@ pub(crate) struct MethodMetrics {
 
 impl GrpcMetrics {
     pub(super) fn new(registry: &mut Registry, methods: &[Method], measures_streams: bool) -> Self {
-        let received_bytes: Counter =
-            registry.add("etcd_network_client_grpc_received_bytes", "Number of bytes received from gRPC clients");
-        let sent_bytes: Counter =
-            registry.add("etcd_network_client_grpc_sent_bytes", "Number of bytes sent to gRPC clients");
-        let started: Family<_, _> = registry.add("grpc_server_started", "Number of started gRPC calls");
-        let handled: Family<_, _> =
-            registry.add("grpc_server_handled", "Number of completed gRPC calls by status code");
-        let received: Family<_, _> = registry.add("grpc_server_msg_received", "Number of gRPC messages received");
-        let sent: Family<_, _> = registry.add("grpc_server_msg_sent", "Number of gRPC messages sent");
+        let received_bytes: Counter = registry.add(
+            "etcd_network_client_grpc_received_bytes",
+            "Number of bytes received from gRPC clients",
+        );
+        let sent_bytes: Counter = registry.add(
+            "etcd_network_client_grpc_sent_bytes",
+            "Number of bytes sent to gRPC clients",
+        );
+        let started: Family<_, _> =
+            registry.add("grpc_server_started", "Number of started gRPC calls");
+        let handled: Family<_, _> = registry.add(
+            "grpc_server_handled",
+            "Number of completed gRPC calls by status code",
+        );
+        let received: Family<_, _> = registry.add(
+            "grpc_server_msg_received",
+            "Number of gRPC messages received",
+        );
+        let sent: Family<_, _> =
+            registry.add("grpc_server_msg_sent", "Number of gRPC messages sent");
         let handling = registry.add_with(
             Family::<_, _>::new_with_constructor(|| Durations::new(HANDLING_BUCKETS)),
             "grpc_server_handling_seconds",
@@ -89,7 +102,11 @@ impl GrpcMetrics {
         };
         let mut by_path = HashMap::with_capacity(methods.len());
         for (service, method, kind) in methods.iter().copied() {
-            let labels = [("grpc_method", method), ("grpc_service", service), ("grpc_type", kind.label())];
+            let labels = [
+                ("grpc_method", method),
+                ("grpc_service", service),
+                ("grpc_type", kind.label()),
+            ];
             let [method_label, service_label, type_label] = labels;
             let metrics = MethodMetrics {
                 kind,
@@ -99,7 +116,12 @@ impl GrpcMetrics {
                 sent_bytes: sent_bytes.clone(),
                 started: started.get_or_create_owned(&labels),
                 handled: CODES.map(|code| {
-                    handled.get_or_create_owned(&[("grpc_code", code), method_label, service_label, type_label])
+                    handled.get_or_create_owned(&[
+                        ("grpc_code", code),
+                        method_label,
+                        service_label,
+                        type_label,
+                    ])
                 }),
                 handling: is_measured(method, kind).then(|| handling.get_or_create_owned(&labels)),
             };
@@ -135,7 +157,10 @@ impl Call {
     pub(crate) fn start(method: &Arc<MethodMetrics>) -> Call {
         method.started.inc();
         Call {
-            traffic: Traffic { method: method.clone(), client_left: Arc::default() },
+            traffic: Traffic {
+                method: method.clone(),
+                client_left: Arc::default(),
+            },
             begun: method.handling.is_some().then(Instant::now),
             code: Code::Cancelled,
         }
@@ -144,9 +169,16 @@ impl Call {
 
 impl Drop for Call {
     fn drop(&mut self) {
-        let Traffic { method, client_left } = &self.traffic;
+        let Traffic {
+            method,
+            client_left,
+        } = &self.traffic;
         let broken_off = self.code != Code::Ok && client_left.load(Relaxed);
-        let code = if broken_off { Code::Cancelled } else { self.code };
+        let code = if broken_off {
+            Code::Cancelled
+        } else {
+            self.code
+        };
         if let Some(counter) = method.handled.get(code as usize) {
             counter.inc();
         }

@@ -79,7 +79,9 @@ impl Metrics {
     /// Publishes when the first certificate in a file expires, in Unix seconds.
     pub(crate) fn set_certificate_expiry(&self, file: &Path, seconds: u64) {
         let label = [("file", file.display().to_string())];
-        self.certificate_expiry.get_or_create(&label).set(i64::try_from(seconds).unwrap_or(i64::MAX));
+        self.certificate_expiry
+            .get_or_create(&label)
+            .set(i64::try_from(seconds).unwrap_or(i64::MAX));
     }
 
     /// Gives a made-up value to each metric that is missing without one, to generate the reference of all metrics.

@@ -49,8 +49,14 @@ impl Encoder {
             self.seen.indexed_authorities += usize::from(is_authority);
             return integer(0x80, 7, 62 + entry);
         }
-        let (first, bits) = *[(0x40, 6), (0, 4), (0x10, 4)].choose(&mut self.random).unwrap();
-        let known = self.table.iter().position(|(n, _)| n == name).filter(|_| self.random.random());
+        let (first, bits) = *[(0x40, 6), (0, 4), (0x10, 4)]
+            .choose(&mut self.random)
+            .unwrap();
+        let known = self
+            .table
+            .iter()
+            .position(|(n, _)| n == name)
+            .filter(|_| self.random.random());
         let mut bytes = match known {
             Some(entry) => {
                 self.seen.dynamic_names += usize::from(is_authority);
@@ -62,7 +68,13 @@ impl Encoder {
         bytes.extend(self.text(value));
         if first == 0x40 {
             self.table.push_front((name.to_owned(), value.to_owned()));
-            while self.table.iter().map(|(n, v)| 32 + n.len() + v.len()).sum::<usize>() > TABLE_BYTES {
+            while self
+                .table
+                .iter()
+                .map(|(n, v)| 32 + n.len() + v.len())
+                .sum::<usize>()
+                > TABLE_BYTES
+            {
                 self.table.pop_back();
                 self.seen.evictions += 1;
             }
@@ -80,21 +92,40 @@ impl Encoder {
 
     /// Encodes a request as a random number of frames.
     fn request(&mut self, stream: u32, fields: &[(&str, &str)]) -> Vec<u8> {
-        let block: Vec<u8> = fields.iter().flat_map(|(name, value)| self.field(name, value)).collect();
+        let block: Vec<u8> = fields
+            .iter()
+            .flat_map(|(name, value)| self.field(name, value))
+            .collect();
         let mut cuts = vec![0, block.len()];
-        cuts.extend((0..self.random.random_range(0..3)).map(|_| self.random.random_range(0..=block.len())));
+        cuts.extend(
+            (0..self.random.random_range(0..3)).map(|_| self.random.random_range(0..=block.len())),
+        );
         cuts.sort_unstable();
         self.seen.continuations += cuts.len() - 2;
         let mut bytes = Vec::new();
         for (number, cut) in cuts.windows(2).enumerate() {
             let fragment = &block[cut[0]..cut[1]];
-            let end_headers = if number + 2 == cuts.len() { frames::FLAG_END_HEADERS } else { 0 };
+            let end_headers = if number + 2 == cuts.len() {
+                frames::FLAG_END_HEADERS
+            } else {
+                0
+            };
             bytes.extend(match (number, self.random.random_range(0..3)) {
                 (0, 0) => frame(1, end_headers | 1, stream, fragment),
                 // HEADERS frame with two bytes of padding.
-                (0, 1) => frame(1, end_headers | 1 | 8, stream, &[&[2], fragment, &[0, 0]].concat()),
+                (0, 1) => frame(
+                    1,
+                    end_headers | 1 | 8,
+                    stream,
+                    &[&[2], fragment, &[0, 0]].concat(),
+                ),
                 // HEADERS frame with a priority.
-                (0, _) => frame(1, end_headers | 1 | 0x20, stream, &[&[0, 0, 0, 0, 16], fragment].concat()),
+                (0, _) => frame(
+                    1,
+                    end_headers | 1 | 0x20,
+                    stream,
+                    &[&[0, 0, 0, 0, 16], fragment].concat(),
+                ),
                 _ => frame(frames::CONTINUATION, end_headers, stream, fragment),
             });
         }
@@ -104,7 +135,9 @@ impl Encoder {
 
 fn integer(first: u8, bits: u32, value: usize) -> Vec<u8> {
     let mask = (1 << bits) - 1;
-    let Some(mut rest) = value.checked_sub(mask) else { return vec![first | value as u8] };
+    let Some(mut rest) = value.checked_sub(mask) else {
+        return vec![first | value as u8];
+    };
     let mut bytes = vec![first | mask as u8];
     while rest >= 0x80 {
         bytes.push(0x80 | rest as u8);
@@ -124,15 +157,24 @@ async fn requests_with_any_authority_arrive_as_they_were_sent() {
     let (arrived, mut arrivals) = mpsc::unbounded_channel();
     let harness = Harness::new(app(move |request: Request<Body>| {
         let note = request.headers()["x-note"].to_str().unwrap().to_owned();
-        arrived.send((request.uri().path().to_owned(), note)).unwrap();
+        arrived
+            .send((request.uri().path().to_owned(), note))
+            .unwrap();
         async { unary_ok() }
     }));
     let mut seen = Seen::default();
     for seed in 0..10 {
-        let mut encoder = Encoder { random: StdRng::seed_from_u64(seed), table: VecDeque::new(), seen };
+        let mut encoder = Encoder {
+            random: StdRng::seed_from_u64(seed),
+            table: VecDeque::new(),
+            seen,
+        };
         let (mut responses, mut client) = tokio::io::split(harness.pipe());
         let reading = tokio::spawn(async move { responses.read_to_end(&mut Vec::new()).await });
-        client.write_all(&[PREFACE, &frame(4, 0, 0, &[])].concat()).await.unwrap();
+        client
+            .write_all(&[PREFACE, &frame(4, 0, 0, &[])].concat())
+            .await
+            .unwrap();
         for number in 0..REQUESTS {
             let path = format!("/{number}");
             let note = "abcdefgh-0123456789#[]~^{"[..encoder.random.random_range(1..25)]
@@ -151,12 +193,25 @@ async fn requests_with_any_authority_arrive_as_they_were_sent() {
             client.write_all(now).await.unwrap();
             tokio::task::yield_now().await;
             client.write_all(later).await.unwrap();
-            let arrival = tokio::time::timeout(Duration::from_secs(60), arrivals.recv()).await.unwrap().unwrap();
+            let arrival = tokio::time::timeout(Duration::from_secs(60), arrivals.recv())
+                .await
+                .unwrap()
+                .unwrap();
             assert_eq!(arrival, (path, note), "seed {seed}, {authority}");
         }
         assert!(!reading.is_finished());
         seen = encoder.seen;
     }
-    let Seen { indexed_authorities, dynamic_names, evictions, continuations } = seen;
-    assert!([indexed_authorities, dynamic_names, evictions, continuations].iter().all(|n| *n > 50), "{seen:?}");
+    let Seen {
+        indexed_authorities,
+        dynamic_names,
+        evictions,
+        continuations,
+    } = seen;
+    assert!(
+        [indexed_authorities, dynamic_names, evictions, continuations]
+            .iter()
+            .all(|n| *n > 50),
+        "{seen:?}"
+    );
 }

@@ -18,7 +18,8 @@ async fn settle() {
 
 impl Harness {
     fn held(&self) -> f64 {
-        self.metric("stentor_unfinished_request_bytes", &[]) + self.metric("stentor_unsent_response_bytes", &[])
+        self.metric("stentor_unfinished_request_bytes", &[])
+            + self.metric("stentor_unsent_response_bytes", &[])
     }
 
     fn closed(&self) -> f64 {
@@ -28,7 +29,8 @@ impl Harness {
     /// Checks that a new client can make a large call.
     async fn serves_another_client(&self) {
         let (response, mut body) = self.h2().await.0.send_request(grpc(PUT), false).unwrap();
-        body.send_data(framed(0, &vec![1; MIB]).into(), true).unwrap();
+        body.send_data(framed(0, &vec![1; MIB]).into(), true)
+            .unwrap();
         assert_eq!(finish(response).await.unwrap().0["grpc-status"], "0");
     }
 }
@@ -45,7 +47,9 @@ fn streaming(frames: usize) -> App {
                 yield Ok::<_, io::Error>(Bytes::from_static(&[0; 16 << 10]));
             }
         });
-        grpc_response(Body::new(data.with_trailers(async { Some(Ok(ok_trailers())) })))
+        grpc_response(Body::new(
+            data.with_trailers(async { Some(Ok(ok_trailers())) }),
+        ))
     })
 }
 
@@ -59,7 +63,11 @@ fn slow(time: Duration) -> App {
     })
 }
 
-fn call(send: &mut SendRequest<Bytes>, path: &str, message: Bytes) -> impl Future<Output = String> + use<> {
+fn call(
+    send: &mut SendRequest<Bytes>,
+    path: &str,
+    message: Bytes,
+) -> impl Future<Output = String> + use<> {
     let (response, mut body) = send.send_request(grpc(path), false).unwrap();
     body.send_data(message, true).unwrap();
     async { finish(response).await.unwrap().0["grpc-status"].clone() }
@@ -71,11 +79,19 @@ async fn uploads_wait_for_memory_while_small_calls_pass() {
     for connections in [1, 100] {
         let harness = Harness::new(slow(Duration::from_secs(8)));
         let mut clients = join_all((0..connections).map(|_| harness.h2())).await;
-        let uploads = join_all((0..100).map(|n| call(&mut clients[n % connections].0, PUT, large.clone())));
+        let uploads =
+            join_all((0..100).map(|n| call(&mut clients[n % connections].0, PUT, large.clone())));
         settle().await;
-        assert!((BUDGET / 4.0..BUDGET).contains(&harness.held()), "{}", harness.held());
+        assert!(
+            (BUDGET / 4.0..BUDGET).contains(&harness.held()),
+            "{}",
+            harness.held()
+        );
         let begun = Instant::now();
-        assert_eq!(call(&mut clients[connections - 1].0, WATCH, message(9)).await, "0");
+        assert_eq!(
+            call(&mut clients[connections - 1].0, WATCH, message(9)).await,
+            "0"
+        );
         assert_eq!(begun.elapsed(), Duration::ZERO);
         assert_eq!(uploads.await, ["0"; 100]);
         assert_eq!((harness.held(), harness.closed()), (0.0, 0.0));
@@ -90,13 +106,22 @@ async fn urgent_calls_pass_when_waiting_ones_have_used_up_their_memory() {
     settle().await;
     assert_eq!(call(&mut send, PUT, message(9)).await, "8");
     assert_eq!(call(&mut send, UNLOCK, message(9)).await, "0");
-    assert_eq!(call(&mut harness.h2().await.0, WATCH, message(9)).await, "0");
+    assert_eq!(
+        call(&mut harness.h2().await.0, WATCH, message(9)).await,
+        "0"
+    );
     assert_eq!(waiting.await[..2500], ["0"; 2500]);
 }
 
 #[tokio::test(start_paused = true)]
 async fn calls_that_announce_or_stall_get_nobody_else_refused() {
-    for (announced, sent) in [(60_000, 5), (60_000, 50_000), (MIB, 5), (MIB, 10_000), (MIB, 20_000)] {
+    for (announced, sent) in [
+        (60_000, 5),
+        (60_000, 50_000),
+        (MIB, 5),
+        (MIB, 10_000),
+        (MIB, 20_000),
+    ] {
         let harness = Harness::new(slow(Duration::from_secs(1)));
         let begun = Bytes::from(framed(0, &vec![0; announced])).slice(..sent);
         let mut calls = Vec::new();
@@ -109,9 +134,16 @@ async fn calls_that_announce_or_stall_get_nobody_else_refused() {
             }
             settle().await;
         }
-        assert!((BUDGET / 2.0..BUDGET * 1.1).contains(&harness.held()), "{}", harness.held());
+        assert!(
+            (BUDGET / 2.0..BUDGET * 1.1).contains(&harness.held()),
+            "{}",
+            harness.held()
+        );
         let (mut send, _) = harness.h2().await;
-        assert_eq!(join_all((0..300).map(|_| call(&mut send, PUT, message(9)))).await, ["0"; 300]);
+        assert_eq!(
+            join_all((0..300).map(|_| call(&mut send, PUT, message(9)))).await,
+            ["0"; 300]
+        );
         // Uploads that have begun in earnest fill the queue of uploads.
         if sent != 20_000 {
             harness.serves_another_client().await;
@@ -138,12 +170,22 @@ async fn an_admitted_upload_finishes_although_other_calls_have_filled_the_memory
 
 #[tokio::test(start_paused = true)]
 async fn requests_wait_for_the_memory_by_which_they_grow() {
-    let grow = |call: CallInfo<'_>| Ok(Admitted { decoded_bytes: call.message.len() << 16, ..Admitted::default() });
-    let harness = Harness::new(slow(Duration::from_secs(1)).with_interceptor(Interceptor::new(grow)));
+    let grow = |call: CallInfo<'_>| {
+        Ok(Admitted {
+            decoded_bytes: call.message.len() << 16,
+            ..Admitted::default()
+        })
+    };
+    let harness =
+        Harness::new(slow(Duration::from_secs(1)).with_interceptor(Interceptor::new(grow)));
     let (mut send, _) = harness.h2().await;
     let large = join_all((0..100).map(|_| call(&mut send, PUT, message(160))));
     settle().await;
-    assert!((10 * MIB..11 * MIB).contains(&(harness.held() as usize)), "{}", harness.held());
+    assert!(
+        (10 * MIB..11 * MIB).contains(&(harness.held() as usize)),
+        "{}",
+        harness.held()
+    );
     let begun = Instant::now();
     assert_eq!(call(&mut send, PUT, message(2)).await, "0");
     assert_eq!(begun.elapsed().as_secs(), 1);
@@ -158,7 +200,9 @@ async fn uploads_without_a_response_do_not_block_others() {
         std::future::pending()
     }));
     let (mut send, _) = harness.h2().await;
-    let _calls: Vec<_> = (0..20).map(|_| call(&mut send, PUT, framed(0, &vec![0; MIB]).into())).collect();
+    let _calls: Vec<_> = (0..20)
+        .map(|_| call(&mut send, PUT, framed(0, &vec![0; MIB]).into()))
+        .collect();
     for _ in 0..2 {
         tokio::time::sleep(Duration::from_secs(9)).await;
         assert_eq!(arrivals.recv_many(&mut Vec::new(), 20).await, 6);
@@ -169,24 +213,40 @@ async fn uploads_without_a_response_do_not_block_others() {
 #[tokio::test(start_paused = true)]
 async fn stalled_uploads_make_room_and_their_connection_stays_open() {
     let whole = framed(1, &gzip(&vec![0; MIB]));
-    for sent in [Bytes::from(whole), Bytes::from(framed(0, &vec![0; MIB])).slice(..MIB)] {
+    for sent in [
+        Bytes::from(whole),
+        Bytes::from(framed(0, &vec![0; MIB])).slice(..MIB),
+    ] {
         let harness = Harness::new(app(echo));
         let (mut send, connection) = harness.h2().await;
         let mut calls = Vec::new();
         for _ in 0..40 {
             let mut request = grpc(PUT);
-            request.headers_mut().insert("grpc-encoding", "gzip".parse().unwrap());
+            request
+                .headers_mut()
+                .insert("grpc-encoding", "gzip".parse().unwrap());
             let (response, mut body) = send.send_request(request, false).unwrap();
             body.send_data(sent.clone(), false).unwrap();
             calls.push((response, body));
             settle().await;
         }
-        assert!((BUDGET / 4.0..BUDGET).contains(&harness.held()), "{}", harness.held());
+        assert!(
+            (BUDGET / 4.0..BUDGET).contains(&harness.held()),
+            "{}",
+            harness.held()
+        );
         let begun = Instant::now();
         harness.serves_another_client().await;
         // One more upload of the stalled client is ahead in the queue, so it takes two pauses instead of 30 s.
-        assert!(begun.elapsed() <= Duration::from_secs(6), "{:?}", begun.elapsed());
-        assert_eq!(finish(calls.remove(0).0).await.unwrap().0["grpc-status"], "4");
+        assert!(
+            begun.elapsed() <= Duration::from_secs(6),
+            "{:?}",
+            begun.elapsed()
+        );
+        assert_eq!(
+            finish(calls.remove(0).0).await.unwrap().0["grpc-status"],
+            "4"
+        );
         assert!(!connection.is_finished());
         drop(calls);
         settle().await;
@@ -200,7 +260,8 @@ async fn slow_uploads_finish_while_others_wait() {
     let upload = async |_| {
         let (response, mut body) = harness.h2().await.0.send_request(grpc(PUT), false).unwrap();
         for piece in framed(0, &vec![0; MIB / 2]).chunks(5000) {
-            body.send_data(Bytes::copy_from_slice(piece), false).unwrap();
+            body.send_data(Bytes::copy_from_slice(piece), false)
+                .unwrap();
             tokio::time::sleep(Duration::from_millis(900)).await;
         }
         body.send_data(Bytes::new(), true).unwrap();
@@ -214,7 +275,9 @@ async fn tiny_frames_of_a_waiting_upload_are_charged() {
     let harness = Harness::new(slow(Duration::from_secs(8)));
     let (mut send, _) = harness.h2().await;
     let large = Bytes::from(framed(0, &vec![0; MIB]));
-    let _calls: Vec<_> = (0..10).map(|_| call(&mut send, PUT, large.clone())).collect();
+    let _calls: Vec<_> = (0..10)
+        .map(|_| call(&mut send, PUT, large.clone()))
+        .collect();
     settle().await;
     let before = harness.held();
     let (_response, mut body) = send.send_request(grpc(PUT), false).unwrap();
@@ -230,26 +293,47 @@ async fn unfinished_http_bodies_leave_room_for_others() {
     let mut pipes = Vec::new();
     for _ in 0..40 {
         let mut pipe = harness.pipe();
-        pipe.write_all(b"POST / HTTP/1.1\r\nHost: x\r\nContent-Length: 1048577\r\n\r\n").await.unwrap();
+        pipe.write_all(b"POST / HTTP/1.1\r\nHost: x\r\nContent-Length: 1048577\r\n\r\n")
+            .await
+            .unwrap();
         pipe.write_all(&vec![b' '; MIB]).await.unwrap();
         pipes.push(pipe);
         settle().await;
     }
-    assert!((BUDGET / 4.0..BUDGET).contains(&harness.held()), "{}", harness.held());
+    assert!(
+        (BUDGET / 4.0..BUDGET).contains(&harness.held()),
+        "{}",
+        harness.held()
+    );
     harness.serves_another_client().await;
 }
 
 #[tokio::test(start_paused = true)]
 async fn requests_that_a_service_does_not_take_are_charged() {
-    let harness = Harness::with(streaming(usize::MAX), Settings { stream_window_bytes: 1 << 20, ..SETTINGS });
+    let harness = Harness::with(
+        streaming(usize::MAX),
+        Settings {
+            stream_window_bytes: 1 << 20,
+            ..SETTINGS
+        },
+    );
     let mut clients = Vec::new();
     for _ in 0..40 {
-        let (response, mut body) = harness.h2().await.0.send_request(grpc(WATCH), false).unwrap();
+        let (response, mut body) = harness
+            .h2()
+            .await
+            .0
+            .send_request(grpc(WATCH), false)
+            .unwrap();
         body.send_data(vec![0; 100_000].into(), false).unwrap();
         clients.push((response, body));
         settle().await;
     }
-    assert!(harness.closed() > 0.0 && harness.held() < BUDGET * 1.1, "{}", harness.held());
+    assert!(
+        harness.closed() > 0.0 && harness.held() < BUDGET * 1.1,
+        "{}",
+        harness.held()
+    );
     // Only time tells a stalled client from a new one.
     tokio::time::sleep(Duration::from_secs(1)).await;
     harness.serves_another_client().await;
@@ -259,9 +343,15 @@ async fn requests_that_a_service_does_not_take_are_charged() {
 async fn many_streams_of_one_connection_wait_for_their_client() {
     let harness = Harness::new(streaming(8));
     let (mut send, _) = harness.h2().await;
-    let responses: Vec<_> = (0..1000).map(|_| send.send_request(grpc(WATCH), true).unwrap().0).collect();
+    let responses: Vec<_> = (0..1000)
+        .map(|_| send.send_request(grpc(WATCH), true).unwrap().0)
+        .collect();
     settle().await;
-    assert!((BUDGET / 4.0..BUDGET).contains(&harness.held()), "{}", harness.held());
+    assert!(
+        (BUDGET / 4.0..BUDGET).contains(&harness.held()),
+        "{}",
+        harness.held()
+    );
     harness.serves_another_client().await;
     for finished in join_all(responses.into_iter().map(finish)).await {
         assert_eq!(finished.unwrap().1.len(), 8 << 14);
@@ -274,19 +364,25 @@ async fn many_streams_of_one_connection_wait_for_their_client() {
 async fn many_large_responses_of_one_connection_wait_for_their_client() {
     let large = Bytes::from(framed(0, &[0; 99_995]));
     let harness = Harness::new(app(move |_| {
-        let slices =
-            [0..5, 5..30_000, 30_000..60_000, 60_000..100_000].map(|range| Ok::<_, io::Error>(large.slice(range)));
+        let slices = [0..5, 5..30_000, 30_000..60_000, 60_000..100_000]
+            .map(|range| Ok::<_, io::Error>(large.slice(range)));
         async {
             // All calls are admitted before the first one is served.
             tokio::time::sleep(Duration::from_secs(1)).await;
             let data = Body::from_stream(futures::stream::iter(slices));
-            grpc_response(Body::new(data.with_trailers(async { Some(Ok(ok_trailers())) })))
+            grpc_response(Body::new(
+                data.with_trailers(async { Some(Ok(ok_trailers())) }),
+            ))
         }
     }));
     let (mut send, _) = harness.h2().await;
     let calls = join_all((0..1000).map(|_| call(&mut send, PUT, message(1))));
     tokio::time::sleep(Duration::from_secs(2)).await;
-    assert!((BUDGET / 4.0..BUDGET).contains(&harness.held()), "{}", harness.held());
+    assert!(
+        (BUDGET / 4.0..BUDGET).contains(&harness.held()),
+        "{}",
+        harness.held()
+    );
     assert_eq!(calls.await, ["0"; 1000]);
 }
 

@@ -19,23 +19,47 @@ async fn a_call_is_counted_with_its_result() {
     let (headers, data) = finish(response).await.unwrap();
     assert_eq!((headers["grpc-status"].as_str(), data.len()), ("0", 8));
     assert_eq!(harness.metric("grpc_server_started_total", &["Put"]), 1.0);
-    assert_eq!(harness.metric("grpc_server_handled_total", &["Put", "OK"]), 1.0);
-    assert_eq!(harness.metric("grpc_server_handled_total", &["Put", "Canceled"]), 0.0);
-    assert_eq!(harness.metric("grpc_server_msg_received_total", &["Put"]), 1.0);
+    assert_eq!(
+        harness.metric("grpc_server_handled_total", &["Put", "OK"]),
+        1.0
+    );
+    assert_eq!(
+        harness.metric("grpc_server_handled_total", &["Put", "Canceled"]),
+        0.0
+    );
+    assert_eq!(
+        harness.metric("grpc_server_msg_received_total", &["Put"]),
+        1.0
+    );
     assert_eq!(harness.metric("grpc_server_msg_sent_total", &["Put"]), 1.0);
-    assert_eq!(harness.metric("etcd_network_client_grpc_received_bytes_total", &[]), 10.0);
-    assert_eq!(harness.metric("etcd_network_client_grpc_sent_bytes_total", &[]), 8.0);
+    assert_eq!(
+        harness.metric("etcd_network_client_grpc_received_bytes_total", &[]),
+        10.0
+    );
+    assert_eq!(
+        harness.metric("etcd_network_client_grpc_sent_bytes_total", &[]),
+        8.0
+    );
 }
 
 #[tokio::test]
 async fn a_refusal_is_counted_with_its_code() {
-    let harness = Harness::new(app(|_| async { tonic::Status::out_of_range("etcdserver: no").into_http::<Body>() }));
+    let harness = Harness::new(app(|_| async {
+        tonic::Status::out_of_range("etcdserver: no").into_http::<Body>()
+    }));
     let (mut send, _) = harness.h2().await;
-    let (headers, _) = finish(send.send_request(grpc(PUT), true).unwrap().0).await.unwrap();
+    let (headers, _) = finish(send.send_request(grpc(PUT), true).unwrap().0)
+        .await
+        .unwrap();
     assert_eq!(headers["grpc-status"], "11");
-    assert_eq!(harness.metric("grpc_server_handled_total", &["Put", "OutOfRange"]), 1.0);
+    assert_eq!(
+        harness.metric("grpc_server_handled_total", &["Put", "OutOfRange"]),
+        1.0
+    );
     // Unknown methods must not create metrics.
-    finish(send.send_request(grpc("/made.up/Path"), true).unwrap().0).await.unwrap();
+    finish(send.send_request(grpc("/made.up/Path"), true).unwrap().0)
+        .await
+        .unwrap();
     assert!(!text(&harness.registry).contains("made.up"));
 }
 
@@ -66,12 +90,17 @@ async fn a_disconnected_client_counts_as_canceled() {
     connection.abort();
     let counted = async {
         while harness.metric("grpc_server_handled_total", &["Put", "Canceled"]) < 1.0
-            || harness.metric("grpc_server_handled_total", &["Watch", "etcdserverpb.Watch", "Canceled"]) < 1.0
+            || harness.metric(
+                "grpc_server_handled_total",
+                &["Watch", "etcdserverpb.Watch", "Canceled"],
+            ) < 1.0
         {
             tokio::task::yield_now().await;
         }
     };
-    tokio::time::timeout(Duration::from_secs(60), counted).await.unwrap();
+    tokio::time::timeout(Duration::from_secs(60), counted)
+        .await
+        .unwrap();
 }
 
 /// An aborted call counts as Canceled, whatever the service returns.
@@ -96,8 +125,13 @@ async fn an_aborted_request_counts_as_canceled() {
             tokio::task::yield_now().await;
         }
     };
-    tokio::time::timeout(Duration::from_secs(60), counted).await.unwrap();
-    assert_eq!(harness.metric("grpc_server_handled_total", &["Watch", "Unknown"]), 0.0);
+    tokio::time::timeout(Duration::from_secs(60), counted)
+        .await
+        .unwrap();
+    assert_eq!(
+        harness.metric("grpc_server_handled_total", &["Watch", "Unknown"]),
+        0.0
+    );
 }
 
 #[tokio::test(start_paused = true)]
@@ -114,15 +148,27 @@ async fn a_deadline_ends_the_call() {
     let (mut send, _) = harness.h2().await;
     for (path, name) in [(PUT, "Put"), (WATCH, "etcdserverpb.Watch")] {
         let mut request = grpc(path);
-        request.headers_mut().insert("grpc-timeout", "3S".parse().unwrap());
+        request
+            .headers_mut()
+            .insert("grpc-timeout", "3S".parse().unwrap());
         let begun = tokio::time::Instant::now();
-        let (headers, _) = finish(send.send_request(request, true).unwrap().0).await.unwrap();
+        let (headers, _) = finish(send.send_request(request, true).unwrap().0)
+            .await
+            .unwrap();
         assert_eq!(
-            (headers["grpc-status"].as_str(), headers["grpc-message"].as_str()),
+            (
+                headers["grpc-status"].as_str(),
+                headers["grpc-message"].as_str()
+            ),
             ("4", "etcdserver: context deadline exceeded")
         );
-        assert!(begun.elapsed() >= Duration::from_secs(3) && begun.elapsed() < Duration::from_secs(4));
-        assert_eq!(harness.metric("grpc_server_handled_total", &[name, "DeadlineExceeded"]), 1.0);
+        assert!(
+            begun.elapsed() >= Duration::from_secs(3) && begun.elapsed() < Duration::from_secs(4)
+        );
+        assert_eq!(
+            harness.metric("grpc_server_handled_total", &[name, "DeadlineExceeded"]),
+            1.0
+        );
     }
 }
 
@@ -134,13 +180,19 @@ async fn interceptors_refuse_calls_and_end_streams() {
             return Err(tonic::Status::invalid_argument("etcdserver: no").into());
         }
         let mut lost = lost.clone();
-        let interruption = call.kind.is_some_and(MethodKind::server_streams).then(|| -> Interruption {
-            Box::pin(async move {
-                let _ = lost.wait_for(|lost| *lost).await;
-                (tonic::Code::Unavailable, "etcdserver: lost")
-            })
-        });
-        Ok(Admitted { interruption, ..Admitted::default() })
+        let interruption =
+            call.kind
+                .is_some_and(MethodKind::server_streams)
+                .then(|| -> Interruption {
+                    Box::pin(async move {
+                        let _ = lost.wait_for(|lost| *lost).await;
+                        (tonic::Code::Unavailable, "etcdserver: lost")
+                    })
+                });
+        Ok(Admitted {
+            interruption,
+            ..Admitted::default()
+        })
     });
     let app = app(|request: Request<Body>| async move {
         if request.uri().path() == PUT {
@@ -154,15 +206,41 @@ async fn interceptors_refuse_calls_and_end_streams() {
     let harness = Harness::new(app.with_interceptor(interceptor));
     let (mut send, _) = harness.h2().await;
     let mut refused = grpc(PUT);
-    refused.headers_mut().insert("refuse", http::HeaderValue::from_static("1"));
-    assert_eq!(finish(send.send_request(refused, true).unwrap().0).await.unwrap().0["grpc-status"], "3");
-    assert_eq!(harness.metric("grpc_server_handled_total", &["Put", "InvalidArgument"]), 1.0);
+    refused
+        .headers_mut()
+        .insert("refuse", http::HeaderValue::from_static("1"));
+    assert_eq!(
+        finish(send.send_request(refused, true).unwrap().0)
+            .await
+            .unwrap()
+            .0["grpc-status"],
+        "3"
+    );
+    assert_eq!(
+        harness.metric("grpc_server_handled_total", &["Put", "InvalidArgument"]),
+        1.0
+    );
     let watch = finish(send.send_request(grpc(WATCH), false).unwrap().0);
     lose.send(true).unwrap();
     let (headers, _) = watch.await.unwrap();
-    assert_eq!((&headers["grpc-status"][..], &headers["grpc-message"][..]), ("14", "etcdserver: lost"));
-    assert_eq!(harness.metric("grpc_server_handled_total", &["etcdserverpb.Watch", "Unavailable"]), 1.0);
-    assert_eq!(finish(send.send_request(grpc(PUT), true).unwrap().0).await.unwrap().0["grpc-status"], "0");
+    assert_eq!(
+        (&headers["grpc-status"][..], &headers["grpc-message"][..]),
+        ("14", "etcdserver: lost")
+    );
+    assert_eq!(
+        harness.metric(
+            "grpc_server_handled_total",
+            &["etcdserverpb.Watch", "Unavailable"]
+        ),
+        1.0
+    );
+    assert_eq!(
+        finish(send.send_request(grpc(PUT), true).unwrap().0)
+            .await
+            .unwrap()
+            .0["grpc-status"],
+        "0"
+    );
 }
 
 #[tokio::test]
@@ -175,7 +253,10 @@ async fn an_interceptor_may_wait_and_decide_again() {
             if later.load(Ordering::SeqCst) == 0 {
                 let later = later.clone();
                 let ready = async move { later.store(1, Ordering::SeqCst) };
-                return Err(Refusal::Retry(tonic::Status::unauthenticated("not yet"), Box::pin(ready)));
+                return Err(Refusal::Retry(
+                    tonic::Status::unauthenticated("not yet"),
+                    Box::pin(ready),
+                ));
             }
             let mut admitted = Admitted::default();
             admitted.extensions.insert(7_u8);
@@ -188,7 +269,13 @@ async fn an_interceptor_may_wait_and_decide_again() {
     });
     let harness = Harness::new(app.with_interceptor(interceptor));
     let (mut send, _) = harness.h2().await;
-    assert_eq!(finish(send.send_request(grpc(PUT), true).unwrap().0).await.unwrap().0["grpc-status"], "0");
+    assert_eq!(
+        finish(send.send_request(grpc(PUT), true).unwrap().0)
+            .await
+            .unwrap()
+            .0["grpc-status"],
+        "0"
+    );
     assert_eq!(attempts.load(Ordering::SeqCst), 2);
 }
 
@@ -206,8 +293,18 @@ async fn a_panic_ends_only_its_request() {
     }));
     let (mut send, _) = harness.h2().await;
     let (waiting, _) = send.send_request(grpc(PUT), true).unwrap();
-    assert!(finish(send.send_request(grpc(WATCH), true).unwrap().0).await.is_err());
+    assert!(
+        finish(send.send_request(grpc(WATCH), true).unwrap().0)
+            .await
+            .is_err()
+    );
     go_on.send(true).unwrap();
     assert_eq!(finish(waiting).await.unwrap().0["grpc-status"], "0");
-    assert_eq!(finish(send.send_request(grpc(PUT), true).unwrap().0).await.unwrap().0["grpc-status"], "0");
+    assert_eq!(
+        finish(send.send_request(grpc(PUT), true).unwrap().0)
+            .await
+            .unwrap()
+            .0["grpc-status"],
+        "0"
+    );
 }

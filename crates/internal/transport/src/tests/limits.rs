@@ -26,7 +26,13 @@ async fn many_small_unread_requests_are_accepted() {
             }
         }
     });
-    let harness = Harness::with(app, Settings { max_buffer_bytes: 256 << 20, ..SETTINGS });
+    let harness = Harness::with(
+        app,
+        Settings {
+            max_buffer_bytes: 256 << 20,
+            ..SETTINGS
+        },
+    );
     let (mut send, connection) = harness.h2().await;
     let mut responses = Vec::new();
     for _ in 0..REQUESTS {
@@ -64,11 +70,18 @@ async fn lifetime(harness: &Harness, sent: &[u8]) -> Duration {
 async fn slow_handshakes_and_headers_time_out() {
     let harness = Harness::new(app(|_| async { unary_ok() }));
     let settings = [PREFACE, &[0, 0, 0, 4, 0, 0, 0, 0, 0]].concat();
-    for (sent, seconds) in
-        [(&b""[..], 10), (b"PRI * HT", 10), (PREFACE, 10), (b"G", 10), (b"GET /version HTTP/1.1\r\nHost: x\r\n", 10)]
-    {
+    for (sent, seconds) in [
+        (&b""[..], 10),
+        (b"PRI * HT", 10),
+        (PREFACE, 10),
+        (b"G", 10),
+        (b"GET /version HTTP/1.1\r\nHost: x\r\n", 10),
+    ] {
         let lived = lifetime(&harness, sent).await;
-        assert!(lived <= Duration::from_secs(seconds + 1), "{sent:?} lived {lived:?}");
+        assert!(
+            lived <= Duration::from_secs(seconds + 1),
+            "{sent:?} lived {lived:?}"
+        );
     }
     // A client may be idle after its handshake.
     assert_eq!(lifetime(&harness, &settings).await, Duration::MAX);
@@ -91,7 +104,11 @@ async fn a_slow_body_times_out_alone() {
     assert_eq!(finish(quick).await.unwrap().0["grpc-status"], "0");
     assert!(begun.elapsed() < Duration::from_secs(1));
     assert_eq!(finish(slow).await.unwrap().0["grpc-status"], "4");
-    assert!(begun.elapsed() <= Duration::from_secs(61), "{:?}", begun.elapsed());
+    assert!(
+        begun.elapsed() <= Duration::from_secs(61),
+        "{:?}",
+        begun.elapsed()
+    );
 }
 
 #[tokio::test(start_paused = true)]
@@ -102,11 +119,22 @@ async fn members_may_send_slowly_but_not_stall() {
             Err(_) => tonic::Status::cancelled("body").into_http::<Body>(),
         }
     });
-    let keepalive =
-        Keepalive { min_time: Duration::ZERO, interval: Some(Duration::from_secs(2)), timeout: Duration::from_secs(3) };
-    let harness = Harness::with(app, Settings { keepalive, ..SETTINGS });
+    let keepalive = Keepalive {
+        min_time: Duration::ZERO,
+        interval: Some(Duration::from_secs(2)),
+        timeout: Duration::from_secs(3),
+    };
+    let harness = Harness::with(
+        app,
+        Settings {
+            keepalive,
+            ..SETTINGS
+        },
+    );
     let (mut send, _) = harness.h2().await;
-    let (response, mut body) = send.send_request(grpc("/stentor.peer.v1.Peer/Snapshot"), false).unwrap();
+    let (response, mut body) = send
+        .send_request(grpc("/stentor.peer.v1.Peer/Snapshot"), false)
+        .unwrap();
     for _ in 0..10 {
         body.send_data(message(1), false).unwrap();
         tokio::time::sleep(Duration::from_secs(60)).await;
@@ -136,19 +164,30 @@ async fn endless_headers_are_refused() {
     };
     let (sent, _) = tokio::join!(writing, read.read_to_end(&mut response));
     assert!(sent <= 4 << 20, "{sent} bytes of headers were taken");
-    assert!(response.starts_with(b"HTTP/1.1 431"), "{}", String::from_utf8_lossy(&response));
+    assert!(
+        response.starts_with(b"HTTP/1.1 431"),
+        "{}",
+        String::from_utf8_lossy(&response)
+    );
 
     let (mut send, _) = harness.h2().await;
     let mut request = grpc(PUT);
-    request.headers_mut().insert("x", "a".repeat(100 << 10).parse().unwrap());
+    request
+        .headers_mut()
+        .insert("x", "a".repeat(100 << 10).parse().unwrap());
     let outcome = finish(send.send_request(request, true).unwrap().0).await;
     assert!(outcome.is_err() || !outcome.unwrap().0.contains_key("grpc-status"));
 }
 
 #[tokio::test]
 async fn streams_are_limited_as_configured() {
-    let harness =
-        Harness::with(app(|_| std::future::pending()), Settings { max_concurrent_streams: Some(2), ..SETTINGS });
+    let harness = Harness::with(
+        app(|_| std::future::pending()),
+        Settings {
+            max_concurrent_streams: Some(2),
+            ..SETTINGS
+        },
+    );
     let (send, connection) = h2::client::handshake(harness.pipe()).await.unwrap();
     tokio::spawn(connection);
     let mut send = send.ready().await.unwrap();
@@ -163,7 +202,10 @@ async fn streams_are_limited_as_configured() {
             () = tokio::task::yield_now() => {}
         }
     }
-    let _open = (send.send_request(grpc(PUT), true).unwrap(), send.send_request(grpc(PUT), true).unwrap());
+    let _open = (
+        send.send_request(grpc(PUT), true).unwrap(),
+        send.send_request(grpc(PUT), true).unwrap(),
+    );
 }
 
 #[tokio::test(start_paused = true)]
@@ -181,7 +223,11 @@ async fn too_many_pings_close_the_connection() {
     // Without an open stream, pings every 6 s are too frequent. The server tolerates three.
     assert_eq!(served, 3);
     let error = connection.await.unwrap().unwrap_err();
-    assert_eq!(error.reason(), Some(h2::Reason::ENHANCE_YOUR_CALM), "{error}");
+    assert_eq!(
+        error.reason(),
+        Some(h2::Reason::ENHANCE_YOUR_CALM),
+        "{error}"
+    );
     assert!(format!("{error:?}").contains("too_many_pings"), "{error:?}");
     drop(send);
 }
@@ -201,9 +247,21 @@ async fn pings_with_a_stream_open_are_fine() {
 
 #[tokio::test(start_paused = true)]
 async fn a_silent_client_is_pinged_and_dropped() {
-    let keepalive =
-        Keepalive { interval: Some(Duration::from_secs(30)), timeout: Duration::from_secs(5), ..SETTINGS.keepalive };
-    let harness = Harness::with(app(|_| std::future::pending()), Settings { keepalive, ..SETTINGS });
+    let keepalive = Keepalive {
+        interval: Some(Duration::from_secs(30)),
+        timeout: Duration::from_secs(5),
+        ..SETTINGS.keepalive
+    };
+    let harness = Harness::with(
+        app(|_| std::future::pending()),
+        Settings {
+            keepalive,
+            ..SETTINGS
+        },
+    );
     let lived = lifetime(&harness, &[PREFACE, &[0, 0, 0, 4, 0, 0, 0, 0, 0]].concat()).await;
-    assert!(lived >= Duration::from_secs(30) && lived <= Duration::from_secs(36), "{lived:?}");
+    assert!(
+        lived >= Duration::from_secs(30) && lived <= Duration::from_secs(36),
+        "{lived:?}"
+    );
 }

@@ -45,7 +45,10 @@ const SETTINGS: Settings = Settings {
 
 /// Metrics of a few methods, and the registry that renders them.
 pub(crate) fn metrics() -> (Registry, Arc<Metrics>) {
-    let methods = [("etcdserverpb.KV", "Put", Unary), ("etcdserverpb.Watch", "Watch", BidiStream)];
+    let methods = [
+        ("etcdserverpb.KV", "Put", Unary),
+        ("etcdserverpb.Watch", "Watch", BidiStream),
+    ];
     let mut registry = Registry::default();
     let metrics = Metrics::new(&mut registry, &methods, false);
     (registry, Arc::new(metrics))
@@ -76,7 +79,12 @@ impl Harness {
         let server = Server::new(settings, metrics.clone(), CancellationToken::new());
         let port = MemoryPort::with_buffer(1 << 20);
         server.serve(port.listen(), app);
-        Harness { server, registry, metrics, port }
+        Harness {
+            server,
+            registry,
+            metrics,
+            port,
+        }
     }
 
     fn pipe(&self) -> DuplexStream {
@@ -84,7 +92,12 @@ impl Harness {
     }
 
     /// Opens an HTTP/2 connection and drives it in a background task, which returns the error of the connection.
-    async fn h2(&self) -> (SendRequest<Bytes>, tokio::task::JoinHandle<Result<(), h2::Error>>) {
+    async fn h2(
+        &self,
+    ) -> (
+        SendRequest<Bytes>,
+        tokio::task::JoinHandle<Result<(), h2::Error>>,
+    ) {
         let (send, connection) = h2::client::Builder::new()
             .initial_max_send_streams(100_000)
             // Prevents the client from closing the connection when a test leaves many small responses unread.
@@ -101,7 +114,11 @@ impl Harness {
         let found: Vec<_> = text
             .lines()
             .filter(|line| line.split(['{', ' ']).next() == Some(name))
-            .filter(|line| labels.iter().all(|label| line.contains(&format!("\"{label}\""))))
+            .filter(|line| {
+                labels
+                    .iter()
+                    .all(|label| line.contains(&format!("\"{label}\"")))
+            })
             .collect();
         assert_eq!(found.len(), 1, "{name} {labels:?}: {found:?}");
         found[0].rsplit(' ').next().unwrap().parse().unwrap()
@@ -124,12 +141,17 @@ const UNLOCK: &str = "/v3lockpb.Lock/Unlock";
 const WATCH: &str = "/etcdserverpb.Watch/Watch";
 
 fn grpc(path: &str) -> Request<()> {
-    Request::post(format!("http://test{path}")).header("content-type", "application/grpc").body(()).unwrap()
+    Request::post(format!("http://test{path}"))
+        .header("content-type", "application/grpc")
+        .body(())
+        .unwrap()
 }
 
 /// Encodes a gRPC message of `len` bytes.
 fn message(len: u8) -> Bytes {
-    [vec![0, 0, 0, 0, len], vec![7; usize::from(len)]].concat().into()
+    [vec![0, 0, 0, 0, len], vec![7; usize::from(len)]]
+        .concat()
+        .into()
 }
 
 fn ok_trailers() -> HeaderMap {
@@ -140,13 +162,20 @@ fn ok_trailers() -> HeaderMap {
 
 /// Returns a successful response with one message.
 fn unary_ok() -> Response<Body> {
-    let frames =
-        [Ok::<_, io::Error>(http_body::Frame::data(message(3))), Ok(http_body::Frame::trailers(ok_trailers()))];
-    grpc_response(Body::new(http_body_util::StreamBody::new(tokio_stream::iter(frames))))
+    let frames = [
+        Ok::<_, io::Error>(http_body::Frame::data(message(3))),
+        Ok(http_body::Frame::trailers(ok_trailers())),
+    ];
+    grpc_response(Body::new(http_body_util::StreamBody::new(
+        tokio_stream::iter(frames),
+    )))
 }
 
 fn grpc_response(body: Body) -> Response<Body> {
-    Response::builder().header("content-type", "application/grpc").body(body).unwrap()
+    Response::builder()
+        .header("content-type", "application/grpc")
+        .body(body)
+        .unwrap()
 }
 
 /// Waits for the complete response. Returns headers and trailers in one map, and the data.
@@ -160,5 +189,9 @@ async fn finish(response: ResponseFuture) -> Result<(HashMap<String, String>, Ve
     }
     let trailers = body.trailers().await?.unwrap_or_default();
     let all = parts.headers.iter().chain(trailers.iter());
-    Ok((all.map(|(name, value)| (name.to_string(), value.to_str().unwrap().to_owned())).collect(), data))
+    Ok((
+        all.map(|(name, value)| (name.to_string(), value.to_str().unwrap().to_owned()))
+            .collect(),
+        data,
+    ))
 }

@@ -38,7 +38,10 @@ async fn streams_end_with_unavailable_and_calls_are_finished() {
     let stopped = tokio::spawn(harness.server.shutdown(Duration::from_secs(60)));
     let (headers, data) = watch.await.unwrap();
     assert_eq!(
-        (headers["grpc-status"].as_str(), headers["grpc-message"].as_str()),
+        (
+            headers["grpc-status"].as_str(),
+            headers["grpc-message"].as_str()
+        ),
         ("14", "etcdserver: server stopped")
     );
     assert_eq!(data, message(1));
@@ -59,7 +62,11 @@ async fn unfinished_calls_are_aborted_at_shutdown() {
     let metrics = harness.metrics.clone();
     let begun = tokio::time::Instant::now();
     assert!(!harness.server.shutdown(Duration::from_secs(1)).await);
-    assert!(begun.elapsed() < Duration::from_millis(1300), "{:?}", begun.elapsed());
+    assert!(
+        begun.elapsed() < Duration::from_millis(1300),
+        "{:?}",
+        begun.elapsed()
+    );
     assert!(put.await.is_err());
     assert_eq!(metrics.open_connections.get(), 0);
     drop(idle);

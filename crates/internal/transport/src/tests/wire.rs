@@ -18,13 +18,21 @@ struct Counted {
 }
 
 impl AsyncRead for Counted {
-    fn poll_read(self: Pin<&mut Self>, cx: &mut Context<'_>, buf: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
+    fn poll_read(
+        self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+        buf: &mut ReadBuf<'_>,
+    ) -> Poll<io::Result<()>> {
         Pin::new(&mut self.get_mut().stream).poll_read(cx, buf)
     }
 }
 
 impl AsyncWrite for Counted {
-    fn poll_write(self: Pin<&mut Self>, cx: &mut Context<'_>, buf: &[u8]) -> Poll<io::Result<usize>> {
+    fn poll_write(
+        self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+        buf: &[u8],
+    ) -> Poll<io::Result<usize>> {
         self.writes.fetch_add(1, Relaxed);
         Pin::new(&mut self.get_mut().stream).poll_write(cx, buf)
     }
@@ -71,7 +79,10 @@ impl Listener for One {
 async fn frames_of_many_streams_are_written_together() {
     for event_bytes in [345, 2_000] {
         let writes = writes_of_an_event(event_bytes).await;
-        assert!(writes <= 20, "{writes} writes for frames of {event_bytes} bytes");
+        assert!(
+            writes <= 20,
+            "{writes} writes for frames of {event_bytes} bytes"
+        );
     }
 }
 
@@ -92,10 +103,19 @@ async fn writes_of_an_event(event_bytes: usize) -> usize {
     let harness = Harness::new(app.clone());
     let writes = Arc::new(AtomicUsize::new(0));
     let (client, stream) = tokio::io::duplex(1 << 20);
-    harness.server.serve(One(Some(Counted { stream, writes: Arc::clone(&writes) })), app);
+    harness.server.serve(
+        One(Some(Counted {
+            stream,
+            writes: Arc::clone(&writes),
+        })),
+        app,
+    );
 
-    let (mut send, connection) =
-        h2::client::Builder::new().initial_connection_window_size(1 << 20).handshake::<_, Bytes>(client).await.unwrap();
+    let (mut send, connection) = h2::client::Builder::new()
+        .initial_connection_window_size(1 << 20)
+        .handshake::<_, Bytes>(client)
+        .await
+        .unwrap();
     tokio::spawn(connection);
     let mut bodies = Vec::new();
     for _ in 0..STREAMS {
@@ -117,23 +137,40 @@ async fn writes_of_an_event(event_bytes: usize) -> usize {
 #[tokio::test]
 async fn http1_and_http2_share_a_port() {
     let (reporter, health) = tonic_health::server::health_reporter();
-    reporter.set_service_status("", tonic_health::ServingStatus::Serving).await;
+    reporter
+        .set_service_status("", tonic_health::ServingStatus::Serving)
+        .await;
     let http = Router::new().route("/version", axum::routing::any(|| async { "it" }));
     let server = Server::new(SETTINGS, metrics().1, CancellationToken::new());
     let listener = TcpAcceptor::bind_to(([127, 0, 0, 1], 0).into()).unwrap();
     let address = listener.local_addr();
-    server.serve(listener, App::new(tonic::service::Routes::new(health), http));
+    server.serve(
+        listener,
+        App::new(tonic::service::Routes::new(health), http),
+    );
 
-    let channel = tonic::transport::Endpoint::try_from(format!("http://{address}")).unwrap().connect().await.unwrap();
+    let channel = tonic::transport::Endpoint::try_from(format!("http://{address}"))
+        .unwrap()
+        .connect()
+        .await
+        .unwrap();
     let mut client = tonic_health::pb::health_client::HealthClient::new(channel);
-    let request = tonic_health::pb::HealthCheckRequest { service: String::new() };
+    let request = tonic_health::pb::HealthCheckRequest {
+        service: String::new(),
+    };
     assert_eq!(client.check(request).await.unwrap().into_inner().status, 1);
 
     let mut stream = tokio::net::TcpStream::connect(address).await.unwrap();
-    stream.write_all(b"GET /version HTTP/1.1\r\nHost: x\r\nConnection: close\r\n\r\n").await.unwrap();
+    stream
+        .write_all(b"GET /version HTTP/1.1\r\nHost: x\r\nConnection: close\r\n\r\n")
+        .await
+        .unwrap();
     let mut response = String::new();
     stream.read_to_string(&mut response).await.unwrap();
-    assert!(response.starts_with("HTTP/1.1 200 OK") && response.ends_with("it"), "{response}");
+    assert!(
+        response.starts_with("HTTP/1.1 200 OK") && response.ends_with("it"),
+        "{response}"
+    );
 
     // gRPC over HTTP/1.1 is refused; otherwise a web page could write to the store.
     let mut stream = tokio::net::TcpStream::connect(address).await.unwrap();
@@ -148,11 +185,23 @@ async fn http1_and_http2_share_a_port() {
     let stream = tokio::net::TcpStream::connect(address).await.unwrap();
     let (mut send, connection) = h2::client::handshake(stream).await.unwrap();
     tokio::spawn(connection);
-    let (headers, _) = finish(send.send_request(grpc("/no.such.Service/Method"), true).unwrap().0).await.unwrap();
+    let (headers, _) = finish(
+        send.send_request(grpc("/no.such.Service/Method"), true)
+            .unwrap()
+            .0,
+    )
+    .await
+    .unwrap();
     assert_eq!(headers["grpc-status"], "12");
-    assert_eq!(headers["grpc-message"].replace("%20", " "), "unknown service no.such.Service");
+    assert_eq!(
+        headers["grpc-message"].replace("%20", " "),
+        "unknown service no.such.Service"
+    );
 
-    assert!(server.shutdown(Duration::from_secs(60)).await, "idle connections end by themselves");
+    assert!(
+        server.shutdown(Duration::from_secs(60)).await,
+        "idle connections end by themselves"
+    );
 }
 
 /// A restarted server can use its port again, regardless of earlier connections.
@@ -167,7 +216,9 @@ async fn the_port_is_free_immediately_after_shutdown() {
         let stream = tokio::net::TcpStream::connect(address).await.unwrap();
         let (mut send, connection) = h2::client::handshake(stream).await.unwrap();
         tokio::spawn(connection);
-        finish(send.send_request(grpc(PUT), true).unwrap().0).await.unwrap();
+        finish(send.send_request(grpc(PUT), true).unwrap().0)
+            .await
+            .unwrap();
         assert!(server.shutdown(Duration::from_secs(60)).await);
         TcpAcceptor::bind_to(address)
     };

@@ -57,14 +57,24 @@ impl Acceptor {
     pub fn load(config: &TlsConfig) -> Result<Acceptor, TlsError> {
         let server = Arc::new(Reloading::load(config, server_config)?);
         let members = Arc::new(|| stream::empty().boxed());
-        Ok(Acceptor { server, compares_addresses: config.compares_addresses, members })
+        Ok(Acceptor {
+            server,
+            compares_addresses: config.compares_addresses,
+            members,
+        })
     }
 
     /// Sets the source of the members' host names. A certificate with a wildcard is valid at the addresses of those that
     /// it covers. The names are read only until one matches.
     #[must_use]
-    pub fn with_members(self, hosts: impl Fn() -> BoxStream<'static, String> + Send + Sync + 'static) -> Acceptor {
-        Acceptor { members: Arc::new(hosts), ..self }
+    pub fn with_members(
+        self,
+        hosts: impl Fn() -> BoxStream<'static, String> + Send + Sync + 'static,
+    ) -> Acceptor {
+        Acceptor {
+            members: Arc::new(hosts),
+            ..self
+        }
     }
 
     /// Performs the handshake with a client at `from`. There is no time limit.
@@ -81,9 +91,16 @@ impl Acceptor {
             Err(error) if is_end(&error) => return Err(Refused::Silent),
             Err(error) => return Err(readable(error).into()),
         };
-        let stream = hello.into_stream(self.server.current().await).await.map_err(readable)?;
+        let stream = hello
+            .into_stream(self.server.current().await)
+            .await
+            .map_err(readable)?;
         if self.compares_addresses
-            && let Some(certificate) = stream.get_ref().1.peer_certificates().and_then(<[_]>::first)
+            && let Some(certificate) = stream
+                .get_ref()
+                .1
+                .peer_certificates()
+                .and_then(<[_]>::first)
         {
             addresses::compare(certificate, from.ip(), (self.members)()).await?;
         }
@@ -95,10 +112,16 @@ impl Acceptor {
 debug_fields!(Acceptor {});
 
 fn is_end(error: &io::Error) -> bool {
-    matches!(error.kind(), io::ErrorKind::UnexpectedEof | io::ErrorKind::ConnectionReset)
+    matches!(
+        error.kind(),
+        io::ErrorKind::UnexpectedEof | io::ErrorKind::ConnectionReset
+    )
 }
 
-pub(super) fn server_config(config: &TlsConfig, material: &Material) -> Result<ServerConfig, TlsError> {
+pub(super) fn server_config(
+    config: &TlsConfig,
+    material: &Material,
+) -> Result<ServerConfig, TlsError> {
     let own = material.certificate.certified()?;
     // Checks the certificate for outgoing connections as well, so that an invalid one is reported early.
     material.as_client().certified()?;
@@ -122,7 +145,9 @@ pub(super) fn client_verifier(
     config: &TlsConfig,
     material: &Material,
 ) -> Result<Option<Arc<dyn ClientCertVerifier>>, TlsError> {
-    let Some(trust) = material.trust()? else { return Ok(None) };
+    let Some(trust) = material.trust()? else {
+        return Ok(None);
+    };
     let rules = Rules::new(config, material, trust.clone(), Side::Client)?;
     stentor_proto::tls::client_verifier(trust, rules, &provider(&config.protocols))
         .map(Some)

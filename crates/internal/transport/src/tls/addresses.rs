@@ -37,14 +37,23 @@ pub(super) async fn compare(
 ) -> Result<(), AddressMismatch> {
     let address = address.to_canonical();
     // The certificate has been verified, so it can be parsed.
-    let certified = rules::parse(certificate).map(|parsed| CertificateNames::of(&parsed)).unwrap_or_default();
-    if certified.addresses.is_empty() && certified.names.is_empty() || certified.addresses.contains(&address) {
+    let certified = rules::parse(certificate)
+        .map(|parsed| CertificateNames::of(&parsed))
+        .unwrap_or_default();
+    if certified.addresses.is_empty() && certified.names.is_empty()
+        || certified.addresses.contains(&address)
+    {
         return Ok(());
     }
-    let (wildcards, names): (Vec<_>, Vec<_>) = certified.names.iter().cloned().partition(|name| name.contains('*'));
+    let (wildcards, names): (Vec<_>, Vec<_>) = certified
+        .names
+        .iter()
+        .cloned()
+        .partition(|name| name.contains('*'));
     let mut names = stream::iter(names).boxed();
     if !wildcards.is_empty() {
-        let is_covered = move |host: &String| ready(wildcards.iter().any(|wildcard| covers(wildcard, host)));
+        let is_covered =
+            move |host: &String| ready(wildcards.iter().any(|wildcard| covers(wildcard, host)));
         names = names.chain(members.filter(is_covered)).boxed();
     }
     while let Some(name) = names.next().await {
@@ -56,13 +65,18 @@ pub(super) async fn compare(
         }
     }
     let addresses = certified.addresses.iter().map(IpAddr::to_string);
-    let named = addresses.chain(certified.names).collect::<Vec<_>>().join(", ");
+    let named = addresses
+        .chain(certified.names)
+        .collect::<Vec<_>>()
+        .join(", ");
     Err(AddressMismatch { address, named })
 }
 
 /// Returns whether a wildcard covers a host name. It stands for exactly one label (RFC 9525, section 6.3).
 fn covers(wildcard: &str, host: &str) -> bool {
-    let domains = wildcard.strip_prefix("*.").zip(host.trim_end_matches('.').split_once('.'));
+    let domains = wildcard
+        .strip_prefix("*.")
+        .zip(host.trim_end_matches('.').split_once('.'));
     host.parse::<IpAddr>().is_err()
         && domains.is_some_and(|(covered, (_, domain))| covered.eq_ignore_ascii_case(domain))
 }
@@ -70,14 +84,18 @@ fn covers(wildcard: &str, host: &str) -> bool {
 impl CertificateNames {
     pub(super) fn of(certificate: &X509Certificate<'_>) -> CertificateNames {
         let mut certified = CertificateNames::default();
-        let Ok(Some(names)) = certificate.subject_alternative_name() else { return certified };
+        let Ok(Some(names)) = certificate.subject_alternative_name() else {
+            return certified;
+        };
         for name in &names.value.general_names {
             match name {
                 GeneralName::DNSName(name) => certified.names.push((*name).to_owned()),
                 GeneralName::IPAddress(bytes) => {
                     let v4 = <[u8; 4]>::try_from(*bytes).map(IpAddr::from);
                     let v6 = || <[u8; 16]>::try_from(*bytes).map(IpAddr::from);
-                    certified.addresses.extend(v4.or_else(|_| v6()).map(|address| address.to_canonical()));
+                    certified
+                        .addresses
+                        .extend(v4.or_else(|_| v6()).map(|address| address.to_canonical()));
                 }
                 _ => {}
             }
@@ -93,7 +111,12 @@ mod tests {
     #[test]
     fn a_wildcard_covers_one_label() {
         assert!(covers("*.etcd.svc", "m1.etcd.svc") && covers("*.etcd.svc", "m1.ETCD.svc."));
-        for host in ["etcd.svc", "a.m1.etcd.svc", "m1.other.svc", "m1.etcd.svc.example"] {
+        for host in [
+            "etcd.svc",
+            "a.m1.etcd.svc",
+            "m1.other.svc",
+            "m1.etcd.svc.example",
+        ] {
             assert!(!covers("*.etcd.svc", host), "{host}");
         }
         assert!(!covers("*.0.0.1", "127.0.0.1"));

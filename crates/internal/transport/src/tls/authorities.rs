@@ -38,7 +38,11 @@ impl Authorities {
         now: UnixTime,
     ) -> Result<(), CertificateError> {
         if self.trust.certificates.contains(certificate) {
-            return if self.suits_side(&parse(certificate)?) { Ok(()) } else { Err(CertificateError::InvalidPurpose) };
+            return if self.suits_side(&parse(certificate)?) {
+                Ok(())
+            } else {
+                Err(CertificateError::InvalidPurpose)
+            };
         }
         let refusal = Cell::new(CertificateError::UnknownIssuer);
         let check_path = |path: &VerifiedPath<'_>| {
@@ -51,10 +55,18 @@ impl Authorities {
             Side::Client => KeyUsage::client_auth(),
             Side::Server => KeyUsage::server_auth(),
         };
-        let parsed = EndEntityCert::try_from(certificate).map_err(|_| CertificateError::BadEncoding)?;
+        let parsed =
+            EndEntityCert::try_from(certificate).map_err(|_| CertificateError::BadEncoding)?;
         let roots = &self.trust.roots.roots;
-        let found =
-            parsed.verify_for_usage(self.algorithms.all, roots, intermediates, now, usage, None, Some(&check_path));
+        let found = parsed.verify_for_usage(
+            self.algorithms.all,
+            roots,
+            intermediates,
+            now,
+            usage,
+            None,
+            Some(&check_path),
+        );
         found.map(drop).map_err(|_| refusal.into_inner())
     }
 
@@ -73,11 +85,21 @@ impl Authorities {
     }
 
     /// Checks an authority that has this number of others `below` it in a chain.
-    fn check_issuer(&self, issuer: &CertificateDer<'_>, below: u32, now: UnixTime) -> Result<(), CertificateError> {
+    fn check_issuer(
+        &self,
+        issuer: &CertificateDer<'_>,
+        below: u32,
+        now: UnixTime,
+    ) -> Result<(), CertificateError> {
         let issuer = parse(issuer)?;
-        let constraints = issuer.basic_constraints().map_err(|_| CertificateError::BadEncoding)?.map(|it| it.value);
+        let constraints = issuer
+            .basic_constraints()
+            .map_err(|_| CertificateError::BadEncoding)?
+            .map(|it| it.value);
         let is_ca = constraints.map_or(issuer.version() != X509Version::V3, |it| it.ca);
-        let may_sign = issuer.key_usage().is_ok_and(|usage| usage.is_none_or(|it| it.value.key_cert_sign()));
+        let may_sign = issuer
+            .key_usage()
+            .is_ok_and(|usage| usage.is_none_or(|it| it.value.key_cert_sign()));
         let now = now.as_secs().cast_signed();
         let flaw = if now > issuer.validity().not_after.timestamp() {
             "has expired"
@@ -85,20 +107,33 @@ impl Authorities {
             "is not valid yet: check the clocks"
         } else if !is_ca || !may_sign {
             "may not sign certificates"
-        } else if constraints.and_then(|it| it.path_len_constraint).is_some_and(|limit| below > limit) {
+        } else if constraints
+            .and_then(|it| it.path_len_constraint)
+            .is_some_and(|limit| below > limit)
+        {
             "allows fewer intermediate CAs"
         } else if !self.suits_side(&issuer) {
             "has the wrong extended key usage"
-        } else if issuer.extensions().iter().any(|it| it.critical && it.parsed_extension().unsupported()) {
+        } else if issuer
+            .extensions()
+            .iter()
+            .any(|it| it.critical && it.parsed_extension().unsupported())
+        {
             "has an unknown critical extension"
         } else {
             return Ok(());
         };
-        Err(Violation::Issuer { name: issuer.subject().to_string(), flaw }.into())
+        Err(Violation::Issuer {
+            name: issuer.subject().to_string(),
+            flaw,
+        }
+        .into())
     }
 
     fn suits_side(&self, certificate: &X509Certificate<'_>) -> bool {
-        let Ok(usage) = certificate.extended_key_usage() else { return false };
+        let Ok(usage) = certificate.extended_key_usage() else {
+            return false;
+        };
         usage.is_none_or(|usage| match self.side {
             Side::Client => usage.value.any || usage.value.client_auth,
             Side::Server => usage.value.any || usage.value.server_auth,

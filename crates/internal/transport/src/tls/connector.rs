@@ -38,7 +38,10 @@ impl PeerConnector {
     /// # Errors
     /// Fails if a file can't be read or has invalid contents, or if there is no certificate authority for members.
     pub fn load(config: &TlsConfig) -> Result<PeerConnector, TlsError> {
-        Ok(PeerConnector(Arc::new(Reloading::load(config, client_config)?)))
+        Ok(PeerConnector(Arc::new(Reloading::load(
+            config,
+            client_config,
+        )?)))
     }
 
     /// Performs the handshake on a connection to `host`: a name or an address, IPv6 without brackets. There is no time
@@ -51,9 +54,16 @@ impl PeerConnector {
     where
         S: AsyncRead + AsyncWrite + Unpin,
     {
-        let name = ServerName::try_from(host.to_owned())
-            .map_err(|_| io::Error::new(io::ErrorKind::InvalidInput, format!("{host:?} is not a valid host name")))?;
-        TlsConnector::from(self.0.current().await).connect(name, stream).await.map_err(readable)
+        let name = ServerName::try_from(host.to_owned()).map_err(|_| {
+            io::Error::new(
+                io::ErrorKind::InvalidInput,
+                format!("{host:?} is not a valid host name"),
+            )
+        })?;
+        TlsConnector::from(self.0.current().await)
+            .connect(name, stream)
+            .await
+            .map_err(readable)
     }
 }
 

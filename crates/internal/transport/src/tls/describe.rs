@@ -4,8 +4,7 @@ use std::io;
 
 use rustls::{AlertDescription, CertificateError, Error, OtherError};
 
-const VERSION_1: &str =
-    "it is an X.509 version 1 certificate, but version 3 is required: create it with `openssl x509 -req -extfile FILE`";
+const VERSION_1: &str = "it is an X.509 version 1 certificate, but version 3 is required: create it with `openssl x509 -req -extfile FILE`";
 
 /// Replaces the message of an error that comes from rustls.
 pub(super) fn readable(error: io::Error) -> io::Error {
@@ -18,7 +17,9 @@ pub(super) fn readable(error: io::Error) -> io::Error {
 fn describe(error: &Error) -> String {
     match error {
         Error::InvalidCertificate(why) => format!("invalid peer certificate: {}", certificate(why)),
-        Error::InvalidMessage(_) => "the other side doesn't speak TLS: both URLs must begin with https://".into(),
+        Error::InvalidMessage(_) => {
+            "the other side doesn't speak TLS: both URLs must begin with https://".into()
+        }
         Error::PeerIncompatible(_) => {
             "the other side is incompatible: no common TLS version, cipher or key type".into()
         }
@@ -26,7 +27,10 @@ fn describe(error: &Error) -> String {
         Error::AlertReceived(AlertDescription::UnknownCA) => {
             "the other side doesn't trust the CA of this server's certificate".into()
         }
-        Error::AlertReceived(alert) => format!("the other side has refused: {}", words(&format!("{alert:?}"))),
+        Error::AlertReceived(alert) => format!(
+            "the other side has refused: {}",
+            words(&format!("{alert:?}"))
+        ),
         other => words(&other.to_string()),
     }
 }
@@ -58,7 +62,10 @@ pub(super) fn certificate(error: &CertificateError) -> String {
 fn words(text: &str) -> String {
     let mut words = String::new();
     let mut after_lowercase = false;
-    for letter in text.chars().take_while(|letter| !['{', '('].contains(letter)) {
+    for letter in text
+        .chars()
+        .take_while(|letter| !['{', '('].contains(letter))
+    {
         if after_lowercase && letter.is_ascii_uppercase() {
             words.push(' ');
         }

@@ -30,7 +30,9 @@ pub enum TlsError {
         why: String,
     },
     /// A certificate authority is required to verify other members.
-    #[error("can't verify the certificates of other members: set --peer-trusted-ca-file or --peer-auto-tls")]
+    #[error(
+        "can't verify the certificates of other members: set --peer-trusted-ca-file or --peer-auto-tls"
+    )]
     NoAuthority,
     /// rustls doesn't support the requested settings.
     #[error("can't set up TLS: {0}")]

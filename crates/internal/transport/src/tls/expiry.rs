@@ -27,9 +27,14 @@ pub async fn watch_expiry(configs: Vec<TlsConfig>, metrics: Arc<Metrics>) {
         for hour in 0..24 {
             let configs = configs.clone();
             // Fails only when the runtime shuts down.
-            let found = tokio::task::spawn_blocking(move || read(&configs)).await.unwrap_or_default();
+            let found = tokio::task::spawn_blocking(move || read(&configs))
+                .await
+                .unwrap_or_default();
             for (file, at) in found {
-                metrics.set_certificate_expiry(&file, at.duration_since(UNIX_EPOCH).map_or(0, |at| at.as_secs()));
+                metrics.set_certificate_expiry(
+                    &file,
+                    at.duration_since(UNIX_EPOCH).map_or(0, |at| at.as_secs()),
+                );
                 if hour == 0 {
                     warn_if_soon(&file, at);
                 }
@@ -42,14 +47,20 @@ pub async fn watch_expiry(configs: Vec<TlsConfig>, metrics: Arc<Metrics>) {
 /// Returns the files with this member's certificates and with the authorities that it trusts, and when each expires;
 /// `None` if it can't be read. A chain ends with its first certificate, a list of authorities with its last. Blocks.
 pub fn read_expiries(configs: &[TlsConfig]) -> BTreeMap<PathBuf, Option<SystemTime>> {
-    let authorities = configs.iter().filter_map(|config| config.trusted_ca.as_ref());
+    let authorities = configs
+        .iter()
+        .filter_map(|config| config.trusted_ca.as_ref());
     let authorities = authorities.map(|file| (file.clone(), expiries(file).max()));
-    authorities.chain(own_files(configs).map(|file| (file.clone(), expiries(file).min()))).collect()
+    authorities
+        .chain(own_files(configs).map(|file| (file.clone(), expiries(file).min())))
+        .collect()
 }
 
 /// Reads the certificates presented by this member. Skips unreadable files, which every handshake reports.
 fn read(configs: &[TlsConfig]) -> Vec<(PathBuf, SystemTime)> {
-    own_files(configs).filter_map(|file| Some((file.clone(), expiries(file).min()?))).collect()
+    own_files(configs)
+        .filter_map(|file| Some((file.clone(), expiries(file).min()?)))
+        .collect()
 }
 
 /// Returns the files of this member's certificates, without generated ones, which are renewed automatically.
@@ -66,19 +77,29 @@ fn own_files(configs: &[TlsConfig]) -> impl Iterator<Item = &PathBuf> {
 
 /// Returns when each certificate in a file expires.
 fn expiries(file: &Path) -> impl Iterator<Item = SystemTime> {
-    let found = File::read(file).and_then(|file| file.certificates()).unwrap_or_default();
-    found.into_iter().filter_map(|certificate| expiry(&certificate))
+    let found = File::read(file)
+        .and_then(|file| file.certificates())
+        .unwrap_or_default();
+    found
+        .into_iter()
+        .filter_map(|certificate| expiry(&certificate))
 }
 
 /// Returns when a certificate expires, or `None` if it is invalid.
 pub(super) fn expiry(certificate: &CertificateDer<'_>) -> Option<SystemTime> {
-    let seconds = rules::parse(certificate).ok()?.validity().not_after.timestamp();
+    let seconds = rules::parse(certificate)
+        .ok()?
+        .validity()
+        .not_after
+        .timestamp();
     UNIX_EPOCH.checked_add(Duration::from_secs(seconds.try_into().ok()?))
 }
 
 fn warn_if_soon(file: &Path, expiry: SystemTime) {
     let file = file.display();
-    let at = Timestamp::try_from(expiry).map(|at| at.to_string()).unwrap_or_default();
+    let at = Timestamp::try_from(expiry)
+        .map(|at| at.to_string())
+        .unwrap_or_default();
     match expiry.duration_since(SystemTime::now()) {
         Err(_) => {
             error!(%file, expired_at = at, "the certificate of this member has expired: replace it")
@@ -104,12 +125,21 @@ mod tests {
     fn certificate(year: i32) -> String {
         let mut params = CertificateParams::new(["localhost".to_owned()]).unwrap();
         params.not_after = date_time_ymd(year, 1, 1);
-        params.self_signed(&KeyPair::generate().unwrap()).unwrap().pem()
+        params
+            .self_signed(&KeyPair::generate().unwrap())
+            .unwrap()
+            .pem()
     }
 
     fn settings(file: &Path) -> Vec<TlsConfig> {
-        let files = FilePair { certificate: file.into(), key: file.into() };
-        vec![TlsConfig { certificate: OwnCertificate::Files(files), ..own(file) }]
+        let files = FilePair {
+            certificate: file.into(),
+            key: file.into(),
+        };
+        vec![TlsConfig {
+            certificate: OwnCertificate::Files(files),
+            ..own(file)
+        }]
     }
 
     #[test]

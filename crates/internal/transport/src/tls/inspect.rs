@@ -21,9 +21,13 @@ use crate::tls_config::{OwnCertificate, TlsConfig};
 pub fn certified_hosts(file: &Path) -> Result<Vec<String>, TlsError> {
     let file = File::read(file)?;
     let chain = file.certificates()?;
-    let parsed = rules::parse(&chain[0]).map_err(|why| file.unusable(describe::certificate(&why)))?;
+    let parsed =
+        rules::parse(&chain[0]).map_err(|why| file.unusable(describe::certificate(&why)))?;
     let CertificateNames { addresses, names } = CertificateNames::of(&parsed);
-    Ok(names.into_iter().chain(addresses.iter().map(IpAddr::to_string)).collect())
+    Ok(names
+        .into_iter()
+        .chain(addresses.iter().map(IpAddr::to_string))
+        .collect())
 }
 
 /// Checks that the files can be loaded, and that this server's certificates are valid now. Adds a warning for those
@@ -34,23 +38,36 @@ pub fn certified_hosts(file: &Path) -> Result<Vec<String>, TlsError> {
 pub fn check_files(config: &TlsConfig, warnings: &mut Vec<String>) -> Result<(), TlsError> {
     let OwnCertificate::Files(own) = &config.certificate else {
         config.crl.as_deref().map(File::read).transpose()?;
-        return config.trusted_ca.iter().try_for_each(|file| File::read(file)?.certificates().map(drop));
+        return config
+            .trusted_ca
+            .iter()
+            .try_for_each(|file| File::read(file)?.certificates().map(drop));
     };
     server_config(config, &Material::read(config)?)?;
     let now = Timestamp::now().as_second();
     for pair in [own].into_iter().chain(&config.as_client) {
         let file = File::read(&pair.certificate)?;
         let chain = file.certificates()?;
-        let Ok(parsed) = rules::parse(&chain[0]) else { continue };
+        let Ok(parsed) = rules::parse(&chain[0]) else {
+            continue;
+        };
         let from = parsed.validity().not_before.timestamp();
         let until = parsed.validity().not_after.timestamp();
-        let date = |seconds| Timestamp::from_second(seconds).map(|time| time.to_string()).unwrap_or_default();
+        let date = |seconds| {
+            Timestamp::from_second(seconds)
+                .map(|time| time.to_string())
+                .unwrap_or_default()
+        };
         if now < from {
             return Err(file.unusable(format!("it is not valid before {}", date(from))));
         } else if until < now {
             return Err(file.unusable(format!("it expired at {}", date(until))));
         } else if until.abs_diff(now) < WARNING_TIME.as_secs() {
-            warnings.push(format!("{} expires at {}: replace it", file.path.display(), date(until)));
+            warnings.push(format!(
+                "{} expires at {}: replace it",
+                file.path.display(),
+                date(until)
+            ));
         }
     }
     Ok(())
@@ -61,9 +78,13 @@ pub fn check_files(config: &TlsConfig, warnings: &mut Vec<String>) -> Result<(),
 /// # Errors
 /// Returns the reason why it would not.
 pub fn check_as_member(config: &TlsConfig) -> Result<(), TlsError> {
-    let OwnCertificate::Files(_) = &config.certificate else { return Ok(()) };
+    let OwnCertificate::Files(_) = &config.certificate else {
+        return Ok(());
+    };
     let material = Material::read(config)?;
-    let Some(verifier) = client_verifier(config, &material)? else { return Ok(()) };
+    let Some(verifier) = client_verifier(config, &material)? else {
+        return Ok(());
+    };
     let shown = material.as_client();
     let chain = shown.certified()?.cert;
     let why = match verifier.verify_client_cert(&chain[0], &chain[1..], UnixTime::now()) {
@@ -71,5 +92,7 @@ pub fn check_as_member(config: &TlsConfig) -> Result<(), TlsError> {
         Err(rustls::Error::InvalidCertificate(why)) => describe::certificate(&why),
         Err(why) => why.to_string(),
     };
-    Err(shown.certificate.unusable(format!("members with these settings would refuse it, because {why}")))
+    Err(shown.certificate.unusable(format!(
+        "members with these settings would refuse it, because {why}"
+    )))
 }

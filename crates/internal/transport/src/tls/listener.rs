@@ -24,8 +24,11 @@ pub(super) struct HandshakeLimits {
     pub(super) grace: Duration,
 }
 
-const LIMITS: HandshakeLimits =
-    HandshakeLimits { time: Duration::from_secs(10), at_once: 1024, grace: Duration::from_secs(1) };
+const LIMITS: HandshakeLimits = HandshakeLimits {
+    time: Duration::from_secs(10),
+    at_once: 1024,
+    grace: Duration::from_secs(1),
+};
 
 /// First byte of a TLS handshake. No HTTP request begins with it.
 const HANDSHAKE: u8 = 0x16;
@@ -57,10 +60,17 @@ impl<L: Listener> TlsListener<L> {
     /// Also accepts clients that don't use TLS, and therefore have no certificate.
     #[must_use]
     pub fn or_plain(self) -> TlsListener<L> {
-        TlsListener { tls: Tls::Optional, ..self }
+        TlsListener {
+            tls: Tls::Optional,
+            ..self
+        }
     }
 
-    pub(super) fn with_limits(listener: L, acceptor: Acceptor, limits: HandshakeLimits) -> TlsListener<L> {
+    pub(super) fn with_limits(
+        listener: L,
+        acceptor: Acceptor,
+        limits: HandshakeLimits,
+    ) -> TlsListener<L> {
         TlsListener {
             listener,
             acceptor,
@@ -79,9 +89,13 @@ impl<L: Listener> TlsListener<L> {
         let handshake = self.handshakes.spawn(async move {
             match timeout(time, open).await {
                 Ok(Ok(accepted)) => return Some(accepted),
-                Ok(Err(Refused::Silent)) => tracing::debug!(%from, port, "a connection ended before the TLS handshake"),
+                Ok(Err(Refused::Silent)) => {
+                    tracing::debug!(%from, port, "a connection ended before the TLS handshake")
+                }
                 Ok(Err(error)) => tracing::warn!(%from, port, %error, "TLS handshake failed"),
-                Err(_) => tracing::warn!(%from, port, error = "it took too long", "TLS handshake failed"),
+                Err(_) => {
+                    tracing::warn!(%from, port, error = "it took too long", "TLS handshake failed")
+                }
             }
             None
         });
@@ -90,7 +104,10 @@ impl<L: Listener> TlsListener<L> {
 
     /// If the maximum number of handshakes is running, returns the time at which the oldest one may be aborted.
     fn full_until(&self) -> Option<Instant> {
-        let (begun, _) = self.begun.front().filter(|_| self.begun.len() >= self.limits.at_once)?;
+        let (begun, _) = self
+            .begun
+            .front()
+            .filter(|_| self.begun.len() >= self.limits.at_once)?;
         Some(*begun + self.limits.grace)
     }
 
@@ -137,11 +154,25 @@ impl<L: Listener> Listener for TlsListener<L> {
 async fn open(plain: Accepted, acceptor: Acceptor, tls: Tls) -> Result<Accepted, Refused> {
     // The buffer holds only the first byte, and is bypassed afterwards.
     let mut stream = BufReader::with_capacity(1, plain.stream);
-    let Ok(&[first]) = stream.fill_buf().await else { return Err(Refused::Silent) };
+    let Ok(&[first]) = stream.fill_buf().await else {
+        return Err(Refused::Silent);
+    };
     if first != HANDSHAKE && tls == Tls::Optional {
-        return Ok(Accepted { stream: Box::new(stream), ..plain });
+        return Ok(Accepted {
+            stream: Box::new(stream),
+            ..plain
+        });
     }
     let stream = acceptor.accept(stream, plain.peer).await?;
-    let certificate_name = stream.get_ref().1.peer_certificates().and_then(|chain| common_name(chain.first()?));
-    Ok(Accepted { stream: Box::new(stream), certificate_name, is_encrypted: true, ..plain })
+    let certificate_name = stream
+        .get_ref()
+        .1
+        .peer_certificates()
+        .and_then(|chain| common_name(chain.first()?));
+    Ok(Accepted {
+        stream: Box::new(stream),
+        certificate_name,
+        is_encrypted: true,
+        ..plain
+    })
 }

@@ -46,9 +46,11 @@ impl Material {
     pub(super) fn read(config: &TlsConfig) -> Result<Material, TlsError> {
         let certificate = match &config.certificate {
             OwnCertificate::Files(files) => Pair::read(files)?,
-            OwnCertificate::SelfSigned { directory, hosts, years } => {
-                self_signed::read(directory, hosts, *years, SystemTime::now())?
-            }
+            OwnCertificate::SelfSigned {
+                directory,
+                hosts,
+                years,
+            } => self_signed::read(directory, hosts, *years, SystemTime::now())?,
         };
         Ok(Material {
             certificate,
@@ -65,14 +67,21 @@ impl Material {
 
     /// Returns the authorities that must have signed the certificates of clients and other members.
     pub(super) fn trust(&self) -> Result<Option<Trust>, TlsError> {
-        let Some(file) = &self.trusted_ca else { return Ok(None) };
-        Trust::new(file.certificates()?).map(Some).map_err(|why| file.unusable(why))
+        let Some(file) = &self.trusted_ca else {
+            return Ok(None);
+        };
+        Trust::new(file.certificates()?)
+            .map(Some)
+            .map_err(|why| file.unusable(why))
     }
 }
 
 impl Pair {
     pub(super) fn read(files: &FilePair) -> Result<Pair, TlsError> {
-        Ok(Pair { certificate: File::read(&files.certificate)?, key: File::read(&files.key)? })
+        Ok(Pair {
+            certificate: File::read(&files.certificate)?,
+            key: File::read(&files.key)?,
+        })
     }
 
     /// Parses the certificate and its key, and checks that they belong together.
@@ -80,13 +89,18 @@ impl Pair {
         let Pair { certificate, key } = self;
         let chain = certificate.certificates()?;
         let der = PrivateKeyDer::from_pem_slice(&key.bytes).map_err(|why| key.unusable(why))?;
-        CertifiedKey::from_der(chain, der, &aws_lc_rs::default_provider()).map_err(|why| match why {
-            rustls::Error::InconsistentKeys(_) => {
-                key.unusable(format!("it is not the key of {}", certificate.path.display()))
-            }
-            rustls::Error::InvalidCertificate(why) => certificate.unusable(describe::certificate(&why)),
-            why => key.unusable(why),
-        })
+        CertifiedKey::from_der(chain, der, &aws_lc_rs::default_provider()).map_err(
+            |why| match why {
+                rustls::Error::InconsistentKeys(_) => key.unusable(format!(
+                    "it is not the key of {}",
+                    certificate.path.display()
+                )),
+                rustls::Error::InvalidCertificate(why) => {
+                    certificate.unusable(describe::certificate(&why))
+                }
+                why => key.unusable(why),
+            },
+        )
     }
 }
 
@@ -106,7 +120,11 @@ impl File {
 
     /// Parses the certificate revocation lists.
     pub(super) fn crls(&self) -> Result<Vec<CertificateRevocationListDer<'static>>, TlsError> {
-        if !self.bytes.windows(PEM_BEGIN.len()).any(|window| window == PEM_BEGIN) {
+        if !self
+            .bytes
+            .windows(PEM_BEGIN.len())
+            .any(|window| window == PEM_BEGIN)
+        {
             return Ok(vec![self.bytes.clone().into()]);
         }
         self.pem_items("list of revoked certificates")
@@ -114,12 +132,17 @@ impl File {
 
     fn pem_items<T: PemObject>(&self, what: &str) -> Result<Vec<T>, TlsError> {
         match T::pem_slice_iter(&self.bytes).collect::<Result<Vec<_>, _>>() {
-            Ok(items) if items.is_empty() => Err(self.unusable(format!("there is no {what} in it"))),
+            Ok(items) if items.is_empty() => {
+                Err(self.unusable(format!("there is no {what} in it")))
+            }
             items => items.map_err(|why| self.unusable(why)),
         }
     }
 
     pub(super) fn unusable(&self, why: impl ToString) -> TlsError {
-        TlsError::Unusable { path: self.path.clone(), why: why.to_string() }
+        TlsError::Unusable {
+            path: self.path.clone(),
+            why: why.to_string(),
+        }
     }
 }

@@ -14,7 +14,9 @@ impl CipherSuite {
         match self {
             CipherSuite::EcdsaAes128 => cipher_suite::TLS_ECDHE_ECDSA_WITH_AES_128_GCM_SHA256,
             CipherSuite::EcdsaAes256 => cipher_suite::TLS_ECDHE_ECDSA_WITH_AES_256_GCM_SHA384,
-            CipherSuite::EcdsaChaCha20 => cipher_suite::TLS_ECDHE_ECDSA_WITH_CHACHA20_POLY1305_SHA256,
+            CipherSuite::EcdsaChaCha20 => {
+                cipher_suite::TLS_ECDHE_ECDSA_WITH_CHACHA20_POLY1305_SHA256
+            }
             CipherSuite::RsaAes128 => cipher_suite::TLS_ECDHE_RSA_WITH_AES_128_GCM_SHA256,
             CipherSuite::RsaAes256 => cipher_suite::TLS_ECDHE_RSA_WITH_AES_256_GCM_SHA384,
             CipherSuite::RsaChaCha20 => cipher_suite::TLS_ECDHE_RSA_WITH_CHACHA20_POLY1305_SHA256,
@@ -26,8 +28,12 @@ impl CipherSuite {
 /// certificates.
 pub(super) fn provider(protocols: &Protocols) -> Arc<CryptoProvider> {
     let mut provider = aws_lc_rs::default_provider();
-    provider.cipher_suites.retain(|suite| matches!(suite, SupportedCipherSuite::Tls13(_)));
-    provider.cipher_suites.extend(protocols.tls12.iter().map(|suite| suite.supported()));
+    provider
+        .cipher_suites
+        .retain(|suite| matches!(suite, SupportedCipherSuite::Tls13(_)));
+    provider
+        .cipher_suites
+        .extend(protocols.tls12.iter().map(|suite| suite.supported()));
     Arc::new(provider)
 }
 

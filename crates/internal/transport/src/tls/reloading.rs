@@ -34,8 +34,16 @@ impl<T: Send + Sync + 'static> Reloading<T> {
     ) -> Result<Reloading<T>, TlsError> {
         let material = Material::read(config)?;
         let made = Arc::new(make(config, &material)?);
-        let loaded = Mutex::new(Loaded { material, made, fault: None });
-        Ok(Reloading { config: Arc::new(config.clone()), make, loaded })
+        let loaded = Mutex::new(Loaded {
+            material,
+            made,
+            fault: None,
+        });
+        Ok(Reloading {
+            config: Arc::new(config.clone()),
+            make,
+            loaded,
+        })
     }
 
     /// Returns the value for the current files, or for their last valid contents if they are invalid now.

@@ -38,25 +38,53 @@ pub(super) enum Violation {
 }
 
 impl Rules {
-    pub(super) fn new(config: &TlsConfig, material: &Material, trust: Trust, side: Side) -> Result<Rules, TlsError> {
+    pub(super) fn new(
+        config: &TlsConfig,
+        material: &Material,
+        trust: Trust,
+        side: Side,
+    ) -> Result<Rules, TlsError> {
         let mut revoked = HashSet::new();
         if let Some(file) = &material.crl {
             for der in file.crls()? {
                 let list = match CertificateRevocationList::from_der(&der) {
                     Ok(([], list)) => list,
-                    Ok(_) => return Err(file.unusable("more follows behind a list of revoked certificates")),
-                    Err(why) => return Err(file.unusable(format!("it is no list of revoked certificates: {why}"))),
+                    Ok(_) => {
+                        return Err(
+                            file.unusable("more follows behind a list of revoked certificates")
+                        );
+                    }
+                    Err(why) => {
+                        return Err(
+                            file.unusable(format!("it is no list of revoked certificates: {why}"))
+                        );
+                    }
                 };
-                revoked.extend(list.iter_revoked_certificates().map(|entry| number(entry.raw_serial())));
+                revoked.extend(
+                    list.iter_revoked_certificates()
+                        .map(|entry| number(entry.raw_serial())),
+                );
             }
         }
         if let Allowed::Hosts(hosts) = &config.allowed
-            && let Some(host) = hosts.iter().find(|host| ServerName::try_from(host.as_str()).is_err())
+            && let Some(host) = hosts
+                .iter()
+                .find(|host| ServerName::try_from(host.as_str()).is_err())
         {
-            return Err(TlsError::Settings(format!("{host:?} is neither a host's name nor an address")));
+            return Err(TlsError::Settings(format!(
+                "{host:?} is neither a host's name nor an address"
+            )));
         }
         let algorithms = provider(&config.protocols).signature_verification_algorithms;
-        Ok(Rules { revoked, allowed: config.allowed.clone(), authorities: Authorities { trust, side, algorithms } })
+        Ok(Rules {
+            revoked,
+            allowed: config.allowed.clone(),
+            authorities: Authorities {
+                trust,
+                side,
+                algorithms,
+            },
+        })
     }
 }
 
@@ -79,11 +107,18 @@ impl Policy for Rules {
             Allowed::Any => Ok(()),
             Allowed::CommonNames(names) => {
                 let name = common_name(certificate).unwrap_or_default();
-                if names.contains(&name) { Ok(()) } else { Err(Violation::CommonName(name).into()) }
+                if names.contains(&name) {
+                    Ok(())
+                } else {
+                    Err(Violation::CommonName(name).into())
+                }
             }
             Allowed::Hosts(hosts) => {
-                let parsed = ParsedCertificate::try_from(certificate).map_err(|_| CertificateError::BadEncoding)?;
-                let mut hosts = hosts.iter().flat_map(|host| ServerName::try_from(host.as_str()));
+                let parsed = ParsedCertificate::try_from(certificate)
+                    .map_err(|_| CertificateError::BadEncoding)?;
+                let mut hosts = hosts
+                    .iter()
+                    .flat_map(|host| ServerName::try_from(host.as_str()));
                 if hosts.any(|host| verify_server_name(&parsed, &host).is_ok()) {
                     Ok(())
                 } else {
@@ -102,15 +137,20 @@ pub(super) fn common_name(certificate: &CertificateDer<'_>) -> Option<String> {
     match name.attr_value().tag() {
         Tag::T61String => Some(name.as_slice().iter().copied().map(char::from).collect()),
         Tag::BmpString => {
-            let unit = |bytes: &[u8]| char::from_u32(u16::from_be_bytes(bytes.try_into().ok()?).into());
+            let unit =
+                |bytes: &[u8]| char::from_u32(u16::from_be_bytes(bytes.try_into().ok()?).into());
             name.as_slice().chunks(2).map(unit).collect()
         }
         _ => name.as_str().ok().map(str::to_owned),
     }
 }
 
-pub(super) fn parse<'a>(certificate: &'a CertificateDer<'_>) -> Result<X509Certificate<'a>, CertificateError> {
-    X509Certificate::from_der(certificate).map(|(_, parsed)| parsed).map_err(|_| CertificateError::BadEncoding)
+pub(super) fn parse<'a>(
+    certificate: &'a CertificateDer<'_>,
+) -> Result<X509Certificate<'a>, CertificateError> {
+    X509Certificate::from_der(certificate)
+        .map(|(_, parsed)| parsed)
+        .map_err(|_| CertificateError::BadEncoding)
 }
 
 impl From<Violation> for CertificateError {
@@ -121,5 +161,9 @@ impl From<Violation> for CertificateError {
 
 /// Returns a serial number without leading zeros.
 fn number(encoded: &[u8]) -> Vec<u8> {
-    encoded.iter().copied().skip_while(|byte| *byte == 0).collect()
+    encoded
+        .iter()
+        .copied()
+        .skip_while(|byte| *byte == 0)
+        .collect()
 }

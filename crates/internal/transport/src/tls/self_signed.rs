@@ -6,7 +6,9 @@ use std::path::Path;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use parking_lot::Mutex;
-use rcgen::{CertificateParams, DnType, ExtendedKeyUsagePurpose, KeyPair, KeyUsagePurpose, date_time_ymd};
+use rcgen::{
+    CertificateParams, DnType, ExtendedKeyUsagePurpose, KeyPair, KeyUsagePurpose, date_time_ymd,
+};
 use stentor_proto::durable;
 use tracing::info;
 
@@ -25,45 +27,75 @@ static MAKING: Mutex<()> = Mutex::new(());
 
 /// Returns the paths in the directory. etcd uses the same file names.
 pub(super) fn files(directory: &Path) -> FilePair {
-    FilePair { certificate: directory.join("cert.pem"), key: directory.join("key.pem") }
+    FilePair {
+        certificate: directory.join("cert.pem"),
+        key: directory.join("key.pem"),
+    }
 }
 
 /// Returns the certificate in the directory. Generates a new one if it is missing, expired or damaged.
-pub(super) fn read(directory: &Path, hosts: &[String], years: u64, now: SystemTime) -> Result<Pair, TlsError> {
+pub(super) fn read(
+    directory: &Path,
+    hosts: &[String],
+    years: u64,
+    now: SystemTime,
+) -> Result<Pair, TlsError> {
     let _alone = MAKING.lock();
     let files = files(directory);
     match Pair::read(&files) {
         Ok(pair) if is_valid(&pair, now) => return Ok(pair),
-        Ok(_) => info!(path = %files.certificate.display(), "replacing an expired or damaged certificate"),
+        Ok(_) => {
+            info!(path = %files.certificate.display(), "replacing an expired or damaged certificate")
+        }
         Err(TlsError::Read { cause, .. }) if cause.kind() == io::ErrorKind::NotFound => {}
         Err(error) => return Err(error),
     }
     let pair = make(files, hosts, years, now).map_err(TlsError::settings)?;
-    save(directory, &pair).map_err(|cause| TlsError::Save { path: directory.to_path_buf(), cause })?;
+    save(directory, &pair).map_err(|cause| TlsError::Save {
+        path: directory.to_path_buf(),
+        cause,
+    })?;
     info!(path = %pair.certificate.path.display(), years, "generated a self-signed certificate");
     Ok(pair)
 }
 
 /// Returns whether the certificate and the key are valid now.
 fn is_valid(pair: &Pair, now: SystemTime) -> bool {
-    pair.certified().is_ok_and(|certified| certified.cert.first().and_then(expiry) > Some(now))
+    pair.certified()
+        .is_ok_and(|certified| certified.cert.first().and_then(expiry) > Some(now))
 }
 
-fn make(files: FilePair, hosts: &[String], years: u64, now: SystemTime) -> Result<Pair, rcgen::Error> {
+fn make(
+    files: FilePair,
+    hosts: &[String],
+    years: u64,
+    now: SystemTime,
+) -> Result<Pair, rcgen::Error> {
     let since = now.duration_since(UNIX_EPOCH).unwrap_or_default();
     let mut params = CertificateParams::new(hosts.to_vec())?;
     params.distinguished_name = rcgen::DistinguishedName::new();
-    params.distinguished_name.push(DnType::OrganizationName, "stentor");
+    params
+        .distinguished_name
+        .push(DnType::OrganizationName, "stentor");
     params.key_usages = vec![KeyUsagePurpose::DigitalSignature];
-    params.extended_key_usages = vec![ExtendedKeyUsagePurpose::ServerAuth, ExtendedKeyUsagePurpose::ClientAuth];
+    params.extended_key_usages = vec![
+        ExtendedKeyUsagePurpose::ServerAuth,
+        ExtendedKeyUsagePurpose::ClientAuth,
+    ];
     params.not_before = date_time_ymd(1970, 1, 1) + since.saturating_sub(BACKDATED);
     let validity = YEAR.saturating_mul(u32::try_from(years).unwrap_or(u32::MAX));
     params.not_after = date_time_ymd(1970, 1, 1) + since + validity;
     let key = KeyPair::generate()?;
     let certificate = params.self_signed(&key)?;
     Ok(Pair {
-        certificate: File { path: files.certificate, bytes: certificate.pem().into() },
-        key: File { path: files.key, bytes: key.serialize_pem().into() },
+        certificate: File {
+            path: files.certificate,
+            bytes: certificate.pem().into(),
+        },
+        key: File {
+            path: files.key,
+            bytes: key.serialize_pem().into(),
+        },
     })
 }
 

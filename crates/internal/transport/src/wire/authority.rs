@@ -49,7 +49,9 @@ impl AuthorityFilter {
                 _ => (4, false),
             };
             let is_authority = match take_integer(&mut rest, index_bits)? {
-                0 => take_text(&mut rest)?.decode().is_some_and(|name| name == NAME),
+                0 => take_text(&mut rest)?
+                    .decode()
+                    .is_some_and(|name| name == NAME),
                 index => self.is_authority(index),
             };
             let mut value = take_text(&mut rest)?;
@@ -67,7 +69,12 @@ impl AuthorityFilter {
         match index.checked_sub(STATIC_ENTRIES + 1) {
             None => index == STATIC_INDEX,
             Some(entry) => {
-                u32::try_from(entry).ok().and_then(|entry| self.names.checked_shr(entry)).unwrap_or(0) & 1 == 1
+                u32::try_from(entry)
+                    .ok()
+                    .and_then(|entry| self.names.checked_shr(entry))
+                    .unwrap_or(0)
+                    & 1
+                    == 1
             }
         }
     }
@@ -100,17 +107,29 @@ struct Text<'b> {
 fn take_text<'b>(rest: &mut &'b mut [u8]) -> Option<Text<'b>> {
     let is_huffman = rest.first()? & 0x80 != 0;
     let length = take_integer(rest, 7)?;
-    Some(Text { is_huffman, bytes: rest.split_off_mut(..length)? })
+    Some(Text {
+        is_huffman,
+        bytes: rest.split_off_mut(..length)?,
+    })
 }
 
 impl Text<'_> {
     fn decode(&self) -> Option<Vec<u8>> {
-        if self.is_huffman { huffman::decode(self.bytes) } else { Some(self.bytes.to_vec()) }
+        if self.is_huffman {
+            huffman::decode(self.bytes)
+        } else {
+            Some(self.bytes.to_vec())
+        }
     }
 
     /// Replaces a value that is not a valid authority by a valid one of the same length.
     fn make_authority(&mut self) {
-        let Some(text) = self.decode().filter(|text| Authority::try_from(&text[..]).is_err()) else { return };
+        let Some(text) = self
+            .decode()
+            .filter(|text| Authority::try_from(&text[..]).is_err())
+        else {
+            return;
+        };
         if self.is_huffman {
             huffman::fill(self.bytes, text.len());
         } else {
@@ -137,7 +156,11 @@ mod huffman {
         let mut length = 0;
         let mut first = 0;
         let mut place = 0;
-        for bit in bytes.iter().flat_map(|byte| (0..8).rev().map(move |shift| usize::from(byte >> shift & 1))) {
+        for bit in bytes.iter().flat_map(|byte| {
+            (0..8)
+                .rev()
+                .map(move |shift| usize::from(byte >> shift & 1))
+        }) {
             code = code << 1 | bit;
             first <<= 1;
             let codes = *CODES.get(length)?;
@@ -163,7 +186,9 @@ mod huffman {
     pub(crate) fn fill(bytes: &mut [u8], length: usize) {
         // Combines characters with codes of 8 bits, at most one of 6 or 7 bits, and then characters with codes of 5
         // bits.
-        let Some(more_than_five) = (bytes.len() * 8).checked_sub(length * 5) else { return };
+        let Some(more_than_five) = (bytes.len() * 8).checked_sub(length * 5) else {
+            return;
+        };
         let eights = more_than_five / 3;
         let rest = more_than_five % 3;
         if eights + usize::from(rest > 0) > length {
@@ -207,13 +232,19 @@ pub(crate) mod tests {
             bits.extend((0..length).rev().map(|shift| (code >> shift & 1) as u8));
         }
         bits.resize(bits.len().next_multiple_of(8), 1);
-        bits.chunks(8).map(|bits| bits.iter().fold(0, |byte, bit| byte << 1 | bit)).collect()
+        bits.chunks(8)
+            .map(|bits| bits.iter().fold(0, |byte, bit| byte << 1 | bit))
+            .collect()
     }
 
     /// Encodes a field with a new name, or with the name `:authority` from the static table.
     fn field(first: u8, name: Option<&[u8]>, value: &[u8], is_huffman: bool) -> Vec<u8> {
         let text = |text: &[u8]| {
-            let (flag, bytes) = if is_huffman { (0x80, huffman_encode(text)) } else { (0, text.to_vec()) };
+            let (flag, bytes) = if is_huffman {
+                (0x80, huffman_encode(text))
+            } else {
+                (0, text.to_vec())
+            };
             [vec![flag | bytes.len() as u8], bytes].concat()
         };
         match name {
@@ -274,7 +305,11 @@ pub(crate) mod tests {
             assert_eq!(block, other);
             // The authority is now the second newest entry of the dynamic table, and the other field the newest.
             for (index, is_authority) in [(63, true), (62, false)] {
-                let before = [&[0x0f, index - 15][..], &field(0, None, b"a:1,b:2", is_huffman)[1..]].concat();
+                let before = [
+                    &[0x0f, index - 15][..],
+                    &field(0, None, b"a:1,b:2", is_huffman)[1..],
+                ]
+                .concat();
                 let mut block = before.clone();
                 filter.filter(&mut block);
                 assert_eq!(block != before, is_authority, "{index}");
@@ -297,8 +332,11 @@ pub(crate) mod tests {
 
     #[test]
     fn truncated_header_blocks_are_harmless() {
-        let whole =
-            [field(0x40, Some(NAME), b"a:1,b:2", true), field(0x40, None, b"#", false), vec![0x82, 0x3f, 0xe1, 0x1f]];
+        let whole = [
+            field(0x40, Some(NAME), b"a:1,b:2", true),
+            field(0x40, None, b"#", false),
+            vec![0x82, 0x3f, 0xe1, 0x1f],
+        ];
         let whole = whole.concat();
         for length in 0..whole.len() {
             AuthorityFilter::default().filter(&mut whole[..length].to_vec());

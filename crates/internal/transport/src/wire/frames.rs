@@ -38,7 +38,11 @@ pub(crate) struct FrameHeader {
 impl FrameHeader {
     fn parse([high, mid, low, kind, flags, ..]: &[u8; HEADER_LEN]) -> FrameHeader {
         let length = u32::from_be_bytes([0, *high, *mid, *low]) as usize;
-        FrameHeader { length, kind: *kind, flags: *flags }
+        FrameHeader {
+            length,
+            kind: *kind,
+            flags: *flags,
+        }
     }
 
     /// Returns the header of the frame at the start of `bytes`, or `None` if it is incomplete.
@@ -78,7 +82,11 @@ pub(crate) struct Framing<const HEADER: usize> {
 
 impl<const HEADER: usize> Default for Framing<HEADER> {
     fn default() -> Self {
-        Framing { header: [0; HEADER], filled: 0, payload: 0 }
+        Framing {
+            header: [0; HEADER],
+            filled: 0,
+            payload: 0,
+        }
     }
 }
 
@@ -154,14 +162,24 @@ mod tests {
 
     #[test]
     fn frames_are_found_for_any_packet_boundaries() {
-        let bytes = [frame(4, 0, 18), frame(PING, 0, 8), frame(DATA, 1, 70_000), frame(PING, FLAG_ACK, 8)].concat();
+        let bytes = [
+            frame(4, 0, 18),
+            frame(PING, 0, 8),
+            frame(DATA, 1, 70_000),
+            frame(PING, FLAG_ACK, 8),
+        ]
+        .concat();
         for piece in [1, 2, 7, 9, 10, 1_000, bytes.len()] {
             let mut scanner = FrameScanner::default();
             let mut seen = Vec::new();
             for chunk in bytes.chunks(piece) {
                 scanner.feed(chunk, |frame| seen.push((frame.kind, frame.flags)));
             }
-            assert_eq!(seen, [(4, 0), (PING, 0), (DATA, 1), (PING, FLAG_ACK)], "pieces of {piece}");
+            assert_eq!(
+                seen,
+                [(4, 0), (PING, 0), (DATA, 1), (PING, FLAG_ACK)],
+                "pieces of {piece}"
+            );
             assert!(scanner.at_boundary());
         }
         let mut scanner = FrameScanner::default();
@@ -171,10 +189,23 @@ mod tests {
 
     #[test]
     fn messages_are_counted_for_any_packet_boundaries() {
-        let bytes = [&[0, 0, 0, 0, 0][..], &[0, 0, 0, 0, 3, 1, 2, 3], &[1, 0, 0, 1, 0], &[7; 256]].concat();
+        let bytes = [
+            &[0, 0, 0, 0, 0][..],
+            &[0, 0, 0, 0, 3, 1, 2, 3],
+            &[1, 0, 0, 1, 0],
+            &[7; 256],
+        ]
+        .concat();
         for piece in [1, 3, 5, 6, bytes.len()] {
             let mut scanner = MessageScanner::default();
-            assert_eq!(bytes.chunks(piece).map(|chunk| scanner.count(chunk)).sum::<u64>(), 3, "pieces of {piece}");
+            assert_eq!(
+                bytes
+                    .chunks(piece)
+                    .map(|chunk| scanner.count(chunk))
+                    .sum::<u64>(),
+                3,
+                "pieces of {piece}"
+            );
             assert!(scanner.at_boundary());
         }
     }

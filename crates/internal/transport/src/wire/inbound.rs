@@ -42,11 +42,19 @@ impl Inbound {
 
     /// Processes newly read bytes, which start at `start` in `buf`. Leaves complete frames in `buf`, and holds back the
     /// rest. Calls `on_frame` for each frame except CONTINUATION.
-    pub(crate) fn take(&mut self, buf: &mut ReadBuf<'_>, start: usize, on_frame: impl FnMut(FrameHeader)) {
-        let Some(read) = buf.filled_mut().get_mut(start..) else { return };
+    pub(crate) fn take(
+        &mut self,
+        buf: &mut ReadBuf<'_>,
+        start: usize,
+        on_frame: impl FnMut(FrameHeader),
+    ) {
+        let Some(read) = buf.filled_mut().get_mut(start..) else {
+            return;
+        };
         if self.held.is_empty() {
             let complete = self.pass(read, on_frame);
-            self.held.extend_from_slice(read.get(complete..).unwrap_or_default());
+            self.held
+                .extend_from_slice(read.get(complete..).unwrap_or_default());
             buf.set_filled(start + complete);
         } else {
             let mut held = std::mem::take(&mut self.held);
@@ -72,7 +80,9 @@ impl Inbound {
             self.payload -= skipped;
             passed += skipped;
             let rest = bytes.get_mut(passed..).unwrap_or_default();
-            let Some(frame) = FrameHeader::read(rest) else { return passed };
+            let Some(frame) = FrameHeader::read(rest) else {
+                return passed;
+            };
             let block = match frame.kind {
                 frames::HEADERS => HeaderBlock::split_off(rest),
                 _ => Split::Other,
@@ -111,16 +121,30 @@ enum Split<'b> {
 
 impl<'b> HeaderBlock<'b> {
     fn split_off(mut rest: &'b mut [u8]) -> Split<'b> {
-        let mut block = HeaderBlock { first: &mut [], more: Vec::new(), frames_len: 0 };
+        let mut block = HeaderBlock {
+            first: &mut [],
+            more: Vec::new(),
+            frames_len: 0,
+        };
         for number in 0..MAX_BLOCK_FRAMES {
-            let Some(frame) = FrameHeader::read(rest) else { return Split::Incomplete };
-            let expected = if number == 0 { frames::HEADERS } else { frames::CONTINUATION };
+            let Some(frame) = FrameHeader::read(rest) else {
+                return Split::Incomplete;
+            };
+            let expected = if number == 0 {
+                frames::HEADERS
+            } else {
+                frames::CONTINUATION
+            };
             if frame.kind != expected || frame.length > MAX_FRAME_BYTES {
                 return Split::Other;
             }
-            let Some(whole) = rest.split_off_mut(..HEADER_LEN + frame.length) else { return Split::Incomplete };
+            let Some(whole) = rest.split_off_mut(..HEADER_LEN + frame.length) else {
+                return Split::Incomplete;
+            };
             block.frames_len += whole.len();
-            let Some(fragment) = frame.header_fragment(whole) else { return Split::Other };
+            let Some(fragment) = frame.header_fragment(whole) else {
+                return Split::Other;
+            };
             if number == 0 {
                 block.first = fragment;
             } else {

@@ -69,7 +69,11 @@ pub(crate) struct ServerIo {
 }
 
 impl ServerIo {
-    pub(crate) fn new(stream: Box<dyn ByteStream>, pings: PingRule, state: Arc<ConnectionState>) -> Self {
+    pub(crate) fn new(
+        stream: Box<dyn ByteStream>,
+        pings: PingRule,
+        state: Arc<ConnectionState>,
+    ) -> Self {
         ServerIo {
             stream,
             gathered: BytesMut::new(),
@@ -116,7 +120,9 @@ impl ServerIo {
                 part => Reading::Preface(part),
             };
         }
-        let Reading::Http2(inbound) = &mut self.reading else { return };
+        let Reading::Http2(inbound) = &mut self.reading else {
+            return;
+        };
         inbound.take(buf, start, |frame| {
             // The first frame contains the client's settings, so the handshake is complete.
             self.state.set_established();
@@ -128,7 +134,9 @@ impl ServerIo {
             }
             if frame.kind == frames::PING
                 && frame.flags & frames::FLAG_ACK == 0
-                && self.pings.is_too_many(Instant::now(), self.state.open_streams())
+                && self
+                    .pings
+                    .is_too_many(Instant::now(), self.state.open_streams())
             {
                 self.has_too_many_pings = true;
             }
@@ -159,14 +167,19 @@ impl ServerIo {
             return Poll::Ready(Ok(()));
         }
         ready!(Pin::new(self).poll_shutdown(cx))?;
-        Poll::Ready(Err(io::Error::new(io::ErrorKind::ConnectionAborted, "the client pings too often")))
+        Poll::Ready(Err(io::Error::new(
+            io::ErrorKind::ConnectionAborted,
+            "the client pings too often",
+        )))
     }
 
     /// Writes all gathered bytes to the stream.
     fn poll_drain(&mut self, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
         while !self.gathered.is_empty() {
-            let Poll::Ready(written) = Pin::new(&mut self.stream).poll_write(cx, &self.gathered) else {
-                self.backlog.get_or_insert_with(|| self.state.account.for_response());
+            let Poll::Ready(written) = Pin::new(&mut self.stream).poll_write(cx, &self.gathered)
+            else {
+                self.backlog
+                    .get_or_insert_with(|| self.state.account.for_response());
                 WorkAccount::pause();
                 return Poll::Pending;
             };
@@ -181,7 +194,11 @@ impl ServerIo {
 }
 
 impl AsyncRead for ServerIo {
-    fn poll_read(self: Pin<&mut Self>, cx: &mut Context<'_>, buf: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
+    fn poll_read(
+        self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+        buf: &mut ReadBuf<'_>,
+    ) -> Poll<io::Result<()>> {
         let this = self.get_mut();
         let before = buf.filled().len();
         loop {
@@ -212,7 +229,11 @@ impl AsyncRead for ServerIo {
 }
 
 impl AsyncWrite for ServerIo {
-    fn poll_write(self: Pin<&mut Self>, cx: &mut Context<'_>, buf: &[u8]) -> Poll<io::Result<usize>> {
+    fn poll_write(
+        self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+        buf: &[u8],
+    ) -> Poll<io::Result<usize>> {
         let this = self.get_mut();
         ready!(this.poll_goaway(cx))?;
         if this.gathered.len() >= GATHERED_BYTES {
@@ -221,8 +242,11 @@ impl AsyncWrite for ServerIo {
         let taken = buf.get(..buf.len().min(GATHERED_BYTES)).unwrap_or_default();
         if this.gathered.len() + taken.len() > MUCH_BYTES {
             // Allocates once, instead of growing step by step.
-            this.gathered
-                .reserve((GATHERED_BYTES + MAX_FRAME_BYTES).saturating_sub(this.gathered.len()).max(taken.len()));
+            this.gathered.reserve(
+                (GATHERED_BYTES + MAX_FRAME_BYTES)
+                    .saturating_sub(this.gathered.len())
+                    .max(taken.len()),
+            );
         }
         this.gathered.extend_from_slice(taken);
         this.note_written(taken);

@@ -20,7 +20,11 @@ pub(crate) struct PingRule {
 impl PingRule {
     /// Creates a rule that requires `min_time` between two pings while streams are open. Zero disables the limit.
     pub(crate) fn new(min_time: Duration) -> Self {
-        PingRule { min_time, last: None, strikes: 0 }
+        PingRule {
+            min_time,
+            last: None,
+            strikes: 0,
+        }
     }
 
     /// Resets the count after the server has sent headers or data, since the client may now use a ping to measure the
@@ -35,8 +39,15 @@ impl PingRule {
         if self.min_time.is_zero() {
             return false;
         }
-        let wanted = if open_streams == 0 { IDLE_MIN_TIME } else { self.min_time };
-        if self.last.is_some_and(|last| now.duration_since(last) < wanted) {
+        let wanted = if open_streams == 0 {
+            IDLE_MIN_TIME
+        } else {
+            self.min_time
+        };
+        if self
+            .last
+            .is_some_and(|last| now.duration_since(last) < wanted)
+        {
             self.strikes += 1;
         }
         self.last = Some(now);
@@ -53,14 +64,29 @@ mod tests {
         let start = Instant::now();
         let at = |seconds| start + Duration::from_secs(seconds);
         let mut rule = PingRule::new(Duration::from_secs(5));
-        assert_eq!([0, 1, 2, 3].map(|second| rule.is_too_many(at(second), 1)), [false, false, false, true]);
+        assert_eq!(
+            [0, 1, 2, 3].map(|second| rule.is_too_many(at(second), 1)),
+            [false, false, false, true]
+        );
 
         let mut rule = PingRule::new(Duration::from_secs(5));
-        assert!([0, 5, 10, 15, 20, 25].iter().all(|second| !rule.is_too_many(at(*second), 1)), "slow enough");
+        assert!(
+            [0, 5, 10, 15, 20, 25]
+                .iter()
+                .all(|second| !rule.is_too_many(at(*second), 1)),
+            "slow enough"
+        );
         let mut rule = PingRule::new(Duration::from_secs(5));
-        assert_eq!([0, 5, 10, 15].map(|second| rule.is_too_many(at(second), 0)), [false, false, false, true], "idle");
+        assert_eq!(
+            [0, 5, 10, 15].map(|second| rule.is_too_many(at(second), 0)),
+            [false, false, false, true],
+            "idle"
+        );
         let mut rule = PingRule::new(Duration::ZERO);
-        assert!((0..100).all(|second| !rule.is_too_many(at(second), 0)), "a minimum of zero allows all pings");
+        assert!(
+            (0..100).all(|second| !rule.is_too_many(at(second), 0)),
+            "a minimum of zero allows all pings"
+        );
     }
 
     #[test]

@@ -33,8 +33,14 @@ impl UnreadFrames {
     /// Records that a call has read a frame with this payload.
     pub(crate) fn taken(&self, payload: &[u8]) {
         // All calls of a connection run in its task.
-        self.count.store(self.count.load(Relaxed).saturating_sub(payload.len().min(1)), Relaxed);
-        self.payload_bytes.store(self.payload_bytes().saturating_sub(payload.len()), Relaxed);
+        self.count.store(
+            self.count
+                .load(Relaxed)
+                .saturating_sub(payload.len().min(1)),
+            Relaxed,
+        );
+        self.payload_bytes
+            .store(self.payload_bytes().saturating_sub(payload.len()), Relaxed);
     }
 
     pub(crate) fn park(&self) -> Parked {

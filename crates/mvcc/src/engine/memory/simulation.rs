@@ -38,7 +38,9 @@ impl Disk {
             ..Writing::default()
         });
         inner.damaged.write().clone_from(&self.inner.damaged.read());
-        Disk { inner: Arc::new(inner) }
+        Disk {
+            inner: Arc::new(inner),
+        }
     }
 
     /// Simulates a power failure: unsynced data is lost. An open engine becomes unusable, and the disk can be reopened.
@@ -87,16 +89,27 @@ impl Disk {
     /// Like [`Disk::damage`], for a durable key that `random` chooses. Returns false if there is none.
     pub fn damage_any(&self, random: u64) -> bool {
         let maps = self.inner.writing.lock().durable.clone();
-        let of = |family: Family| maps.families[family as usize].keys().map(move |key| (family, key));
+        let of = |family: Family| {
+            maps.families[family as usize]
+                .keys()
+                .map(move |key| (family, key))
+        };
         let keys = || of(Family::History).chain(of(Family::Meta));
-        let Some((family, key)) = keys().nth((random % keys().count().max(1) as u64) as usize) else { return false };
+        let Some((family, key)) = keys().nth((random % keys().count().max(1) as u64) as usize)
+        else {
+            return false;
+        };
         self.damage(family, key);
         true
     }
 
     /// Reverts every [`Disk::damage`].
     pub fn repair(&self) {
-        self.inner.damaged.write().iter_mut().for_each(BTreeSet::clear);
+        self.inner
+            .damaged
+            .write()
+            .iter_mut()
+            .for_each(BTreeSet::clear);
     }
 
     /// Returns the number of batches written so far.

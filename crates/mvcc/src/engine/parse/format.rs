@@ -15,14 +15,25 @@ pub struct Format {
 
 /// Returns the content of the file.
 pub fn line(Format { version, has_log }: Format) -> String {
-    format!("{PREFIX}{version}{}\n", if has_log { "" } else { WITHOUT_LOG })
+    format!(
+        "{PREFIX}{version}{}\n",
+        if has_log { "" } else { WITHOUT_LOG }
+    )
 }
 
 /// Parses the content of the file. Returns `None` unless it is a complete, valid line.
 pub fn parse(content: &[u8]) -> Option<Format> {
-    let rest = str::from_utf8(content).ok()?.strip_suffix('\n')?.strip_prefix(PREFIX)?;
-    let (digits, has_log) = rest.strip_suffix(WITHOUT_LOG).map_or((rest, true), |digits| (digits, false));
-    let version = digits.bytes().all(|byte| byte.is_ascii_digit()).then(|| digits.parse().ok())??;
+    let rest = str::from_utf8(content)
+        .ok()?
+        .strip_suffix('\n')?
+        .strip_prefix(PREFIX)?;
+    let (digits, has_log) = rest
+        .strip_suffix(WITHOUT_LOG)
+        .map_or((rest, true), |digits| (digits, false));
+    let version = digits
+        .bytes()
+        .all(|byte| byte.is_ascii_digit())
+        .then(|| digits.parse().ok())??;
     Some(Format { version, has_log })
 }
 
@@ -32,9 +43,10 @@ mod tests {
 
     #[test]
     fn only_a_complete_line_is_a_valid_format() {
-        for (text, version, has_log) in
-            [("stentor data format 1 without a log\n", 1, false), ("stentor data format 4294967295\n", u32::MAX, true)]
-        {
+        for (text, version, has_log) in [
+            ("stentor data format 1 without a log\n", 1, false),
+            ("stentor data format 4294967295\n", u32::MAX, true),
+        ] {
             assert_eq!(parse(text.as_bytes()), Some(Format { version, has_log }));
             assert_eq!(line(Format { version, has_log }), text);
         }

@@ -31,7 +31,11 @@ pub fn first_bad_record(log: &[u8]) -> Option<Range<usize>> {
         let record = log.get(start..end)?;
         if !is_whole(record) {
             // If the length is missing, the rest of the block is affected.
-            let end = if end == start + HEADER { block_end.min(log.len()) } else { end };
+            let end = if end == start + HEADER {
+                block_end.min(log.len())
+            } else {
+                end
+            };
             return Some(start..end);
         }
         start = end;
@@ -49,9 +53,14 @@ pub fn complete_len(part: &[u8], offset: u64) -> usize {
             start += room;
         }
         let record = record_end(part, start).and_then(|end| part.get(start..end));
-        let Some(record) = record.filter(|record| is_whole(record)) else { return complete };
+        let Some(record) = record.filter(|record| is_whole(record)) else {
+            return complete;
+        };
         start += record.len();
-        if record.get(HEADER - 1).is_some_and(|kind| LAST_TYPES.contains(kind)) {
+        if record
+            .get(HEADER - 1)
+            .is_some_and(|kind| LAST_TYPES.contains(kind))
+        {
             complete = start;
         }
     }
@@ -66,9 +75,15 @@ fn record_end(log: &[u8], start: usize) -> Option<usize> {
 
 /// Verifies the masked checksum of a record.
 fn is_whole(record: &[u8]) -> bool {
-    let Some((stored, rest)) = record.split_first_chunk::<4>() else { return false };
-    let Some(content) = rest.get(2..) else { return false };
-    let masked = crc32c::crc32c(content).rotate_right(15).wrapping_add(0xa282_ead8);
+    let Some((stored, rest)) = record.split_first_chunk::<4>() else {
+        return false;
+    };
+    let Some(content) = rest.get(2..) else {
+        return false;
+    };
+    let masked = crc32c::crc32c(content)
+        .rotate_right(15)
+        .wrapping_add(0xa282_ead8);
     u32::from_le_bytes(*stored) == masked
 }
 
@@ -77,7 +92,10 @@ pub fn has_hole(log: &[u8], range: Range<usize>) -> bool {
     let mut start = range.start;
     while start < range.end {
         let end = ((start / SECTOR + 1) * SECTOR).min(range.end);
-        if log.get(start..end).is_some_and(|sector| sector.iter().all(|byte| *byte == 0)) {
+        if log
+            .get(start..end)
+            .is_some_and(|sector| sector.iter().all(|byte| *byte == 0))
+        {
             return true;
         }
         start = end;
@@ -92,7 +110,11 @@ mod tests {
     fn record(content: &[u8]) -> Vec<u8> {
         let mut checked = vec![1];
         checked.extend_from_slice(content);
-        let mut record = crc32c::crc32c(&checked).rotate_right(15).wrapping_add(0xa282_ead8).to_le_bytes().to_vec();
+        let mut record = crc32c::crc32c(&checked)
+            .rotate_right(15)
+            .wrapping_add(0xa282_ead8)
+            .to_le_bytes()
+            .to_vec();
         record.extend_from_slice(&(content.len() as u16).to_le_bytes());
         record.extend_from_slice(&checked);
         record
@@ -103,7 +125,11 @@ mod tests {
         let whole = [record(b"one"), record(&[7; 3000]), record(b"")].concat();
         assert_eq!(first_bad_record(&whole), None);
         assert_eq!(first_bad_record(&[]), None);
-        assert_eq!(first_bad_record(&whole[..whole.len() - 8]), None, "cut off by the end");
+        assert_eq!(
+            first_bad_record(&whole[..whole.len() - 8]),
+            None,
+            "cut off by the end"
+        );
         let mut flipped = whole.clone();
         flipped[1500] ^= 1;
         assert_eq!(first_bad_record(&flipped), Some(10..3017));
@@ -131,14 +157,18 @@ mod tests {
     fn arbitrary_logs_do_not_panic() {
         let mut random = 1u64;
         let mut next = || {
-            random = random.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1_442_695_040_888_963_407);
+            random = random
+                .wrapping_mul(6_364_136_223_846_793_005)
+                .wrapping_add(1_442_695_040_888_963_407);
             (random >> 33) as usize
         };
         let mut bad = 0;
         for _ in 0..2000 {
             let length = next() % 70_000;
             let mut log = [record(&vec![1; next() % 5000]), vec![next() as u8; length]].concat();
-            log.iter_mut().step_by(1 + next() % 50).for_each(|byte| *byte = next() as u8);
+            log.iter_mut()
+                .step_by(1 + next() % 50)
+                .for_each(|byte| *byte = next() as u8);
             if let Some(range) = first_bad_record(&log) {
                 assert!(range.start < range.end && range.end <= log.len());
                 has_hole(&log, range);

@@ -54,8 +54,17 @@ impl Drop for Lock {
 impl Directory {
     /// Opens or creates a directory, checks its format, and locks it. Whether the database has its own log is decided
     /// when it is created. With `must_exist`, a directory without a database is damaged.
-    pub(super) fn open(path: &Path, has_log: bool, must_exist: bool) -> Result<Directory, EngineError> {
-        let lost = || EngineError::Corrupt(format!("{} is missing or has lost its files", path.display()));
+    pub(super) fn open(
+        path: &Path,
+        has_log: bool,
+        must_exist: bool,
+    ) -> Result<Directory, EngineError> {
+        let lost = || {
+            EngineError::Corrupt(format!(
+                "{} is missing or has lost its files",
+                path.display()
+            ))
+        };
         if must_exist && !path.try_exists().map_err(io_error("find", path))? {
             return Err(lost());
         }
@@ -73,8 +82,12 @@ impl Directory {
             } else if must_exist {
                 return Err(lost());
             }
-            let line = format::line(Format { version: VERSION, has_log });
-            durable::replace(&format, line.as_bytes(), 0o666).map_err(io_error("write", &format))?;
+            let line = format::line(Format {
+                version: VERSION,
+                has_log,
+            });
+            durable::replace(&format, line.as_bytes(), 0o666)
+                .map_err(io_error("write", &format))?;
         }
         let found = read_format(&format)?;
         let lock = lock(&format)?;
@@ -87,12 +100,21 @@ impl Directory {
         if !is_new {
             EndMarker::read(&path)?.unwrap_or_default().check(&path)?;
         }
-        Ok(Directory { path, is_new, marker: Mutex::new(None), blobs: Mutex::new(()), _lock: lock })
+        Ok(Directory {
+            path,
+            is_new,
+            marker: Mutex::new(None),
+            blobs: Mutex::new(()),
+            _lock: lock,
+        })
     }
 
     /// Records durably that the directory has a database, which is open now.
     pub(super) fn opened(&self) -> Result<(), EngineError> {
-        self.marker.lock().insert(EndMarker::default()).advance(&self.path)?;
+        self.marker
+            .lock()
+            .insert(EndMarker::default())
+            .advance(&self.path)?;
         let path = self.path.join(END_MARKER_FILE);
         durable::sync(&path).map_err(io_error("sync", &path))?;
         sync_directory(&self.path)
@@ -119,11 +141,22 @@ impl Directory {
     }
 
     /// Replaces a blob atomically.
-    pub(super) fn save_blob(&self, name: &str, write: &mut BlobWriter<'_>, trash: &Intake) -> Result<(), EngineError> {
+    pub(super) fn save_blob(
+        &self,
+        name: &str,
+        write: &mut BlobWriter<'_>,
+        trash: &Intake,
+    ) -> Result<(), EngineError> {
         let path = blob(&self.path, name);
         let temporary = path.with_extension("tmp");
         let mut run = || -> io::Result<()> {
-            let mut file = BufWriter::with_capacity(256 << 10, Paced { file: File::create(&temporary)?, unsynced: 0 });
+            let mut file = BufWriter::with_capacity(
+                256 << 10,
+                Paced {
+                    file: File::create(&temporary)?,
+                    unsynced: 0,
+                },
+            );
             write(&mut file)?;
             file.into_inner()?.file.sync_all()
         };
@@ -177,7 +210,9 @@ impl Write for Paced {
             self.file.sync_data()?;
             self.unsynced = 0;
         }
-        self.file.write(bytes).inspect(|written| self.unsynced += written)
+        self.file
+            .write(bytes)
+            .inspect(|written| self.unsynced += written)
     }
 
     fn flush(&mut self) -> io::Result<()> {
@@ -200,7 +235,8 @@ impl Files {
         for entry in fs::read_dir(path).map_err(io_error("list", path))? {
             let entry = entry.map_err(io_error("list", path))?;
             let name = entry.file_name().to_string_lossy().into_owned();
-            let is_used_log = name.ends_with(".log") && entry.metadata().is_ok_and(|log| log.len() > 0);
+            let is_used_log =
+                name.ends_with(".log") && entry.metadata().is_ok_and(|log| log.len() > 0);
             let shows_use = name == END_MARKER_FILE || name.ends_with(".sst") || is_used_log;
             files.was_used |= shows_use;
             if shows_use || name == "CURRENT" || name.starts_with("MANIFEST-") {
@@ -221,7 +257,11 @@ fn create(path: &Path) -> Result<(), EngineError> {
     if path.is_dir() {
         return Ok(());
     }
-    fs::DirBuilder::new().mode(0o700).recursive(true).create(path).map_err(io_error("make directory", path))?;
+    fs::DirBuilder::new()
+        .mode(0o700)
+        .recursive(true)
+        .create(path)
+        .map_err(io_error("make directory", path))?;
     sync_directory(durable::parent(path))
 }
 
@@ -232,14 +272,28 @@ fn sync_directory(path: &Path) -> Result<(), EngineError> {
 fn read_format(path: &Path) -> Result<Format, EngineError> {
     let content = fs::read(path).map_err(io_error("read", path))?;
     match format::parse(&content) {
-        Some(found @ Format { version: VERSION, .. }) => Ok(found),
-        Some(Format { version: found, .. }) if found > VERSION => {
-            Err(EngineError::TooNew { found, supported: VERSION })
-        }
-        Some(Format { version: found @ 1.., .. }) => Err(EngineError::TooOld { found, supported: VERSION }),
+        Some(
+            found @ Format {
+                version: VERSION, ..
+            },
+        ) => Ok(found),
+        Some(Format { version: found, .. }) if found > VERSION => Err(EngineError::TooNew {
+            found,
+            supported: VERSION,
+        }),
+        Some(Format {
+            version: found @ 1..,
+            ..
+        }) => Err(EngineError::TooOld {
+            found,
+            supported: VERSION,
+        }),
         _ => {
             let start = String::from_utf8_lossy(content.get(..80).unwrap_or(&content)).into_owned();
-            Err(EngineError::Corrupt(format!("{} says {start:?}, which is no format of ours", path.display())))
+            Err(EngineError::Corrupt(format!(
+                "{} says {start:?}, which is no format of ours",
+                path.display()
+            )))
         }
     }
 }
@@ -247,10 +301,15 @@ fn read_format(path: &Path) -> Result<Format, EngineError> {
 fn lock(path: &Path) -> Result<Lock, EngineError> {
     // RocksDB's own lock is taken too late: earlier steps could interfere with an open database.
     // NFS grants an exclusive lock only on a file that is open for writing.
-    let file = File::options().write(true).open(path).map_err(io_error("open", path))?;
+    let file = File::options()
+        .write(true)
+        .open(path)
+        .map_err(io_error("open", path))?;
     match file.try_lock() {
         Ok(()) => Ok(Lock(file)),
-        Err(TryLockError::WouldBlock) => Err(EngineError::Locked(format!("{} is locked", path.display()))),
+        Err(TryLockError::WouldBlock) => {
+            Err(EngineError::Locked(format!("{} is locked", path.display())))
+        }
         Err(TryLockError::Error(error)) => Err(io_error("lock", path)(error)),
     }
 }

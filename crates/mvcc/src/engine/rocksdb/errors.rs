@@ -14,10 +14,19 @@ use crate::engine::error::TOO_MANY_FILES;
 const NO_SPACE: [&str; 2] = ["No space left on device", "Compaction too large"];
 
 /// Texts of errors about parts of a database that are gone.
-const LOST: [&str; 3] = ["No such file or directory", "does not exist (create_if_missing", "Column family not found"];
+const LOST: [&str; 3] = [
+    "No such file or directory",
+    "does not exist (create_if_missing",
+    "Column family not found",
+];
 
 /// Texts of EIO in glibc and musl, and of the errors with which file systems report bad checksums and structures.
-const UNREADABLE: [&str; 4] = ["Input/output error", "I/O error", "Bad message", "Structure needs cleaning"];
+const UNREADABLE: [&str; 4] = [
+    "Input/output error",
+    "I/O error",
+    "Bad message",
+    "Structure needs cleaning",
+];
 
 /// Time for which a file must be unreadable to count as damaged.
 const UNREADABLE_TIME: Duration = Duration::from_secs(1);
@@ -28,7 +37,11 @@ const UNREADABLE_TIME: Duration = Duration::from_secs(1);
 pub fn stays_unreadable(file: &Path) -> bool {
     let fails = || {
         let read = File::open(file).and_then(|mut file| io::copy(&mut file, &mut io::sink()));
-        read.is_err_and(|error| UNREADABLE.iter().any(|text| error.to_string().contains(text)))
+        read.is_err_and(|error| {
+            UNREADABLE
+                .iter()
+                .any(|text| error.to_string().contains(text))
+        })
     };
     if !fails() {
         return false;
@@ -64,7 +77,12 @@ pub(super) fn from_text(text: String) -> EngineError {
     } else if says(&LOST) || (text.starts_with("Corruption") && !says(&["IO error"])) {
         // RocksDB also calls it corruption if it can't read a file while it opens the database.
         EngineError::Corrupt(text)
-    } else if text.split(": ").map(Path::new).filter(|part| part.is_absolute()).any(stays_unreadable) {
+    } else if text
+        .split(": ")
+        .map(Path::new)
+        .filter(|part| part.is_absolute())
+        .any(stays_unreadable)
+    {
         EngineError::Corrupt(text)
     } else {
         EngineError::Io(text)
@@ -87,10 +105,16 @@ mod tests {
     fn a_single_failed_read_is_no_damage() {
         let is_damage = |text: &str| matches!(from_text(text.to_owned()), EngineError::Corrupt(_));
         assert!(is_damage("Corruption: block checksum mismatch"));
-        assert!(is_damage("IO error: No such file or directory: While open a file for random read: 9.sst"));
+        assert!(is_damage(
+            "IO error: No such file or directory: While open a file for random read: 9.sst"
+        ));
         for cause in ["Permission denied", "Input/output error", TOO_MANY_FILES] {
-            assert!(!is_damage(&format!("IO error: While open a file for random read: 9.sst: {cause}")));
-            assert!(!is_damage(&format!("Corruption: Can't access /9.sst: IO error: while stat a file: {cause}")));
+            assert!(!is_damage(&format!(
+                "IO error: While open a file for random read: 9.sst: {cause}"
+            )));
+            assert!(!is_damage(&format!(
+                "Corruption: Can't access /9.sst: IO error: while stat a file: {cause}"
+            )));
         }
     }
 }

@@ -31,7 +31,10 @@ impl RocksDbEngine {
         while let Some(first) = entries.next() {
             remove();
             write_table(&path, first, entries, table_bytes)
-                .and_then(|()| self.db.ingest_external_file_cf_opts(history, &ingestion, vec![&path]))
+                .and_then(|()| {
+                    self.db
+                        .ingest_external_file_cf_opts(history, &ingestion, vec![&path])
+                })
                 .map_err(engine_error)
                 .inspect_err(|_| remove())?;
         }
@@ -71,17 +74,31 @@ mod tests {
     #[test]
     fn loaded_history_needs_no_flush_and_no_compaction() {
         let directory = tempfile::tempdir().unwrap();
-        let entry = |n: u32| (Bytes::from(n.to_be_bytes().to_vec()), Bytes::from(vec![n as u8; 96]));
+        let entry = |n: u32| {
+            (
+                Bytes::from(n.to_be_bytes().to_vec()),
+                Bytes::from(vec![n as u8; 96]),
+            )
+        };
         let entries: Vec<Entry> = (0..250).map(entry).collect();
         let engine = RocksDbEngine::open(directory.path(), &Options::replayed()).unwrap();
-        engine.load_tables(&mut entries.iter().cloned(), 10_000).unwrap();
+        engine
+            .load_tables(&mut entries.iter().cloned(), 10_000)
+            .unwrap();
         let tables = engine.db.live_files().unwrap();
-        assert!(tables.len() == 3 && tables.iter().all(|table| table.level > 0), "{tables:?}");
+        assert!(
+            tables.len() == 3 && tables.iter().all(|table| table.level > 0),
+            "{tables:?}"
+        );
         assert!(!directory.path().join(NEXT_TABLE).exists());
         drop(engine);
 
         let engine = RocksDbEngine::open_existing(directory.path(), &Options::replayed()).unwrap();
-        let found: Vec<_> = engine.scan(Family::History, &[], None).unwrap().map(Result::unwrap).collect();
+        let found: Vec<_> = engine
+            .scan(Family::History, &[], None)
+            .unwrap()
+            .map(Result::unwrap)
+            .collect();
         assert_eq!(found, entries);
     }
 }

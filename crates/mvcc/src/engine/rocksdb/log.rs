@@ -15,7 +15,11 @@ use crate::engine::failure::Failure;
 const FULL_TIME: Duration = Duration::from_secs(10);
 
 /// Warnings that RocksDB gives for each table that it ingests, or moves down at startup. They need no action.
-const HARMLESS: [&str; 3] = ["Tail prefetch size", "opened without unique ID to verify", " from from_level-"];
+const HARMLESS: [&str; 3] = [
+    "Tail prefetch size",
+    "opened without unique ID to verify",
+    " from from_level-",
+];
 
 /// Errors of RocksDB's background work.
 #[derive(Default)]
@@ -30,7 +34,10 @@ pub(super) struct BackgroundError {
 impl BackgroundError {
     /// Passes corruption on to `failure` at once, since no write may come that would notice it.
     pub(super) fn new(failure: Failure) -> Arc<BackgroundError> {
-        Arc::new(BackgroundError { failure, ..BackgroundError::default() })
+        Arc::new(BackgroundError {
+            failure,
+            ..BackgroundError::default()
+        })
     }
 
     /// Returns the logger that detects these errors, and tells `trash` about tables.
@@ -70,22 +77,30 @@ impl BackgroundError {
     pub(super) fn get(&self) -> EngineError {
         let full = self.full.lock().as_ref().map(|(_, cause)| cause.clone());
         let cause = self.first.get().cloned().or(full);
-        from_text(cause.unwrap_or_else(|| "an error in the background; the log says which".to_owned()))
+        from_text(
+            cause.unwrap_or_else(|| "an error in the background; the log says which".to_owned()),
+        )
     }
 
     /// Returns the last ENOSPC error if it is recent.
     pub(super) fn full(&self) -> Option<EngineError> {
         let full = self.full.lock();
-        full.as_ref().filter(|(at, _)| at.elapsed() < FULL_TIME).map(|(_, cause)| from_text(cause.clone()))
+        full.as_ref()
+            .filter(|(at, _)| at.elapsed() < FULL_TIME)
+            .map(|(_, cause)| from_text(cause.clone()))
     }
 }
 
 /// Extracts the error from a message about a background error.
 fn cause(message: &str) -> Option<&str> {
-    ["Background IO error ", "background flush error: ", "background compaction error: "]
-        .iter()
-        .find_map(|start| message.split_once(start))
-        .map(|(_, cause)| cause)
+    [
+        "Background IO error ",
+        "background flush error: ",
+        "background compaction error: ",
+    ]
+    .iter()
+    .find_map(|start| message.split_once(start))
+    .map(|(_, cause)| cause)
 }
 
 #[cfg(test)]
@@ -97,14 +112,32 @@ mod tests {
         let error = BackgroundError::default();
         error.message(LogLevel::Warn, "Compaction nothing to do");
         assert!(matches!(error.get(), EngineError::Io(_)) && error.full().is_none());
-        error.message(LogLevel::Warn, "[x.cc:1] Background IO error IO error: No space left on device: f, reason 1");
+        error.message(
+            LogLevel::Warn,
+            "[x.cc:1] Background IO error IO error: No space left on device: f, reason 1",
+        );
         let full = EngineError::Full("IO error: No space left on device: f, reason 1".to_owned());
         assert_eq!((error.get(), error.full()), (full.clone(), Some(full)));
-        error.message(LogLevel::Error, "Waiting after background compaction error: Compaction too large: , Acc");
-        assert_eq!(error.get(), EngineError::Full("Compaction too large: , Acc".to_owned()));
-        error.message(LogLevel::Error, "Waiting after background compaction error: Corruption: bad block, Acc");
-        error.message(LogLevel::Error, "[JOB 1] Waiting after background flush error: IO error: other, Accumulated");
-        assert_eq!(error.get(), EngineError::Corrupt("Corruption: bad block, Acc".to_owned()));
+        error.message(
+            LogLevel::Error,
+            "Waiting after background compaction error: Compaction too large: , Acc",
+        );
+        assert_eq!(
+            error.get(),
+            EngineError::Full("Compaction too large: , Acc".to_owned())
+        );
+        error.message(
+            LogLevel::Error,
+            "Waiting after background compaction error: Corruption: bad block, Acc",
+        );
+        error.message(
+            LogLevel::Error,
+            "[JOB 1] Waiting after background flush error: IO error: other, Accumulated",
+        );
+        assert_eq!(
+            error.get(),
+            EngineError::Corrupt("Corruption: bad block, Acc".to_owned())
+        );
         assert_eq!(error.failure.check(), Err(error.get()));
     }
 }

@@ -40,39 +40,78 @@ impl EndMarker {
         let (len, rest) = rest.split_first_chunk()?;
         let number = u64::from_be_bytes(*number);
         let len = u64::from_be_bytes(*len);
-        let marker = EndMarker { number, len, crc: u32::from_be_bytes(*rest.first_chunk()?) };
+        let marker = EndMarker {
+            number,
+            len,
+            crc: u32::from_be_bytes(*rest.first_chunk()?),
+        };
         bytes.starts_with(&marker.encode()).then_some(marker)
     }
 
     fn encode(self) -> Vec<u8> {
-        let mut bytes = [&self.number.to_be_bytes()[..], &self.len.to_be_bytes(), &self.crc.to_be_bytes()].concat();
+        let mut bytes = [
+            &self.number.to_be_bytes()[..],
+            &self.len.to_be_bytes(),
+            &self.crc.to_be_bytes(),
+        ]
+        .concat();
         bytes.extend(crc32c::crc32c(&bytes).to_be_bytes());
         bytes
     }
 
     /// Checks that the current manifest begins as recorded, or is a later one.
     pub(super) fn check(self, directory: &Path) -> Result<(), EngineError> {
-        let damaged = |what: &str| Err(EngineError::Corrupt(format!("{}: {what}", directory.display())));
-        let Some(number) = current(directory)? else { return damaged("the file CURRENT is missing or invalid") };
+        let damaged = |what: &str| {
+            Err(EngineError::Corrupt(format!(
+                "{}: {what}",
+                directory.display()
+            )))
+        };
+        let Some(number) = current(directory)? else {
+            return damaged("the file CURRENT is missing or invalid");
+        };
         if number < self.number {
-            return damaged(&format!("the file CURRENT names {} instead of {}", name(number), name(self.number)));
+            return damaged(&format!(
+                "the file CURRENT names {} instead of {}",
+                name(number),
+                name(self.number)
+            ));
         }
         let Some(manifest) = read(&directory.join(name(number)))? else {
             // An open database may have begun another manifest just now.
             let is_replaced = current(directory)?.is_some_and(|now| now > number);
-            return if is_replaced { Ok(()) } else { damaged(&format!("the file {} is missing", name(number))) };
+            return if is_replaced {
+                Ok(())
+            } else {
+                damaged(&format!("the file {} is missing", name(number)))
+            };
         };
-        let recorded = usize::try_from(self.len).ok().and_then(|len| manifest.get(..len));
+        let recorded = usize::try_from(self.len)
+            .ok()
+            .and_then(|len| manifest.get(..len));
         if number == self.number && recorded.map(crc32c::crc32c) != Some(self.crc) {
-            return damaged(&format!("the file {} lacks some of the {} bytes written to it", name(number), self.len));
+            return damaged(&format!(
+                "the file {} lacks some of the {} bytes written to it",
+                name(number),
+                self.len
+            ));
         }
         Ok(())
     }
 
     /// Records what was added to the manifest. Never lowers the marker, so that damage can still be found.
     pub(super) fn advance(&mut self, directory: &Path) -> Result<(), EngineError> {
-        let Some(number) = current(directory)?.filter(|number| *number >= self.number) else { return Ok(()) };
-        let known = if number == self.number { *self } else { EndMarker { number, ..EndMarker::default() } };
+        let Some(number) = current(directory)?.filter(|number| *number >= self.number) else {
+            return Ok(());
+        };
+        let known = if number == self.number {
+            *self
+        } else {
+            EndMarker {
+                number,
+                ..EndMarker::default()
+            }
+        };
         let path = directory.join(END_MARKER_FILE);
         let mut run = || -> io::Result<()> {
             let mut manifest = File::open(directory.join(name(number)))?;
@@ -90,9 +129,18 @@ impl EndMarker {
                 stentor_proto::durable::sync(directory)?;
             }
             let len = known.len + added.len() as u64;
-            let next = EndMarker { number, len, crc: crc32c::crc32c_append(known.crc, &added) };
+            let next = EndMarker {
+                number,
+                len,
+                crc: crc32c::crc32c_append(known.crc, &added),
+            };
             // Overwritten in place, which needs no free space.
-            File::options().write(true).create(true).truncate(false).open(&path)?.write_all(&next.encode())?;
+            File::options()
+                .write(true)
+                .create(true)
+                .truncate(false)
+                .open(&path)?
+                .write_all(&next.encode())?;
             *self = next;
             Ok(())
         };
@@ -104,7 +152,10 @@ impl EndMarker {
 fn current(directory: &Path) -> Result<Option<u64>, EngineError> {
     let parse = |bytes: Vec<u8>| {
         let text = String::from_utf8(bytes).ok()?;
-        text.strip_prefix("MANIFEST-")?.strip_suffix('\n')?.parse().ok()
+        text.strip_prefix("MANIFEST-")?
+            .strip_suffix('\n')?
+            .parse()
+            .ok()
     };
     Ok(read(&directory.join("CURRENT"))?.and_then(parse))
 }

@@ -74,7 +74,9 @@ fn has_used_disk() -> bool {
         static READ_BYTES: Cell<u64> = const { Cell::new(0) };
     }
     let counters = fs::read_to_string("/proc/thread-self/io").unwrap_or_default();
-    let bytes = counters.lines().find_map(|line| line.strip_prefix("read_bytes: ")?.parse().ok());
+    let bytes = counters
+        .lines()
+        .find_map(|line| line.strip_prefix("read_bytes: ")?.parse().ok());
     bytes.is_none_or(|bytes| READ_BYTES.replace(bytes) != bytes)
 }
 
@@ -146,8 +148,11 @@ impl RocksDbEngine {
         has_waited: fn(Cost, Duration) -> bool,
         visit: &mut VisitValue<'_>,
     ) -> Result<usize, EngineError> {
-        let mut sorted: Vec<Wanted> =
-            keys.iter().zip(0..u32::MAX).map(|(key, position)| Wanted::new(key, position)).collect();
+        let mut sorted: Vec<Wanted> = keys
+            .iter()
+            .zip(0..u32::MAX)
+            .map(|(key, position)| Wanted::new(key, position))
+            .collect();
         sorted.sort_unstable();
         let many = Many {
             engine: self,
@@ -169,7 +174,9 @@ impl RocksDbEngine {
                 true
             });
         });
-        many.error.into_inner().map_or(Ok(started), |error| Err(self.read_error(error)))
+        many.error
+            .into_inner()
+            .map_or(Ok(started), |error| Err(self.read_error(error)))
     }
 }
 
@@ -183,10 +190,15 @@ impl<'a> Many<'a> {
                 self.work(&mut |is_slow| is_slow);
                 drop(helper);
             };
-            thread::Builder::new().name("stentor-read".to_owned()).spawn_scoped(scope, help).ok()
+            thread::Builder::new()
+                .name("stentor-read".to_owned())
+                .spawn_scoped(scope, help)
+                .ok()
         };
         let needed = self.chunks.lock().len().saturating_sub(1);
-        std::iter::from_fn(start).take(needed.min(NEW_HELPERS)).count()
+        std::iter::from_fn(start)
+            .take(needed.min(NEW_HELPERS))
+            .count()
     }
 
     /// Reads chunks while `go_on` agrees, which is told whether the last one has waited for the disk.
@@ -196,7 +208,10 @@ impl<'a> Many<'a> {
         let mut iterator = None;
         while let Some(chunk) = self.next_chunk() {
             let begun = Instant::now();
-            let near = chunk.windows(2).filter(|pair| pair[0].distance(pair[1]) <= NEAR).count();
+            let near = chunk
+                .windows(2)
+                .filter(|pair| pair[0].distance(pair[1]) <= NEAR)
+                .count();
             let read = if near >= CHUNK / 2 {
                 let create = || {
                     let mut options = (self.options)();
@@ -207,10 +222,13 @@ impl<'a> Many<'a> {
             } else {
                 self.look_up(chunk, &options)
             };
-            let Ok(cost) = read.map_err(|error| self.fail(error)) else { return };
+            let Ok(cost) = read.map_err(|error| self.fail(error)) else {
+                return;
+            };
             // An iterator that hardly seeks reads ahead, which other threads would only disturb.
-            let is_slow =
-                cost.lookups >= CHUNK / 2 && cost.bytes <= MAX_HELPED_BYTES && (self.has_waited)(cost, begun.elapsed());
+            let is_slow = cost.lookups >= CHUNK / 2
+                && cost.bytes <= MAX_HELPED_BYTES
+                && (self.has_waited)(cost, begun.elapsed());
             if !go_on(is_slow) {
                 return;
             }
@@ -218,7 +236,10 @@ impl<'a> Many<'a> {
     }
 
     fn next_chunk(&self) -> Option<&'a [Wanted]> {
-        self.chunks.lock().next().filter(|_| self.wanted.load(Relaxed) > 0)
+        self.chunks
+            .lock()
+            .next()
+            .filter(|_| self.wanted.load(Relaxed) > 0)
     }
 
     fn fail(&self, error: ::rocksdb::Error) {
@@ -241,11 +262,20 @@ impl<'a> Many<'a> {
     }
 
     fn look_up(&self, chunk: &[Wanted], options: &ReadOptions) -> Result<Cost, ::rocksdb::Error> {
-        let chunk: Vec<(Wanted, Key)> =
-            chunk.iter().filter(|wanted| self.is_wanted(**wanted)).map(|wanted| (*wanted, wanted.key())).collect();
+        let chunk: Vec<(Wanted, Key)> = chunk
+            .iter()
+            .filter(|wanted| self.is_wanted(**wanted))
+            .map(|wanted| (*wanted, wanted.key()))
+            .collect();
         let keys = chunk.iter().map(|(_, key)| key);
-        let values = self.engine.db.batched_multi_get_cf_opt(self.family, keys, true, options);
-        let mut cost = Cost { lookups: chunk.len(), bytes: 0 };
+        let values = self
+            .engine
+            .db
+            .batched_multi_get_cf_opt(self.family, keys, true, options);
+        let mut cost = Cost {
+            lookups: chunk.len(),
+            bytes: 0,
+        };
         for ((wanted, _), value) in chunk.iter().zip(values) {
             if let Some(value) = value? {
                 cost.bytes += value.len();
@@ -256,15 +286,21 @@ impl<'a> Many<'a> {
     }
 
     /// Reads keys with an iterator that is new, or has only read earlier keys.
-    fn iterate(&self, chunk: &[Wanted], iterator: &mut DBRawIterator<'_>) -> Result<Cost, ::rocksdb::Error> {
+    fn iterate(
+        &self,
+        chunk: &[Wanted],
+        iterator: &mut DBRawIterator<'_>,
+    ) -> Result<Cost, ::rocksdb::Error> {
         let mut cost = Cost::default();
-        let position = |iterator: &DBRawIterator<'_>| Some(Wanted::new(iterator.key()?.try_into().ok()?, 0));
+        let position =
+            |iterator: &DBRawIterator<'_>| Some(Wanted::new(iterator.key()?.try_into().ok()?, 0));
         let mut at = position(iterator);
         for &wanted in chunk.iter().filter(|wanted| self.is_wanted(**wanted)) {
             let key = wanted.key();
             let mut steps = 0;
             let target = Wanted::new(&key, 0);
-            while at.is_some_and(|at| at < target && steps + at.distance(target).min(NEAR) <= STEPS) {
+            while at.is_some_and(|at| at < target && steps + at.distance(target).min(NEAR) <= STEPS)
+            {
                 iterator.next();
                 at = position(iterator);
                 steps += 1;
@@ -310,9 +346,20 @@ mod tests {
                 values[position].extend_from_slice(value);
                 usize::MAX
             };
-            let started =
-                engine.visit_with_helpers(Family::History, &keys, &ReadOptions::default, has_waited, &mut visit);
-            assert!(values.iter().zip(revisions).all(|(value, n)| value == n.to_string().as_bytes()), "step {step}");
+            let started = engine.visit_with_helpers(
+                Family::History,
+                &keys,
+                &ReadOptions::default,
+                has_waited,
+                &mut visit,
+            );
+            assert!(
+                values
+                    .iter()
+                    .zip(revisions)
+                    .all(|(value, n)| value == n.to_string().as_bytes()),
+                "step {step}"
+            );
             assert_eq!(engine.helpers.0.load(Relaxed), 0);
             started.unwrap()
         };
@@ -325,7 +372,13 @@ mod tests {
         let _others: Vec<_> = std::iter::from_fn(|| engine.helpers.try_add()).collect();
         let keys: Vec<Key> = (0..20_000).step_by(40).map(key).collect();
         let visit = &mut |_, _: &[u8]| usize::MAX;
-        let started = engine.visit_with_helpers(Family::History, &keys, &ReadOptions::default, |_, _| true, visit);
+        let started = engine.visit_with_helpers(
+            Family::History,
+            &keys,
+            &ReadOptions::default,
+            |_, _| true,
+            visit,
+        );
         assert_eq!(started.unwrap(), 0, "all reads share one limit");
     }
 }

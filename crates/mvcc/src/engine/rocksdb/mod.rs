@@ -24,12 +24,16 @@ use ::rocksdb::properties::{
     ESTIMATE_LIVE_DATA_SIZE, ESTIMATE_TABLE_READERS_MEM, SIZE_ALL_MEM_TABLES,
 };
 use ::rocksdb::{
-    ColumnFamily, CompactOptions, DB, DBRecoveryMode, FlushOptions, ReadOptions, ReadTier, WriteBatch, WriteOptions,
+    ColumnFamily, CompactOptions, DB, DBRecoveryMode, FlushOptions, ReadOptions, ReadTier,
+    WriteBatch, WriteOptions,
 };
 use bytes::Bytes;
 
 use super::failure::Failure;
-use super::{Batch, BlobWriter, DamageSignal, Durability, Engine, EngineError, Entry, Family, Op, Read, Sizes};
+use super::{
+    Batch, BlobWriter, DamageSignal, Durability, Engine, EngineError, Entry, Family, Op, Read,
+    Sizes,
+};
 use directory::Directory;
 pub(crate) use directory::blob;
 pub use errors::stays_unreadable;
@@ -96,14 +100,22 @@ impl RocksDbEngine {
     /// [`EngineError::TooNew`] or [`EngineError::Corrupt`] if it can't be read. Tables are read only when they are
     /// needed: [`verify`](crate::verify) finds damage in all of them.
     pub fn open(path: impl AsRef<Path>, options: &Options) -> Result<RocksDbEngine, EngineError> {
-        RocksDbEngine::open_with(path.as_ref(), options, options.database(), IfMissing::Create)
+        RocksDbEngine::open_with(
+            path.as_ref(),
+            options,
+            options.database(),
+            IfMissing::Create,
+        )
     }
 
     /// Like [`RocksDbEngine::open`], for a directory that is known to have held a database.
     ///
     /// # Errors
     /// Also returns [`EngineError::Corrupt`] if the directory is missing or empty.
-    pub fn open_existing(path: impl AsRef<Path>, options: &Options) -> Result<RocksDbEngine, EngineError> {
+    pub fn open_existing(
+        path: impl AsRef<Path>,
+        options: &Options,
+    ) -> Result<RocksDbEngine, EngineError> {
         RocksDbEngine::open_with(path.as_ref(), options, options.database(), IfMissing::Fail)
     }
 
@@ -113,7 +125,8 @@ impl RocksDbEngine {
         mut database: ::rocksdb::Options,
         if_missing: IfMissing,
     ) -> Result<RocksDbEngine, EngineError> {
-        let directory = Directory::open(path, options.write_ahead_log, if_missing == IfMissing::Fail)?;
+        let directory =
+            Directory::open(path, options.write_ahead_log, if_missing == IfMissing::Fail)?;
         database.create_if_missing(directory.is_new);
         database.create_missing_column_families(directory.is_new);
         let failed = Failure::default();
@@ -122,7 +135,8 @@ impl RocksDbEngine {
             .map_err(io_error("start a thread for", directory.path()))?;
         database.set_info_logger(background.logger(trash.intake().clone()));
         let open = |database: &::rocksdb::Options| {
-            DB::open_cf_descriptors(database, directory.path(), options.families()).map_err(engine_error)
+            DB::open_cf_descriptors(database, directory.path(), options.families())
+                .map_err(engine_error)
         };
         let db = match open(&database) {
             Err(EngineError::Corrupt(error)) if torn::is_torn(directory.path())? => {
@@ -169,7 +183,10 @@ impl RocksDbEngine {
     fn check_tables(&self) -> Result<(), EngineError> {
         let tables = || self.db.live_files().map_err(engine_error);
         for table in tables()? {
-            let path = self.directory.path().join(table.name.trim_start_matches('/'));
+            let path = self
+                .directory
+                .path()
+                .join(table.name.trim_start_matches('/'));
             let problem = match fs::metadata(&path) {
                 Ok(file) if file.len() == table.size as u64 => continue,
                 Ok(file) => format!("has {} bytes instead of {}", file.len(), table.size),
@@ -178,7 +195,10 @@ impl RocksDbEngine {
             };
             // RocksDB may have merged it into another table meanwhile.
             if tables()?.iter().any(|live| live.name == table.name) {
-                return Err(EngineError::Corrupt(format!("the table {} {problem}", path.display())));
+                return Err(EngineError::Corrupt(format!(
+                    "the table {} {problem}",
+                    path.display()
+                )));
             }
         }
         Ok(())
@@ -186,7 +206,9 @@ impl RocksDbEngine {
 
     fn family(&self, family: Family) -> Result<&ColumnFamily, EngineError> {
         let name = family_name(family);
-        self.db.cf_handle(name).ok_or_else(|| EngineError::Corrupt(format!("the family {name} is missing")))
+        self.db
+            .cf_handle(name)
+            .ok_or_else(|| EngineError::Corrupt(format!("the family {name} is missing")))
     }
 
     /// Runs a write, unless an earlier one failed. Remembers a permanent failure.
@@ -241,7 +263,11 @@ impl RocksDbEngine {
     /// Writes all memtables to tables.
     fn flush_tables(&self) -> Result<(), EngineError> {
         let families = [self.family(Family::History)?, self.family(Family::Meta)?];
-        self.persisting(|| self.db.flush_cfs_opt(&families, &FlushOptions::default()).map_err(engine_error))?;
+        self.persisting(|| {
+            self.db
+                .flush_cfs_opt(&families, &FlushOptions::default())
+                .map_err(engine_error)
+        })?;
         self.directory.mark_manifest_end();
         self.check_background()
     }
@@ -250,13 +276,21 @@ impl RocksDbEngine {
         if self.persisted.load(Ordering::SeqCst) >= self.written.load(Ordering::SeqCst) {
             return Ok(());
         }
-        if self.log { self.persisting(|| self.db.flush_wal(true).map_err(engine_error)) } else { self.flush_tables() }
+        if self.log {
+            self.persisting(|| self.db.flush_wal(true).map_err(engine_error))
+        } else {
+            self.flush_tables()
+        }
     }
 
     /// Fails after errors of RocksDB's background work, such as a table that could not be written. RocksDB itself
     /// fails later writes only after some of them.
     fn check_background(&self) -> Result<(), EngineError> {
-        match self.db.property_int_value(BACKGROUND_ERRORS).map_err(engine_error)? {
+        match self
+            .db
+            .property_int_value(BACKGROUND_ERRORS)
+            .map_err(engine_error)?
+        {
             None | Some(0) => Ok(()),
             _ => match self.background.get() {
                 error if self.is_transient(&error) => Ok(()),
@@ -266,8 +300,13 @@ impl RocksDbEngine {
     }
 
     fn sum(&self, name: &::rocksdb::properties::PropName) -> Result<u64, EngineError> {
-        let of =
-            |family| Ok(self.db.property_int_value_cf(self.family(family)?, name).map_err(engine_error)?.unwrap_or(0));
+        let of = |family| {
+            Ok(self
+                .db
+                .property_int_value_cf(self.family(family)?, name)
+                .map_err(engine_error)?
+                .unwrap_or(0))
+        };
         [Family::History, Family::Meta].into_iter().map(of).sum()
     }
 
@@ -296,7 +335,8 @@ impl RocksDbEngine {
             Family::Meta => meta,
         };
         // Lengths and tags take up to a dozen bytes per entry.
-        let mut writes = WriteBatch::with_capacity_bytes(16 + batch.bytes() + 12 * batch.ops().len());
+        let mut writes =
+            WriteBatch::with_capacity_bytes(16 + batch.bytes() + 12 * batch.ops().len());
         for op in batch.ops() {
             match op {
                 Op::Put(family, key, value) => writes.put_cf(handle(family), key, value),
@@ -362,7 +402,10 @@ impl Engine for RocksDbEngine {
             // Allow other compactions and writes at the same time.
             options.set_exclusive_manual_compaction(false);
             let family = self.family(family)?;
-            let rewrite = || self.db.compact_range_cf_opt(family, None::<&[u8]>, to, &options);
+            let rewrite = || {
+                self.db
+                    .compact_range_cf_opt(family, None::<&[u8]>, to, &options)
+            };
             crate::ProgressLog::while_running("rewriting files to free their space", &rewrite);
             // This call reports no errors itself.
             self.check_background()
@@ -374,7 +417,10 @@ impl Engine for RocksDbEngine {
     }
 
     fn load_blob(&self, name: &str) -> Result<Option<Box<dyn io::Read + Send>>, EngineError> {
-        Ok(self.directory.load_blob(name)?.map(|file| Box::new(file) as Box<dyn io::Read + Send>))
+        Ok(self
+            .directory
+            .load_blob(name)?
+            .map(|file| Box::new(file) as Box<dyn io::Read + Send>))
     }
 
     fn damage(&self) -> &DamageSignal {
@@ -382,7 +428,10 @@ impl Engine for RocksDbEngine {
     }
 
     fn check_files(&self) -> Result<(), EngineError> {
-        let checked = self.directory.check_manifest().and_then(|()| self.check_tables());
+        let checked = self
+            .directory
+            .check_manifest()
+            .and_then(|()| self.check_tables());
         checked.inspect_err(|error| self.fail_if_corrupt(error))
     }
 
@@ -395,20 +444,36 @@ impl Engine for RocksDbEngine {
         let unflushed = self.sum(SIZE_ALL_MEM_TABLES)?;
         let total = self.directory.size()? + if self.log { 0 } else { unflushed };
         // Both families report the cache that they share.
-        let memory = unflushed + self.sum(BLOCK_CACHE_USAGE)? / 2 + self.sum(ESTIMATE_TABLE_READERS_MEM)?;
+        let memory =
+            unflushed + self.sum(BLOCK_CACHE_USAGE)? / 2 + self.sum(ESTIMATE_TABLE_READERS_MEM)?;
         let live = self.sum(ESTIMATE_LIVE_DATA_SIZE)? + self.sum(CUR_SIZE_ALL_MEM_TABLES)?;
-        Ok(Sizes { total, live: live.min(total), memory })
+        Ok(Sizes {
+            total,
+            live: live.min(total),
+            memory,
+        })
     }
 
     fn uncompressed_history_bytes(&self) -> Result<u64, EngineError> {
         let history = self.family(Family::History)?;
         // Read the memtables first. In the other order, data that is flushed meanwhile would be missed.
-        let unflushed = self.db.property_int_value_cf(history, CUR_SIZE_ALL_MEM_TABLES).map_err(engine_error)?;
-        let tables = self.db.property_value_cf(history, AGGREGATED_TABLE_PROPERTIES).map_err(engine_error)?;
-        let bytes = tables.as_deref().and_then(|list| list.split("; ").find_map(|p| p.strip_prefix("raw value size=")));
+        let unflushed = self
+            .db
+            .property_int_value_cf(history, CUR_SIZE_ALL_MEM_TABLES)
+            .map_err(engine_error)?;
+        let tables = self
+            .db
+            .property_value_cf(history, AGGREGATED_TABLE_PROPERTIES)
+            .map_err(engine_error)?;
+        let bytes = tables.as_deref().and_then(|list| {
+            list.split("; ")
+                .find_map(|p| p.strip_prefix("raw value size="))
+        });
         match bytes.and_then(|bytes| bytes.parse::<u64>().ok()) {
             Some(bytes) => Ok(bytes + unflushed.unwrap_or(0)),
-            None => Err(EngineError::Io("can't read the properties of the tables".to_owned())),
+            None => Err(EngineError::Io(
+                "can't read the properties of the tables".to_owned(),
+            )),
         }
     }
 }
@@ -427,11 +492,21 @@ mod tests {
         let options = Options::replayed();
         let mut database = options.database();
         database.enable_statistics();
-        let engine = RocksDbEngine::open_with(directory.path(), &options, database.clone(), IfMissing::Create).unwrap();
+        let engine = RocksDbEngine::open_with(
+            directory.path(),
+            &options,
+            database.clone(),
+            IfMissing::Create,
+        )
+        .unwrap();
         let mut puts = Batch::default();
         let mut deletions = Batch::default();
-        ["a", "b", "c"].iter().for_each(|key| puts.put(Family::History, key, "value"));
-        ["a", "c"].iter().for_each(|key| deletions.delete(Family::History, key));
+        ["a", "b", "c"]
+            .iter()
+            .for_each(|key| puts.put(Family::History, key, "value"));
+        ["a", "c"]
+            .iter()
+            .for_each(|key| deletions.delete(Family::History, key));
         engine.write(puts, Durability::Synced).unwrap();
         engine.write(deletions, Durability::Synced).unwrap();
         assert!(engine.get(Family::History, b"b").unwrap().is_some());
@@ -444,7 +519,13 @@ mod tests {
         let options = Options::default();
         let mut database = options.database();
         database.enable_statistics();
-        let engine = RocksDbEngine::open_with(directory.path(), &options, database.clone(), IfMissing::Create).unwrap();
+        let engine = RocksDbEngine::open_with(
+            directory.path(),
+            &options,
+            database.clone(),
+            IfMissing::Create,
+        )
+        .unwrap();
         let write = |thread: u64, n: u64| {
             let mut batch = Batch::default();
             batch.put(Family::History, format!("{thread}/{n}"), "value");
@@ -454,7 +535,11 @@ mod tests {
 
         let before = syncs();
         (0..50).for_each(|n| write(0, n));
-        assert_eq!(syncs() - before, 50, "each write of a single thread has a sync of its own");
+        assert_eq!(
+            syncs() - before,
+            50,
+            "each write of a single thread has a sync of its own"
+        );
 
         // While a large batch is written, other writes queue up and are then committed together. This depends on
         // scheduling, so repeat with growing batches until it happens.

@@ -1,7 +1,8 @@
 //! Settings of RocksDB, with the reasons for their values.
 
 use ::rocksdb::{
-    BlockBasedOptions, Cache, ColumnFamilyDescriptor, DBCompressionType, DBRecoveryMode, Options as DbOptions,
+    BlockBasedOptions, Cache, ColumnFamilyDescriptor, DBCompressionType, DBRecoveryMode,
+    Options as DbOptions,
 };
 
 use crate::engine::Family;
@@ -43,7 +44,10 @@ impl Default for Options {
 impl Options {
     /// Settings for a store with an external log: disables RocksDB's own.
     pub fn replayed() -> Options {
-        Options { write_ahead_log: false, ..Options::default() }
+        Options {
+            write_ahead_log: false,
+            ..Options::default()
+        }
     }
 
     /// Returns the share of `max_open_tables` that is reserved for deleting files. It is capped, since each of these
@@ -58,7 +62,9 @@ impl Options {
         options.set_paranoid_checks(true);
         // Uses one job for flushing and one for compaction. More jobs would compete with the server for CPU.
         options.set_max_background_jobs(2);
-        options.set_max_open_files(i32::from((self.max_open_tables - self.trash_descriptors()).max(16)));
+        options.set_max_open_files(i32::from(
+            (self.max_open_tables - self.trash_descriptors()).max(16),
+        ));
         options.set_skip_stats_update_on_db_open(true);
         // Finishing a scan must not delete files in the reader's thread.
         options.set_avoid_unnecessary_blocking_io(true);
@@ -91,10 +97,16 @@ impl Options {
         // This family is small, so it is compacted as soon as half of a table's entries are deletions.
         meta.add_compact_on_deletion_collector_factory(4096, 2048, 0.5);
         vec![
-            ColumnFamilyDescriptor::new(family_name(Family::History), family_options(&cache, self.memtable_bytes)),
+            ColumnFamilyDescriptor::new(
+                family_name(Family::History),
+                family_options(&cache, self.memtable_bytes),
+            ),
             ColumnFamilyDescriptor::new(family_name(Family::Meta), meta),
             // RocksDB requires this family. It stays empty.
-            ColumnFamilyDescriptor::new(::rocksdb::DEFAULT_COLUMN_FAMILY_NAME, family_options(&cache, 1 << 20)),
+            ColumnFamilyDescriptor::new(
+                ::rocksdb::DEFAULT_COLUMN_FAMILY_NAME,
+                family_options(&cache, 1 << 20),
+            ),
         ]
     }
 }

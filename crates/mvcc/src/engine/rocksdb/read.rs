@@ -16,7 +16,9 @@ impl RocksDbEngine {
         key: &[u8],
         options: &ReadOptions,
     ) -> Result<Option<Bytes>, EngineError> {
-        let value = self.db.get_pinned_cf_opt(self.family(family)?, key, options);
+        let value = self
+            .db
+            .get_pinned_cf_opt(self.family(family)?, key, options);
         let value = value.map_err(|error| self.read_error(error))?;
         Ok(value.map(|value| Bytes::copy_from_slice(&value)))
     }
@@ -32,7 +34,11 @@ impl RocksDbEngine {
         Ok(Box::new(iter::from_fn(move || {
             let iterator = open.as_mut()?;
             let Some((key, value)) = iterator.item() else {
-                return open.take()?.status().err().map(|error| Err(self.read_error(error)));
+                return open
+                    .take()?
+                    .status()
+                    .err()
+                    .map(|error| Err(self.read_error(error)));
             };
             let entry = (Bytes::copy_from_slice(key), Bytes::copy_from_slice(value));
             iterator.next();
@@ -64,7 +70,12 @@ impl Read for RocksDbEngine {
         self.get_with(family, key, &self.reads)
     }
 
-    fn scan(&self, family: Family, from: &[u8], to: Option<&[u8]>) -> Result<Scan<'_>, EngineError> {
+    fn scan(
+        &self,
+        family: Family,
+        from: &[u8],
+        to: Option<&[u8]>,
+    ) -> Result<Scan<'_>, EngineError> {
         self.scan_with(family, from, to, ReadOptions::default())
     }
 
@@ -76,14 +87,23 @@ impl Read for RocksDbEngine {
         visitor: &mut Visitor<'_>,
     ) -> Result<(), EngineError> {
         let mut iterator = self.seek(family, from, to, ReadOptions::default())?;
-        while iterator.item().is_some_and(|(key, value)| visitor(key, value).is_continue()) {
+        while iterator
+            .item()
+            .is_some_and(|(key, value)| visitor(key, value).is_continue())
+        {
             iterator.next();
         }
         iterator.status().map_err(|error| self.read_error(error))
     }
 
-    fn visit_many(&self, family: Family, keys: &[[u8; 12]], visit: &mut VisitValue<'_>) -> Result<(), EngineError> {
-        self.visit_with_helpers(family, keys, &ReadOptions::default, has_waited, visit).map(drop)
+    fn visit_many(
+        &self,
+        family: Family,
+        keys: &[[u8; 12]],
+        visit: &mut VisitValue<'_>,
+    ) -> Result<(), EngineError> {
+        self.visit_with_helpers(family, keys, &ReadOptions::default, has_waited, visit)
+            .map(drop)
     }
 }
 
@@ -99,7 +119,11 @@ impl<'a> View<'a> {
     pub(super) fn new(engine: &'a RocksDbEngine) -> View<'a> {
         let snapshot = engine.db.snapshot();
         let reads = as_of(&snapshot);
-        View { engine, reads, snapshot }
+        View {
+            engine,
+            reads,
+            snapshot,
+        }
     }
 }
 
@@ -114,11 +138,24 @@ impl Read for View<'_> {
         self.engine.get_with(family, key, &self.reads)
     }
 
-    fn scan(&self, family: Family, from: &[u8], to: Option<&[u8]>) -> Result<Scan<'_>, EngineError> {
-        self.engine.scan_with(family, from, to, as_of(&self.snapshot))
+    fn scan(
+        &self,
+        family: Family,
+        from: &[u8],
+        to: Option<&[u8]>,
+    ) -> Result<Scan<'_>, EngineError> {
+        self.engine
+            .scan_with(family, from, to, as_of(&self.snapshot))
     }
 
-    fn visit_many(&self, family: Family, keys: &[[u8; 12]], visit: &mut VisitValue<'_>) -> Result<(), EngineError> {
-        self.engine.visit_with_helpers(family, keys, &|| as_of(&self.snapshot), has_waited, visit).map(drop)
+    fn visit_many(
+        &self,
+        family: Family,
+        keys: &[[u8; 12]],
+        visit: &mut VisitValue<'_>,
+    ) -> Result<(), EngineError> {
+        self.engine
+            .visit_with_helpers(family, keys, &|| as_of(&self.snapshot), has_waited, visit)
+            .map(drop)
     }
 }

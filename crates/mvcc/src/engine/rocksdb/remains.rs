@@ -8,7 +8,9 @@ use std::ops::Range;
 use std::path::Path;
 use std::{fs, io, mem};
 
-use ::rocksdb::{BlockBasedOptions, DB, DEFAULT_COLUMN_FAMILY_NAME, Direction, IteratorMode, LiveFile};
+use ::rocksdb::{
+    BlockBasedOptions, DB, DEFAULT_COLUMN_FAMILY_NAME, Direction, IteratorMode, LiveFile,
+};
 
 use super::errors::{engine_error, io_error};
 use super::manifest::EndMarker;
@@ -35,11 +37,20 @@ pub(crate) struct Remains {
 impl Remains {
     /// Opens the database in `path`. Creates the directory `scratch` for links to its tables.
     pub(crate) fn open(path: &Path, scratch: &Path) -> Result<Remains, EngineError> {
-        let listed = match EndMarker::read(path)?.unwrap_or_default().check(path).and_then(|()| open(path)) {
+        let listed = match EndMarker::read(path)?
+            .unwrap_or_default()
+            .check(path)
+            .and_then(|()| open(path))
+        {
             Err(EngineError::Corrupt(_)) => None,
             listed => Some(listed?),
         };
-        let live = listed.as_ref().map(DB::live_files).transpose().map_err(engine_error)?.unwrap_or_default();
+        let live = listed
+            .as_ref()
+            .map(DB::live_files)
+            .transpose()
+            .map_err(engine_error)?
+            .unwrap_or_default();
         let link_tables = || -> io::Result<()> {
             fs::create_dir(scratch)?;
             for file in fs::read_dir(path)? {
@@ -48,7 +59,9 @@ impl Remains {
                 let link = scratch.join(file.file_name());
                 let is_own = match &listed {
                     Some(listed) => live.iter().any(|live| is_table(listed, live, &table)),
-                    None => table.extension().is_some_and(|extension| extension == "sst"),
+                    None => table
+                        .extension()
+                        .is_some_and(|extension| extension == "sst"),
                 };
                 if is_own {
                     std::os::unix::fs::symlink(table.canonicalize()?, link)?;
@@ -57,13 +70,19 @@ impl Remains {
             Ok(())
         };
         link_tables().map_err(io_error("link the tables of", path))?;
-        Ok(Remains { listed, intact: repair(scratch).map_err(engine_error)? })
+        Ok(Remains {
+            listed,
+            intact: repair(scratch).map_err(engine_error)?,
+        })
     }
 
     /// Returns true if there has certainly been no entry with this key. A table's filter can tell that even if the
     /// block is damaged.
     pub(crate) fn lacks(&self, family: Family, key: &[u8]) -> bool {
-        let found = self.listed.as_ref().and_then(|db| db.get_pinned_cf(db.cf_handle(family_name(family))?, key).ok());
+        let found = self.listed.as_ref().and_then(|db| {
+            db.get_pinned_cf(db.cf_handle(family_name(family))?, key)
+                .ok()
+        });
         matches!(found, Some(None))
     }
 
@@ -72,7 +91,11 @@ impl Remains {
         let mut batch = Batch::default();
         let mut put = |key: &[u8], value: &[u8]| {
             batch.put(family, key, value);
-            if batch.bytes() < BATCH_BYTES { Ok(()) } else { to.write(mem::take(&mut batch), Durability::Buffered) }
+            if batch.bytes() < BATCH_BYTES {
+                Ok(())
+            } else {
+                to.write(mem::take(&mut batch), Durability::Buffered)
+            }
         };
         let name = family_name(family);
         let all = Vec::new()..END.to_vec();
@@ -80,10 +103,17 @@ impl Remains {
             Some(listed) => visit(listed, name, &all, &mut put)?,
             None => vec![all],
         };
-        for name in [name].into_iter().chain((family == Family::History).then_some(DEFAULT_COLUMN_FAMILY_NAME)) {
+        for name in [name]
+            .into_iter()
+            .chain((family == Family::History).then_some(DEFAULT_COLUMN_FAMILY_NAME))
+        {
             for gap in &gaps {
                 visit(&self.intact, name, gap, &mut |key: &[u8], value: &[u8]| {
-                    if *key == *gap.start || self.lacks(family, key) { Ok(()) } else { put(key, value) }
+                    if *key == *gap.start || self.lacks(family, key) {
+                        Ok(())
+                    } else {
+                        put(key, value)
+                    }
                 })?;
             }
         }
@@ -105,7 +135,9 @@ fn visit(
         let mut last = mem::replace(&mut position, range.end.clone());
         for entry in scan(db, family, &last) {
             let Ok((key, value)) = entry else {
-                position = next_readable(&last, |key| !matches!(scan(db, family, key).next(), Some(Err(_))));
+                position = next_readable(&last, |key| {
+                    !matches!(scan(db, family, key).next(), Some(Err(_)))
+                });
                 gaps.push(last..position.clone());
                 break;
             };
@@ -122,12 +154,18 @@ fn visit(
 /// Makes a database of the tables in a directory. Those from `load_history` end up in the default family.
 fn repair(path: &Path) -> Result<DB, ::rocksdb::Error> {
     DB::repair(&options(), path)?;
-    let families = DB::list_cf(&options(), path)?.into_iter().map(|name| (name, options()));
+    let families = DB::list_cf(&options(), path)?
+        .into_iter()
+        .map(|name| (name, options()));
     let db = DB::open_cf_with_opts(&options(), path, families)?;
     let mut moving = ::rocksdb::IngestExternalFileOptions::default();
     moving.set_move_files(true);
     // The repair has dropped them, since they don't name their family. All other files there can't be ingested.
-    for dropped in fs::read_dir(path.join("lost")).into_iter().flatten().flatten() {
+    for dropped in fs::read_dir(path.join("lost"))
+        .into_iter()
+        .flatten()
+        .flatten()
+    {
         let _ = db.ingest_external_file_opts(&moving, vec![dropped.path()]);
     }
     Ok(db)
@@ -145,23 +183,35 @@ fn options() -> ::rocksdb::Options {
 }
 
 fn open(path: &Path) -> Result<DB, EngineError> {
-    let families = DB::list_cf(&options(), path).map_err(engine_error)?.into_iter().map(|name| (name, options()));
+    let families = DB::list_cf(&options(), path)
+        .map_err(engine_error)?
+        .into_iter()
+        .map(|name| (name, options()));
     DB::open_cf_with_opts_for_read_only(&options(), path, families, false).map_err(engine_error)
 }
 
 /// Returns whether a file is the table that the manifest describes. The repair would accept that of any database.
 fn is_table(db: &DB, live: &LiveFile, file: &Path) -> bool {
-    let first = || db.get_pinned_cf(db.cf_handle(&live.column_family_name)?, live.start_key.as_ref()?).err();
+    let first = || {
+        db.get_pinned_cf(
+            db.cf_handle(&live.column_family_name)?,
+            live.start_key.as_ref()?,
+        )
+        .err()
+    };
     file.ends_with(live.name.trim_start_matches('/'))
-        && file.metadata().is_ok_and(|file| file.len() == live.size as u64)
+        && file
+            .metadata()
+            .is_ok_and(|file| file.len() == live.size as u64)
         && first().is_none_or(|error| !error.as_ref().contains(&live.name))
 }
 
 type Entry = Result<(Box<[u8]>, Box<[u8]>), ::rocksdb::Error>;
 
 fn scan<'a>(db: &'a DB, family: &str, from: &[u8]) -> impl Iterator<Item = Entry> + use<'a> {
-    let entries =
-        db.cf_handle(family).map(|family| db.iterator_cf(family, IteratorMode::From(from, Direction::Forward)));
+    let entries = db
+        .cf_handle(family)
+        .map(|family| db.iterator_cf(family, IteratorMode::From(from, Direction::Forward)));
     entries.into_iter().flatten()
 }
 
@@ -169,14 +219,27 @@ fn scan<'a>(db: &'a DB, family: &str, from: &[u8]) -> impl Iterator<Item = Entry
 /// numbers, and doubles its steps before it bisects, so that it doesn't skip what lies between two damaged blocks.
 fn next_readable(last: &[u8], is_readable: impl Fn(&[u8]) -> bool) -> Vec<u8> {
     // The keys of history have 12 bytes. With more zeros, a scan would start after one, and with fewer in the block before.
-    let key = |number: u128| number.to_be_bytes()[..if number.trailing_zeros() >= 32 { 12 } else { 16 }].to_vec();
+    let key = |number: u128| {
+        number.to_be_bytes()[..if number.trailing_zeros() >= 32 {
+            12
+        } else {
+            16
+        }]
+            .to_vec()
+    };
     let start = u128::from_be_bytes(std::array::from_fn(|at| last.get(at).copied().unwrap_or(0)));
     let mut steps = (0..u128::BITS).map(|bit| start.saturating_add(1 << bit));
-    let mut readable = steps.find(|number| is_readable(&key(*number))).unwrap_or(u128::MAX);
+    let mut readable = steps
+        .find(|number| is_readable(&key(*number)))
+        .unwrap_or(u128::MAX);
     let mut damaged = start;
     while readable - damaged > 1 {
         let middle = damaged.midpoint(readable);
-        if is_readable(&key(middle)) { readable = middle } else { damaged = middle }
+        if is_readable(&key(middle)) {
+            readable = middle
+        } else {
+            damaged = middle
+        }
     }
     key(readable)
 }

@@ -19,12 +19,19 @@ impl RocksDbEngine {
     pub(super) fn merge_small_tables(&self) -> Result<(), EngineError> {
         let mut tables = self.db.live_files().map_err(engine_error)?;
         tables.retain(|table| table.column_family_name == family_name(Family::History));
-        let Some((first, last)) = small_tail(&mut tables) else { return Ok(()) };
+        let Some((first, last)) = small_tail(&mut tables) else {
+            return Ok(());
+        };
         let mut options = CompactOptions::default();
         options.set_exclusive_manual_compaction(false);
         // Otherwise the tables would only be moved to the last level.
         options.set_bottommost_level_compaction(BottommostLevelCompaction::Force);
-        self.db.compact_range_cf_opt(self.family(Family::History)?, Some(first), Some(last), &options);
+        self.db.compact_range_cf_opt(
+            self.family(Family::History)?,
+            Some(first),
+            Some(last),
+            &options,
+        );
         self.directory.mark_manifest_end();
         self.check_background()
     }
@@ -43,7 +50,9 @@ fn small_tail(tables: &mut [LiveFile]) -> Option<(&[u8], &[u8])> {
             (kept, kept_until) = (number + 1, last);
         }
     }
-    let tail = tables.get(kept..).filter(|tail| tail.len() >= MERGED_TABLES)?;
+    let tail = tables
+        .get(kept..)
+        .filter(|tail| tail.len() >= MERGED_TABLES)?;
     tail.first()?.start_key.as_deref().zip(last)
 }
 
@@ -60,14 +69,28 @@ mod tests {
         let flush = |key: u8, value: Vec<u8>| {
             let mut batch = Batch::default();
             batch.put(Family::History, vec![key], value);
-            engine.write(batch, Durability::Buffered).and_then(|()| engine.flush()).unwrap();
-            Vec::from_iter(engine.db.live_files().unwrap().into_iter().map(|table| table.name))
+            engine
+                .write(batch, Durability::Buffered)
+                .and_then(|()| engine.flush())
+                .unwrap();
+            Vec::from_iter(
+                engine
+                    .db
+                    .live_files()
+                    .unwrap()
+                    .into_iter()
+                    .map(|table| table.name),
+            )
         };
-        let noise = (0..SMALL_BYTES as u64 / 4).flat_map(|n| n.wrapping_mul(0x9e37_79b9_7f4a_7c15).to_le_bytes());
+        let noise = (0..SMALL_BYTES as u64 / 4)
+            .flat_map(|n| n.wrapping_mul(0x9e37_79b9_7f4a_7c15).to_le_bytes());
         let large = flush(0, noise.collect()).remove(0);
         for key in 1..50 {
             let tables = flush(key, vec![key]);
-            assert!(tables.len() <= MERGED_TABLES && tables.contains(&large), "{large}: {tables:?}");
+            assert!(
+                tables.len() <= MERGED_TABLES && tables.contains(&large),
+                "{large}: {tables:?}"
+            );
         }
         assert_eq!(engine.scan(Family::History, &[], None).unwrap().count(), 50);
     }

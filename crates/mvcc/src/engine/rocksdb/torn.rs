@@ -14,7 +14,9 @@ use crate::engine::parse::log::{first_bad_record, has_hole};
 /// Returns whether all logs in a directory are valid except for the end of the last one, and that end was torn.
 pub(super) fn is_torn(directory: &Path) -> Result<bool, EngineError> {
     let mut logs = logs(directory)?;
-    let Some(last) = logs.pop() else { return Ok(false) };
+    let Some(last) = logs.pop() else {
+        return Ok(false);
+    };
     for log in logs {
         if first_bad_record(&read(&log)?).is_some() {
             return Ok(false);
@@ -35,7 +37,9 @@ fn logs(directory: &Path) -> Result<Vec<PathBuf>, EngineError> {
     for entry in fs::read_dir(directory).map_err(failed)? {
         let entry = entry.map_err(failed)?;
         let name = entry.file_name().to_string_lossy().into_owned();
-        let number = name.strip_suffix(".log").and_then(|number| number.parse::<u64>().ok());
+        let number = name
+            .strip_suffix(".log")
+            .and_then(|number| number.parse::<u64>().ok());
         if let Some(number) = number
             && entry.metadata().map_err(failed)?.len() > 0
         {

@@ -49,7 +49,12 @@ impl Trash {
         let (sender, deleted) = mpsc::sync_channel::<File>(capacity);
         let directory = directory.to_owned();
         let inputs = Mutex::default();
-        let intake = Intake(Arc::new(OpenFiles { directory, capacity, inputs, deleted: Mutex::new(Some(sender)) }));
+        let intake = Intake(Arc::new(OpenFiles {
+            directory,
+            capacity,
+            inputs,
+            deleted: Mutex::new(Some(sender)),
+        }));
         let files = Arc::clone(&intake.0);
         let thread = thread::Builder::new().name("trash".to_owned()).spawn(move || {
             for file in deleted {
@@ -58,7 +63,10 @@ impl Trash {
                 }
             }
         })?;
-        Ok(Trash { intake, thread: Some(thread) })
+        Ok(Trash {
+            intake,
+            thread: Some(thread),
+        })
     }
 
     pub(super) fn intake(&self) -> &Intake {
@@ -78,7 +86,11 @@ impl Drop for Trash {
 impl Intake {
     /// Runs `replace`, and frees the file that was at `path` gradually. `replace` must be durable, or a power failure could
     /// bring back a truncated file.
-    pub(super) fn replacing<E>(&self, path: &Path, replace: impl FnOnce() -> Result<(), E>) -> Result<(), E> {
+    pub(super) fn replacing<E>(
+        &self,
+        path: &Path,
+        replace: impl FnOnce() -> Result<(), E>,
+    ) -> Result<(), E> {
         let old = open_large(path);
         replace()?;
         old.into_iter().for_each(|file| self.free(file));
@@ -88,12 +100,18 @@ impl Intake {
     /// Opens or frees the tables that a message of RocksDB's log names. Call it from the logger itself, while the
     /// inputs of a compaction still exist.
     pub(super) fn follow(&self, message: &str) {
-        let OpenFiles { directory, capacity, inputs, .. } = &*self.0;
+        let OpenFiles {
+            directory,
+            capacity,
+            inputs,
+            ..
+        } = &*self.0;
         for number in compaction_inputs(message).take_while(|_| inputs.lock().len() < *capacity) {
             let table = open_large(&directory.join(format!("{number:06}.sst")));
             inputs.lock().extend(table.map(|table| (number, table)));
         }
-        if let Some(table) = deleted_table(message).and_then(|number| inputs.lock().remove(&number)) {
+        if let Some(table) = deleted_table(message).and_then(|number| inputs.lock().remove(&number))
+        {
             self.free(table);
         }
     }
@@ -108,7 +126,9 @@ impl Intake {
 /// Opens a file for truncating, unless it is too small for that to matter.
 fn open_large(path: &Path) -> Option<File> {
     let is_large = path.metadata().is_ok_and(|file| file.len() > PIECE_BYTES);
-    is_large.then(|| File::options().write(true).open(path).ok()).flatten()
+    is_large
+        .then(|| File::options().write(true).open(path).ok())
+        .flatten()
 }
 
 /// Empties a deleted file. While `has_time` returns true, it does so in pieces, and leaves the disk to others for half
@@ -119,7 +139,10 @@ fn truncate(file: &File, has_time: impl Fn() -> bool) -> io::Result<()> {
     if metadata.nlink() > 0 || file.try_lock().is_err() {
         return Ok(());
     }
-    for pieces_left in (1..metadata.len().div_ceil(PIECE_BYTES)).rev().take_while(|_| has_time()) {
+    for pieces_left in (1..metadata.len().div_ceil(PIECE_BYTES))
+        .rev()
+        .take_while(|_| has_time())
+    {
         let start = Instant::now();
         file.set_len(pieces_left * PIECE_BYTES)?;
         thread::sleep(start.elapsed());
@@ -129,9 +152,16 @@ fn truncate(file: &File, has_time: impl Fn() -> bool) -> io::Result<()> {
 
 /// Returns the numbers of the tables that a compaction begins to read, if the message announces one.
 fn compaction_inputs(message: &str) -> impl Iterator<Item = u64> {
-    let event = message.split_once(r#""event": "compaction_started""#).map_or("", |(_, event)| event);
-    let levels = event.split(r#""files_L"#).skip(1).filter_map(|level| level.split(['[', ']']).nth(1));
-    levels.flat_map(|numbers| numbers.split(", ")).filter_map(|number| number.parse().ok())
+    let event = message
+        .split_once(r#""event": "compaction_started""#)
+        .map_or("", |(_, event)| event);
+    let levels = event
+        .split(r#""files_L"#)
+        .skip(1)
+        .filter_map(|level| level.split(['[', ']']).nth(1));
+    levels
+        .flat_map(|numbers| numbers.split(", "))
+        .filter_map(|number| number.parse().ok())
 }
 
 /// Returns the table's number, if the message says that a table was deleted.
@@ -156,8 +186,12 @@ mod tests {
     }
 
     fn tables(directory: &Path) -> Vec<PathBuf> {
-        let files = fs::read_dir(directory).unwrap().map(|entry| entry.unwrap().path());
-        files.filter(|path| path.extension().is_some_and(|extension| extension == "sst")).collect()
+        let files = fs::read_dir(directory)
+            .unwrap()
+            .map(|entry| entry.unwrap().path());
+        files
+            .filter(|path| path.extension().is_some_and(|extension| extension == "sst"))
+            .collect()
     }
 
     /// Also fails if a new version of RocksDB words its messages differently.
@@ -167,7 +201,10 @@ mod tests {
         let backup = tempfile::tempdir().unwrap();
         let engine = RocksDbEngine::open(directory.path(), &Options::replayed()).unwrap();
         let mut value = vec![0; LARGE];
-        File::open("/dev/urandom").unwrap().read_exact(&mut value).unwrap();
+        File::open("/dev/urandom")
+            .unwrap()
+            .read_exact(&mut value)
+            .unwrap();
         for _ in 0..3 {
             let mut batch = Batch::default();
             batch.put(Family::History, "key", &value);
@@ -177,7 +214,10 @@ mod tests {
         }
         let tables = tables(directory.path());
         fs::hard_link(&tables[0], backup.path().join("table")).unwrap();
-        let tables: Vec<_> = tables.iter().map(|path| File::open(path).unwrap()).collect();
+        let tables: Vec<_> = tables
+            .iter()
+            .map(|path| File::open(path).unwrap())
+            .collect();
         let size = len(&tables[0]);
         engine.reclaim(Family::History, None).unwrap();
         assert!(engine.get(Family::History, b"key").unwrap().unwrap() == value);
@@ -189,7 +229,11 @@ mod tests {
     fn a_replaced_blob_is_truncated_unless_it_has_a_reader() {
         let directory = tempfile::tempdir().unwrap();
         let engine = RocksDbEngine::open(directory.path(), &Options::replayed()).unwrap();
-        let save = |byte| engine.save_blob("a", &mut |out| out.write_all(&vec![byte; LARGE])).unwrap();
+        let save = |byte| {
+            engine
+                .save_blob("a", &mut |out| out.write_all(&vec![byte; LARGE]))
+                .unwrap()
+        };
         let open = || File::open(directory.path().join("STENTOR-A")).unwrap();
         save(1);
         let mut reader = engine.load_blob("a").unwrap().unwrap();
@@ -220,8 +264,15 @@ mod tests {
     fn only_a_few_tables_are_kept_open() {
         let directory = tempfile::tempdir().unwrap();
         for number in 1..=4 {
-            let size = if number == 1 { PIECE_BYTES } else { LARGE as u64 };
-            File::create(directory.path().join(format!("{number:06}.sst"))).unwrap().set_len(size).unwrap();
+            let size = if number == 1 {
+                PIECE_BYTES
+            } else {
+                LARGE as u64
+            };
+            File::create(directory.path().join(format!("{number:06}.sst")))
+                .unwrap()
+                .set_len(size)
+                .unwrap();
         }
         let trash = Trash::start(directory.path(), 5).unwrap();
         let follow = |message| {
@@ -232,8 +283,15 @@ mod tests {
         };
         let started = r#"{"event": "compaction_started", "files_L0": [1, 2], "files_L6": [9, 3, 4], "score": 1}"#;
         assert_eq!(follow(started), [2, 3]);
-        assert_eq!(follow(r#"{"event": "table_file_deletion", "file_number": 2, "status": "IO error"}"#), [3]);
+        assert_eq!(
+            follow(r#"{"event": "table_file_deletion", "file_number": 2, "status": "IO error"}"#),
+            [3]
+        );
         drop(trash);
-        assert_eq!(len(&File::open(directory.path().join("000002.sst")).unwrap()), LARGE, "it still exists");
+        assert_eq!(
+            len(&File::open(directory.path().join("000002.sst")).unwrap()),
+            LARGE,
+            "it still exists"
+        );
     }
 }

@@ -56,11 +56,20 @@ struct Model {
 
 impl Model {
     fn new() -> Model {
-        Model { random: Random::new(0), now: State::new(), durable: State::new(), counts: BTreeMap::new() }
+        Model {
+            random: Random::new(0),
+            now: State::new(),
+            durable: State::new(),
+            counts: BTreeMap::new(),
+        }
     }
 
     fn family(&mut self) -> Family {
-        if self.random.below(2) == 0 { History } else { Meta }
+        if self.random.below(2) == 0 {
+            History
+        } else {
+            Meta
+        }
     }
 
     /// Returns one of few keys, so that they are overwritten, deleted and scanned often.
@@ -96,7 +105,11 @@ impl Model {
                 self.now.remove(&(family, key));
             }
         }
-        let durability = if self.random.below(4) == 0 { Durability::Synced } else { Durability::Buffered };
+        let durability = if self.random.below(4) == 0 {
+            Durability::Synced
+        } else {
+            Durability::Buffered
+        };
         engine.write(batch, durability).unwrap();
         if durability == Durability::Synced {
             self.durable = self.now.clone();
@@ -110,7 +123,10 @@ impl Model {
             0 => {
                 let key = self.key();
                 let found = read.get(family, &key).unwrap();
-                assert_eq!(found.as_ref(), expected.get(&(family, Bytes::copy_from_slice(&key))));
+                assert_eq!(
+                    found.as_ref(),
+                    expected.get(&(family, Bytes::copy_from_slice(&key)))
+                );
             }
             1 => {
                 let mut keys: Vec<Key> = (0..self.random.below(40)).map(|_| self.key()).collect();
@@ -119,13 +135,19 @@ impl Model {
                 }
                 let found = super::get_many(read, family, &keys);
                 let key = |key: &Key| (family, Bytes::copy_from_slice(key));
-                let expected: Vec<Option<Bytes>> = keys.iter().map(|k| expected.get(&key(k)).cloned()).collect();
+                let expected: Vec<Option<Bytes>> = keys
+                    .iter()
+                    .map(|k| expected.get(&key(k)).cloned())
+                    .collect();
                 assert_eq!(found, expected);
             }
             _ => {
                 let from = self.bound();
                 let to = (self.random.below(3) > 0).then(|| self.bound());
-                assert_eq!(entries(read, family, &from, to.as_deref()), scan(expected, family, &from, to.as_ref()));
+                assert_eq!(
+                    entries(read, family, &from, to.as_deref()),
+                    scan(expected, family, &from, to.as_ref())
+                );
             }
         }
     }
@@ -169,7 +191,10 @@ impl Model {
                 if storage.persists_when_asked() {
                     self.durable = self.now.clone();
                 }
-                assert_eq!(found.as_ref(), self.durable.get(&(family, Bytes::copy_from_slice(&key))));
+                assert_eq!(
+                    found.as_ref(),
+                    self.durable.get(&(family, Bytes::copy_from_slice(&key)))
+                );
                 "persisted"
             }
             90..93 => {
@@ -208,7 +233,10 @@ impl Model {
             self.step(storage, &*engine, &mut views);
         }
         for family in [History, Meta] {
-            assert_eq!(entries(&*engine, family, b"", None), scan(&self.now, family, b"", None));
+            assert_eq!(
+                entries(&*engine, family, b"", None),
+                scan(&self.now, family, b"", None)
+            );
         }
         let name = if self.random.below(2) == 0 && storage.crash() {
             self.now = self.durable.clone();
@@ -223,7 +251,9 @@ impl Model {
 fn scan(state: &State, family: Family, from: &[u8], to: Option<&Bytes>) -> Vec<Entry> {
     let of_family = state.iter().filter(|((of, _), _)| *of == family);
     let entries = of_family.map(|((_, key), value)| (key.clone(), value.clone()));
-    entries.filter(|(key, _)| *key >= from && to.is_none_or(|to| key < to)).collect()
+    entries
+        .filter(|(key, _)| *key >= from && to.is_none_or(|to| key < to))
+        .collect()
 }
 
 /// Runs cases on new hosts, and requires that every action was taken.
@@ -234,37 +264,71 @@ fn run<L: FaultyStorage>(variable: &str, cases: u64, new_storage: impl Fn() -> L
     for seed in first..first + cases {
         println!("seed {seed}");
         let storage = new_storage();
-        let mut model = Model { random: Random::new(seed), ..Model::new() };
+        let mut model = Model {
+            random: Random::new(seed),
+            ..Model::new()
+        };
         for _ in 0..1 + model.random.below(8) {
             model.life(&storage);
         }
-        model.counts.into_iter().for_each(|(name, count)| *counts.entry(name).or_default() += count);
+        model
+            .counts
+            .into_iter()
+            .for_each(|(name, count)| *counts.entry(name).or_default() += count);
     }
     println!("{counts:?}");
     // A single case, used to reproduce a failure, doesn't reach everything.
     for thing in things.iter().filter(|_| cases >= 10) {
-        assert!(counts.contains_key(thing), "{thing} was not reached: {counts:?}");
+        assert!(
+            counts.contains_key(thing),
+            "{thing} was not reached: {counts:?}"
+        );
     }
 }
 
-const EVERYWHERE: [&str; 10] =
-    ["write", "read", "view", "read of a view", "end of a view", "persisted", "sync", "flush", "reclaim", "reopening"];
+const EVERYWHERE: [&str; 10] = [
+    "write",
+    "read",
+    "view",
+    "read of a view",
+    "end of a view",
+    "persisted",
+    "sync",
+    "flush",
+    "reclaim",
+    "reopening",
+];
 
 #[test]
 fn memory_engine_agrees_with_the_model() {
-    run("STENTOR_CASES", 500, Disk::new, &[&EVERYWHERE[..], &["crash", "write-back"]].concat());
+    run(
+        "STENTOR_CASES",
+        500,
+        Disk::new,
+        &[&EVERYWHERE[..], &["crash", "write-back"]].concat(),
+    );
 }
 
 #[cfg(feature = "rocksdb")]
 #[test]
 fn rocksdb_with_a_log_agrees_with_the_model() {
     use super::super::rocksdb::Options;
-    run("STENTOR_ROCKSDB_CASES", 15, || super::rocksdb::Directory::new(Options::default()), &EVERYWHERE);
+    run(
+        "STENTOR_ROCKSDB_CASES",
+        15,
+        || super::rocksdb::Directory::new(Options::default()),
+        &EVERYWHERE,
+    );
 }
 
 #[cfg(feature = "rocksdb")]
 #[test]
 fn rocksdb_without_a_log_agrees_with_the_model() {
     use super::super::rocksdb::Options;
-    run("STENTOR_ROCKSDB_CASES", 15, || super::rocksdb::Directory::new(Options::replayed()), &EVERYWHERE);
+    run(
+        "STENTOR_ROCKSDB_CASES",
+        15,
+        || super::rocksdb::Directory::new(Options::replayed()),
+        &EVERYWHERE,
+    );
 }

@@ -19,24 +19,44 @@ const TIMEOUT: Duration = Duration::from_secs(60);
 /// Returns a command for a role on a data directory, wrapped in a shell script that runs it as `"$@"`.
 fn command(shell: &str, role: &str, directory: &Path) -> Command {
     let mut command = Command::new("sh");
-    command.args(["-c", shell, "sh"]).arg(std::env::current_exe().unwrap());
-    command.args(["engine::tests::processes::child", "--exact", "--ignored", "--nocapture"]);
+    command
+        .args(["-c", shell, "sh"])
+        .arg(std::env::current_exe().unwrap());
+    command.args([
+        "engine::tests::processes::child",
+        "--exact",
+        "--ignored",
+        "--nocapture",
+    ]);
     command.env(ROLE, role).env(DIRECTORY, directory);
     command
 }
 
 fn options(role: &str) -> Options {
-    let options = if role.ends_with("replayed") { Options::replayed() } else { Options::default() };
+    let options = if role.ends_with("replayed") {
+        Options::replayed()
+    } else {
+        Options::default()
+    };
     // Small memtables, so that tables are written all the time; or large ones, so that they are written only on
     // request.
-    let memtable_bytes = if role.starts_with("flush") { 32 << 20 } else { 64 << 10 };
-    Options { memtable_bytes, ..options }
+    let memtable_bytes = if role.starts_with("flush") {
+        32 << 20
+    } else {
+        64 << 10
+    };
+    Options {
+        memtable_bytes,
+        ..options
+    }
 }
 
 #[test]
 #[ignore = "run by the other tests of this file"]
 fn child() {
-    let (Ok(role), Some(directory)) = (std::env::var(ROLE), std::env::var_os(DIRECTORY)) else { return };
+    let (Ok(role), Some(directory)) = (std::env::var(ROLE), std::env::var_os(DIRECTORY)) else {
+        return;
+    };
     let directory = PathBuf::from(directory);
     let engine = RocksDbEngine::open(&directory, &options(&role)).unwrap();
     match role.as_str() {
@@ -50,7 +70,9 @@ fn child() {
 
 /// Keeps the data open until standard input ends.
 fn hold(engine: &RocksDbEngine) {
-    engine.write(puts(Meta, &[("held", "")]), Durability::Synced).unwrap();
+    engine
+        .write(puts(Meta, &[("held", "")]), Durability::Synced)
+        .unwrap();
     say("ready");
     std::io::stdin().read_line(&mut String::new()).unwrap();
 }
@@ -86,16 +108,29 @@ fn write_until_killed(engine: &RocksDbEngine) {
 
 /// Returns the stored progress, after checking that exactly the batches up to it exist.
 fn progress(engine: &RocksDbEngine) -> u64 {
-    let n = engine.get(Meta, b"n").unwrap().map_or(0, |n| str::from_utf8(&n).unwrap().parse().unwrap());
+    let n = engine
+        .get(Meta, b"n")
+        .unwrap()
+        .map_or(0, |n| str::from_utf8(&n).unwrap().parse().unwrap());
     let expected: Vec<String> = (1..=n).map(|n| format!("{n:08}")).collect();
-    assert_eq!(keys(engine, History, "", None), expected.join(" "), "the families are inconsistent");
+    assert_eq!(
+        keys(engine, History, "", None),
+        expected.join(" "),
+        "the families are inconsistent"
+    );
     n
 }
 
 /// Starts a child process and returns its output lines.
 fn start(mut command: Command) -> (Child, impl Iterator<Item = String>) {
-    let mut child = command.stdin(Stdio::piped()).stdout(Stdio::piped()).spawn().unwrap();
-    let lines = BufReader::new(child.stdout.take().unwrap()).lines().map(Result::unwrap);
+    let mut child = command
+        .stdin(Stdio::piped())
+        .stdout(Stdio::piped())
+        .spawn()
+        .unwrap();
+    let lines = BufReader::new(child.stdout.take().unwrap())
+        .lines()
+        .map(Result::unwrap);
     (child, lines)
 }
 
@@ -118,16 +153,25 @@ fn kill_writers(role: &str, mut check: impl FnMut(u64, u64)) {
         let directory = tempfile::tempdir().unwrap();
         let (mut child, mut lines) = start(command("exec \"$@\"", role, directory.path()));
         let wrote = |line: String| line.strip_prefix("wrote ")?.parse::<u64>().ok();
-        let wrote = lines.by_ref().filter_map(wrote).find(|n| *n >= until).unwrap();
+        let wrote = lines
+            .by_ref()
+            .filter_map(wrote)
+            .find(|n| *n >= until)
+            .unwrap();
         child.kill().unwrap();
         child.wait().unwrap();
-        check(wrote, progress(&RocksDbEngine::open(directory.path(), &options(role)).unwrap()));
+        check(
+            wrote,
+            progress(&RocksDbEngine::open(directory.path(), &options(role)).unwrap()),
+        );
     }
 }
 
 #[test]
 fn kill_9_keeps_everything_in_the_log() {
-    kill_writers("write", |wrote, found| assert!(found >= wrote, "{found} of {wrote}"));
+    kill_writers("write", |wrote, found| {
+        assert!(found >= wrote, "{found} of {wrote}")
+    });
 }
 
 #[test]
@@ -140,7 +184,11 @@ fn kill_9_without_a_log_keeps_families_consistent() {
 /// Writes until the disk is full, then frees space and checks the content.
 fn fill(engine: &RocksDbEngine) {
     let log = options(&std::env::var(ROLE).unwrap()).write_ahead_log;
-    let durability = if log { Durability::Synced } else { Durability::Buffered };
+    let durability = if log {
+        Durability::Synced
+    } else {
+        Durability::Buffered
+    };
     if !log {
         std::fs::write(filler(), vec![1; 1 << 20]).unwrap();
     }
@@ -167,13 +215,20 @@ fn fill(engine: &RocksDbEngine) {
 fn write_with_space(engine: &RocksDbEngine, mut written: u64) -> u64 {
     let refused = engine.write(numbered(written + 1), Durability::Buffered);
     assert!(matches!(refused, Err(EngineError::Full(_))), "{refused:?}");
-    assert_eq!(engine.get(History, b"00000001").unwrap().as_deref(), Some(&noise(1)[..]), "reads must continue");
+    assert_eq!(
+        engine.get(History, b"00000001").unwrap().as_deref(),
+        Some(&noise(1)[..]),
+        "reads must continue"
+    );
     std::fs::remove_file(filler()).unwrap();
     let due = Instant::now() + TIMEOUT;
     for _ in 0..200 {
         while let Err(error) = engine.write(numbered(written + 1), Durability::Buffered) {
             assert!(matches!(error, EngineError::Full(_)), "{error}");
-            assert!(Instant::now() < due, "writes still fail although there is space: {error}");
+            assert!(
+                Instant::now() < due,
+                "writes still fail although there is space: {error}"
+            );
             std::thread::sleep(Duration::from_millis(10));
         }
         written += 1;
@@ -205,8 +260,15 @@ fn check_refusal(engine: &RocksDbEngine, error: &EngineError) {
     }
     assert!(matches!(engine.sync(), Err(EngineError::Failed(_))));
     assert!(matches!(engine.flush(), Err(EngineError::Failed(_))));
-    assert!(matches!(engine.reclaim(History, None), Err(EngineError::Failed(_))));
-    assert_eq!(engine.get(History, b"00000001").unwrap().as_deref(), Some(&noise(1)[..]), "reads must continue");
+    assert!(matches!(
+        engine.reclaim(History, None),
+        Err(EngineError::Failed(_))
+    ));
+    assert_eq!(
+        engine.get(History, b"00000001").unwrap().as_deref(),
+        Some(&noise(1)[..]),
+        "reads must continue"
+    );
 }
 
 fn persisted(engine: &RocksDbEngine) -> u64 {
@@ -224,7 +286,9 @@ fn fill_disk(shell: &str, role: &str, directory: &Path) -> Option<(u64, String)>
         return None;
     }
     let full = lines.iter().find_map(|line| line.strip_prefix("full "));
-    let (n, error) = full.and_then(|full| full.split_once(' ')).unwrap_or_else(|| panic!("{status}: {lines:#?}"));
+    let (n, error) = full
+        .and_then(|full| full.split_once(' '))
+        .unwrap_or_else(|| panic!("{status}: {lines:#?}"));
     assert!(status.success(), "{status}: {lines:#?}");
     Some((n.parse().unwrap(), error.to_owned()))
 }
@@ -258,7 +322,9 @@ fn a_full_disk_is_reported(role: &str) {
     let engine = RocksDbEngine::open(directory.path().join("copy"), &options(role)).unwrap();
     let found = progress(&engine);
     assert!(found >= durable && durable > 100, "{found} of {durable}");
-    engine.write(numbered(found + 1), Durability::Synced).unwrap();
+    engine
+        .write(numbered(found + 1), Durability::Synced)
+        .unwrap();
 }
 
 #[test]

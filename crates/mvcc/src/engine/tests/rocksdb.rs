@@ -15,7 +15,10 @@ pub(super) struct Directory {
 
 impl Directory {
     pub(super) fn new(options: Options) -> Directory {
-        Directory { temporary: tempfile::tempdir().unwrap(), options }
+        Directory {
+            temporary: tempfile::tempdir().unwrap(),
+            options,
+        }
     }
 
     fn path(&self) -> PathBuf {
@@ -43,8 +46,12 @@ impl Directory {
     }
 
     fn files(&self, suffix: &str) -> Vec<PathBuf> {
-        let files = fs::read_dir(self.path()).unwrap().map(|entry| entry.unwrap().path());
-        files.filter(|path| path.to_string_lossy().ends_with(suffix)).collect()
+        let files = fs::read_dir(self.path())
+            .unwrap()
+            .map(|entry| entry.unwrap().path());
+        files
+            .filter(|path| path.to_string_lossy().ends_with(suffix))
+            .collect()
     }
 }
 
@@ -70,14 +77,21 @@ mod replayed {
 
 fn flip(path: &Path, offset: usize) {
     let mut content = fs::read(path).unwrap();
-    content[offset..offset + 4].iter_mut().for_each(|byte| *byte ^= 0x5a);
+    content[offset..offset + 4]
+        .iter_mut()
+        .for_each(|byte| *byte ^= 0x5a);
     fs::write(path, content).unwrap();
 }
 
 /// Writes `n` synced batches with a numbered key each.
 fn write_numbers(engine: &dyn Engine, n: u32) {
     for n in 0..n {
-        engine.write(puts(History, &[(&format!("{n:04}"), &"v".repeat(100))]), Durability::Synced).unwrap();
+        engine
+            .write(
+                puts(History, &[(&format!("{n:04}"), &"v".repeat(100))]),
+                Durability::Synced,
+            )
+            .unwrap();
     }
 }
 
@@ -86,22 +100,51 @@ fn the_data_format_is_checked() {
     let directory = Directory::new(Options::default());
     let format = directory.path().join("FORMAT");
     write_numbers(&directory.engine().unwrap(), 3);
-    assert_eq!(fs::read_to_string(&format).unwrap(), "stentor data format 2\n");
+    assert_eq!(
+        fs::read_to_string(&format).unwrap(),
+        "stentor data format 2\n"
+    );
     fs::write(&format, "stentor data format 3\n").unwrap();
-    assert_eq!(directory.refusal(), EngineError::TooNew { found: 3, supported: 2 });
-    assert!(directory.refusal().to_string().contains("use the version that wrote it"));
+    assert_eq!(
+        directory.refusal(),
+        EngineError::TooNew {
+            found: 3,
+            supported: 2
+        }
+    );
+    assert!(
+        directory
+            .refusal()
+            .to_string()
+            .contains("use the version that wrote it")
+    );
     fs::write(&format, "stentor data format 1\n").unwrap();
-    assert_eq!(directory.refusal(), EngineError::TooOld { found: 1, supported: 2 });
+    assert_eq!(
+        directory.refusal(),
+        EngineError::TooOld {
+            found: 1,
+            supported: 2
+        }
+    );
     for unreadable in ["", "stentor data format 0\n", "something else\n"] {
         fs::write(&format, unreadable).unwrap();
-        assert!(matches!(directory.refusal(), EngineError::Corrupt(_)), "{unreadable:?}");
+        assert!(
+            matches!(directory.refusal(), EngineError::Corrupt(_)),
+            "{unreadable:?}"
+        );
     }
     fs::remove_file(&format).unwrap();
     let error = directory.refusal();
-    assert!(matches!(&error, EngineError::Corrupt(text) if text.contains("RocksDB database of another")), "{error}");
+    assert!(
+        matches!(&error, EngineError::Corrupt(text) if text.contains("RocksDB database of another")),
+        "{error}"
+    );
     assert!(!format.exists(), "a foreign directory stays as it is");
     fs::write(&format, "stentor data format 2\n").unwrap();
-    assert_eq!(keys(&directory.engine().unwrap(), History, "", None), "0000 0001 0002");
+    assert_eq!(
+        keys(&directory.engine().unwrap(), History, "", None),
+        "0000 0001 0002"
+    );
 }
 
 #[test]
@@ -146,7 +189,10 @@ fn locks_cover_other_spellings_of_the_path() {
     let directory = Directory::new(Options::default());
     let _engine = directory.engine().unwrap();
     let spelling = directory.temporary.path().join("data/../data");
-    assert!(matches!(RocksDbEngine::open(spelling, &directory.options), Err(EngineError::Locked(_))));
+    assert!(matches!(
+        RocksDbEngine::open(spelling, &directory.options),
+        Err(EngineError::Locked(_))
+    ));
 }
 
 #[test]
@@ -156,13 +202,19 @@ fn corrupt_tables_are_detected_and_stop_writes() {
     write_numbers(&engine, 1000);
     engine.flush().unwrap();
     drop(engine);
-    directory.files(".sst").iter().for_each(|path| flip(path, 200));
+    directory
+        .files(".sst")
+        .iter()
+        .for_each(|path| flip(path, 200));
     let engine = directory.engine().unwrap();
     let view = engine.view();
     let mut scan = engine.scan(History, b"", None).unwrap();
     assert!(matches!(scan.next(), Some(Err(EngineError::Corrupt(_)))));
     assert!(scan.next().is_none());
-    assert!(matches!(view.get(History, b"0001"), Err(EngineError::Corrupt(_))));
+    assert!(matches!(
+        view.get(History, b"0001"),
+        Err(EngineError::Corrupt(_))
+    ));
     let write = engine.write(puts(Meta, &[("m", "")]), Durability::Buffered);
     assert!(matches!(write, Err(EngineError::Corrupt(_))), "{write:?}");
 }
@@ -170,7 +222,10 @@ fn corrupt_tables_are_detected_and_stop_writes() {
 impl Directory {
     /// Returns the current log file and its length.
     fn log(&self) -> (PathBuf, u64) {
-        let logs = self.files(".log").into_iter().map(|path| (fs::metadata(&path).unwrap().len(), path));
+        let logs = self
+            .files(".log")
+            .into_iter()
+            .map(|path| (fs::metadata(&path).unwrap().len(), path));
         let (length, path) = logs.max().unwrap();
         (path, length)
     }
@@ -190,7 +245,10 @@ fn corrupt_logs_are_refused() {
         let damaged = directory.copy();
         let (path, length) = damaged.log();
         flip(&path, (length * part / 100) as usize);
-        assert!(matches!(damaged.refusal(), EngineError::Corrupt(_)), "at {part} %");
+        assert!(
+            matches!(damaged.refusal(), EngineError::Corrupt(_)),
+            "at {part} %"
+        );
     }
 }
 
@@ -200,24 +258,46 @@ fn torn_logs_keep_everything_before_the_tear() {
     let engine = directory.engine().unwrap();
     write_numbers(&engine, 100);
     let before = directory.log().1;
-    let large: String = (0..40_000).map(|n| char::from(b'a' + (n % 26) as u8)).collect();
-    engine.write(puts(History, &[("large", &large)]), Durability::Synced).unwrap();
+    let large: String = (0..40_000)
+        .map(|n| char::from(b'a' + (n % 26) as u8))
+        .collect();
+    engine
+        .write(puts(History, &[("large", &large)]), Durability::Synced)
+        .unwrap();
     let after = directory.log().1;
-    let expected = keys(&directory.copy().engine().unwrap(), History, "", Some("large"));
+    let expected = keys(
+        &directory.copy().engine().unwrap(),
+        History,
+        "",
+        Some("large"),
+    );
     assert_eq!(expected.split(' ').count(), 100);
 
     // Truncate the file.
     for length in [before + 1, before + 1000, after - 1] {
         let torn = directory.copy();
-        fs::File::options().write(true).open(torn.log().0).unwrap().set_len(length).unwrap();
-        assert_eq!(keys(&torn.engine().unwrap(), History, "", None), expected, "{before} {length} {after}");
+        fs::File::options()
+            .write(true)
+            .open(torn.log().0)
+            .unwrap()
+            .set_len(length)
+            .unwrap();
+        assert_eq!(
+            keys(&torn.engine().unwrap(), History, "", None),
+            expected,
+            "{before} {length} {after}"
+        );
     }
     // The end was written, but a page before it was not.
     let page = |offset: u64| offset.next_multiple_of(4096);
     for offset in [page(before), page(before) + 8192, page(after) - 8192] {
         let torn = directory.copy();
         torn.write_to_log(offset, &[0; 4096]);
-        assert_eq!(keys(&torn.engine().unwrap(), History, "", None), expected, "{before} {offset} {after}");
+        assert_eq!(
+            keys(&torn.engine().unwrap(), History, "", None),
+            expected,
+            "{before} {offset} {after}"
+        );
     }
 }
 
@@ -226,7 +306,9 @@ fn process_crashes_keep_everything_in_the_log() {
     let directory = Directory::new(Options::default());
     let engine = directory.engine().unwrap();
     write_numbers(&engine, 20);
-    engine.write(puts(Meta, &[("n", "20")]), Durability::Buffered).unwrap();
+    engine
+        .write(puts(Meta, &[("n", "20")]), Durability::Buffered)
+        .unwrap();
     let copy = directory.copy();
     let engine = copy.engine().unwrap();
     assert_eq!(keys(&engine, History, "", None).split(' ').count(), 20);
@@ -235,11 +317,19 @@ fn process_crashes_keep_everything_in_the_log() {
 
 #[test]
 fn reclaiming_space_does_not_block_writes() {
-    let directory = Directory::new(Options { memtable_bytes: 256 << 10, ..Options::default() });
+    let directory = Directory::new(Options {
+        memtable_bytes: 256 << 10,
+        ..Options::default()
+    });
     let engine = directory.engine().unwrap();
     let value = "0123456789".repeat(100);
     for n in 0..2000u32 {
-        engine.write(puts(History, &[(&format!("{n:08}"), &value)]), Durability::Buffered).unwrap();
+        engine
+            .write(
+                puts(History, &[(&format!("{n:08}"), &value)]),
+                Durability::Buffered,
+            )
+            .unwrap();
     }
     std::thread::scope(|scope| {
         let reclaiming = scope.spawn(|| {
@@ -250,7 +340,12 @@ fn reclaiming_space_does_not_block_writes() {
         });
         let mut n = 2000u32;
         while !reclaiming.is_finished() || n < 2100 {
-            engine.write(puts(History, &[(&format!("{n:08}"), &value)]), Durability::Buffered).unwrap();
+            engine
+                .write(
+                    puts(History, &[(&format!("{n:08}"), &value)]),
+                    Durability::Buffered,
+                )
+                .unwrap();
             n += 1;
         }
         reclaiming.join().unwrap();

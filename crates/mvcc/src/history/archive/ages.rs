@@ -14,24 +14,49 @@ use stentor_proto::storagepb::archive_ages::Mark;
 const MARKS: u64 = 100;
 
 /// Lets time pass, and marks the newest revision if that is due. Returns whether the ages have changed.
-pub(super) fn advance(ages: &mut ArchiveAges, passed: Duration, newest: Revision, retention: Duration) -> bool {
+pub(super) fn advance(
+    ages: &mut ArchiveAges,
+    passed: Duration,
+    newest: Revision,
+    retention: Duration,
+) -> bool {
     let before = ages.marks.clone();
     let retention_ms = millis(retention);
-    for mark in ages.marks.iter_mut().filter(|mark| mark.age_ms < retention_ms) {
+    for mark in ages
+        .marks
+        .iter_mut()
+        .filter(|mark| mark.age_ms < retention_ms)
+    {
         mark.age_ms = mark.age_ms.saturating_add(millis(passed));
     }
-    if ages.marks.last().is_none_or(|last| last.revision < newest.get() && last.age_ms >= retention_ms / MARKS) {
-        ages.marks.push(Mark { revision: newest.get(), age_ms: 0 });
+    if ages
+        .marks
+        .last()
+        .is_none_or(|last| last.revision < newest.get() && last.age_ms >= retention_ms / MARKS)
+    {
+        ages.marks.push(Mark {
+            revision: newest.get(),
+            age_ms: 0,
+        });
     }
-    let expired = ages.marks.iter().take_while(|mark| mark.age_ms >= retention_ms).count();
+    let expired = ages
+        .marks
+        .iter()
+        .take_while(|mark| mark.age_ms >= retention_ms)
+        .count();
     ages.marks.drain(..expired.saturating_sub(1));
     ages.marks != before
 }
 
 /// Returns the revision up to which all changes are older than the retention.
 pub(super) fn expired(ages: &ArchiveAges, retention: Duration) -> Revision {
-    let oldest = ages.marks.first().filter(|mark| mark.age_ms >= millis(retention));
-    oldest.and_then(|mark| Revision::new(mark.revision)).unwrap_or_default()
+    let oldest = ages
+        .marks
+        .first()
+        .filter(|mark| mark.age_ms >= millis(retention));
+    oldest
+        .and_then(|mark| Revision::new(mark.revision))
+        .unwrap_or_default()
 }
 
 fn millis(duration: Duration) -> u64 {

@@ -53,25 +53,42 @@ pub(crate) struct Seal {
 impl Extent {
     /// Returns the state of an archive, or `None` if the engine is empty.
     pub(crate) fn load(engine: &dyn Read) -> Result<Option<Extent>, Error> {
-        let Some(bytes) = engine.get(Family::Meta, STATE)? else { return Ok(None) };
+        let Some(bytes) = engine.get(Family::Meta, STATE)? else {
+            return Ok(None);
+        };
         let state = ArchiveState::decode(bytes).ok().and_then(|stored| {
-            let seal = Seal { revision: Revision::new(stored.seal_revision)?, sum: stored.seal_sum };
+            let seal = Seal {
+                revision: Revision::new(stored.seal_revision)?,
+                sum: stored.seal_sum,
+            };
             Some(Extent {
                 store_id: stored.store_id,
-                start: ChangeId { revision: Revision::new(stored.start_revision)?, sub: stored.start_sub },
-                end: ChangeId { revision: Revision::new(stored.end_revision)?, sub: stored.end_sub },
-                oldest: Stamp { revision: Revision::new(stored.oldest_revision)?, unix_ms: stored.oldest_unix_ms },
+                start: ChangeId {
+                    revision: Revision::new(stored.start_revision)?,
+                    sub: stored.start_sub,
+                },
+                end: ChangeId {
+                    revision: Revision::new(stored.end_revision)?,
+                    sub: stored.end_sub,
+                },
+                oldest: Stamp {
+                    revision: Revision::new(stored.oldest_revision)?,
+                    unix_ms: stored.oldest_unix_ms,
+                },
                 bytes: stored.bytes,
                 seal: (seal != Seal::default()).then_some(seal),
             })
         });
-        state.map(Some).ok_or_else(|| Error::inconsistent("the state of the archive is malformed"))
+        state
+            .map(Some)
+            .ok_or_else(|| Error::inconsistent("the state of the archive is malformed"))
     }
 }
 
 /// Returns the ages of the changes.
 pub(super) fn ages(engine: &dyn Read) -> Result<ArchiveAges, Error> {
-    ArchiveAges::decode(engine.get(Family::Meta, AGES)?.unwrap_or_default()).map_err(|_| malformed(AGES))
+    ArchiveAges::decode(engine.get(Family::Meta, AGES)?.unwrap_or_default())
+        .map_err(|_| malformed(AGES))
 }
 
 /// Changes of an archive that are written atomically, with the state after them.
@@ -82,20 +99,28 @@ pub(super) struct Update {
 
 impl Update {
     pub(super) fn new(state: Extent) -> Update {
-        Update { batch: Batch::default(), state }
+        Update {
+            batch: Batch::default(),
+            state,
+        }
     }
 
     pub(super) fn add(&mut self, record: &Record) {
         let encoded = record.encode();
         let entry = index_key(record.key(), record.id);
         self.state.bytes += stored_bytes(&encoded, &entry);
-        self.batch.put(Family::History, record.id.to_bytes(), encoded);
-        self.batch.put(Family::Meta, entry, vec![u8::from(record.is_delete())]);
+        self.batch
+            .put(Family::History, record.id.to_bytes(), encoded);
+        self.batch
+            .put(Family::Meta, entry, vec![u8::from(record.is_delete())]);
     }
 
     pub(super) fn remove(&mut self, record: &Record) {
         let entry = index_key(record.key(), record.id);
-        self.state.bytes = self.state.bytes.saturating_sub(stored_bytes(&record.encode(), &entry));
+        self.state.bytes = self
+            .state
+            .bytes
+            .saturating_sub(stored_bytes(&record.encode(), &entry));
         self.batch.delete(Family::History, record.id.to_bytes());
         self.batch.delete(Family::Meta, entry);
     }
@@ -110,7 +135,14 @@ impl Update {
     }
 
     pub(super) fn into_batch(mut self) -> Batch {
-        let Extent { store_id, start, end, oldest, bytes, seal } = self.state;
+        let Extent {
+            store_id,
+            start,
+            end,
+            oldest,
+            bytes,
+            seal,
+        } = self.state;
         let seal = seal.unwrap_or_default();
         let stored = ArchiveState {
             store_id,
@@ -136,7 +168,9 @@ fn stored_bytes(encoded: &[u8], entry: &[u8]) -> u64 {
 /// Returns the record of a change, if the archive has it.
 pub(crate) fn record(engine: &dyn Read, id: ChangeId) -> Result<Option<Record>, Error> {
     let stored = engine.get(Family::History, &id.to_bytes())?;
-    stored.map(|bytes| Record::decode(id, bytes).map_err(|cause| Error::unreadable(id, cause))).transpose()
+    stored
+        .map(|bytes| Record::decode(id, bytes).map_err(|cause| Error::unreadable(id, cause)))
+        .transpose()
 }
 
 /// Iterates over the records from `from` to before `before`.
@@ -145,7 +179,11 @@ pub(crate) fn records(
     from: ChangeId,
     before: ChangeId,
 ) -> Result<impl Iterator<Item = Result<Record, Error>>, Error> {
-    let scan = engine.scan(Family::History, &from.to_bytes(), Some(&before.max(from).to_bytes()))?;
+    let scan = engine.scan(
+        Family::History,
+        &from.to_bytes(),
+        Some(&before.max(from).to_bytes()),
+    )?;
     Ok(scan.map(|entry| Record::from_entry(entry?)))
 }
 
@@ -155,7 +193,11 @@ pub(crate) fn changes_of<'a>(
     key: &[u8],
     at: Revision,
 ) -> Result<impl Iterator<Item = Result<KeyChange, Error>> + use<'a>, Error> {
-    let scan = engine.scan(Family::Meta, &index_position(key, at), Some(&after_key(key)))?;
+    let scan = engine.scan(
+        Family::Meta,
+        &index_position(key, at),
+        Some(&after_key(key)),
+    )?;
     Ok(scan.map(|entry| Ok(parse_entry(entry?)?.1)))
 }
 
@@ -172,7 +214,13 @@ pub(crate) fn index_bounds(range: &KeyInterval) -> (Vec<u8>, Vec<u8>) {
 
 /// Returns the position in the index at which the changes of a key up to a revision begin.
 pub(crate) fn index_position(key: &[u8], at: Revision) -> Vec<u8> {
-    index_key(key, ChangeId { revision: at, sub: u32::MAX })
+    index_key(
+        key,
+        ChangeId {
+            revision: at,
+            sub: u32::MAX,
+        },
+    )
 }
 
 /// Returns the position in the index after all changes of a key.
@@ -206,7 +254,10 @@ pub(crate) fn parse_entry((entry, value): Entry) -> Result<(Bytes, KeyChange), E
     let parse = || {
         let (rest, inverted) = entry.split_last_chunk::<ID_BYTES>()?;
         let id = ChangeId::from_bytes(&inverted.map(|byte| !byte))?;
-        let mut escaped = rest.strip_prefix(&[INDEX])?.strip_suffix(&TERMINATOR)?.iter();
+        let mut escaped = rest
+            .strip_prefix(&[INDEX])?
+            .strip_suffix(&TERMINATOR)?
+            .iter();
         let mut key = Vec::with_capacity(escaped.len());
         while let Some(&byte) = escaped.next() {
             key.push(byte);
@@ -214,7 +265,13 @@ pub(crate) fn parse_entry((entry, value): Entry) -> Result<(Bytes, KeyChange), E
                 return None;
             }
         }
-        Some((key.into(), KeyChange { id, tombstone: *value.first()? != 0 }))
+        Some((
+            key.into(),
+            KeyChange {
+                id,
+                tombstone: *value.first()? != 0,
+            },
+        ))
     };
     parse().ok_or_else(|| malformed(&entry))
 }

@@ -148,9 +148,19 @@ impl Archive {
         }
         store.hold_history(Revision::ZERO);
         // An earlier process may have set some aside.
-        let work = Mutex::new(Work { set_aside_at: Some(Duration::ZERO), ..Work::default() });
+        let work = Mutex::new(Work {
+            set_aside_at: Some(Duration::ZERO),
+            ..Work::default()
+        });
         let first_held = store.view().compacted().unwrap_or_default();
-        Ok(Archive { disk, retention, first_held, engine: RwLock::default(), is_damaged: AtomicBool::new(false), work })
+        Ok(Archive {
+            disk,
+            retention,
+            first_held,
+            engine: RwLock::default(),
+            is_damaged: AtomicBool::new(false),
+            work,
+        })
     }
 
     /// Copies some compacted changes, or removes some old ones. Call it until it returns [`Step::Idle`]: after each
@@ -160,10 +170,17 @@ impl Archive {
     /// # Errors
     /// Returns an [`ArchiveError`] after closing the archive. If space is short, or steps have failed for a minute, the
     /// store's history is no longer held.
-    pub fn step<E: Extension>(&self, store: &Store<E>, store_id: u64, now: Duration) -> Result<Step, ArchiveError> {
+    pub fn step<E: Extension>(
+        &self,
+        store: &Store<E>,
+        store_id: u64,
+        now: Duration,
+    ) -> Result<Step, ArchiveError> {
         let work = &mut *self.work.lock();
         let step = match self.try_step(work, store, store_id, now) {
-            Err(ArchiveError::Archive(error)) if error.is_damage() => self.set_aside(work, Unusable::Damaged, now),
+            Err(ArchiveError::Archive(error)) if error.is_damage() => {
+                self.set_aside(work, Unusable::Damaged, now)
+            }
             step => step,
         };
         let Err(error) = &step else {
@@ -173,9 +190,11 @@ impl Archive {
         self.close(work);
         let needs_space = matches!(
             error,
-            ArchiveError::ShortOfSpace | ArchiveError::Archive(crate::Error::Engine(EngineError::Full(_)))
+            ArchiveError::ShortOfSpace
+                | ArchiveError::Archive(crate::Error::Engine(EngineError::Full(_)))
         );
-        if needs_space || now.saturating_sub(*work.failing_since.get_or_insert(now)) >= GRACE_PERIOD {
+        if needs_space || now.saturating_sub(*work.failing_since.get_or_insert(now)) >= GRACE_PERIOD
+        {
             store.hold_history(Revision::MAX);
         }
         step
@@ -190,7 +209,11 @@ impl Archive {
     /// Returns the first revision that is not completely in the archive, or `None` if the archive is not open. Blocks
     /// during a step.
     pub fn end(&self) -> Option<Revision> {
-        self.work.lock().writer.as_ref().map(|writer| writer.state.end.revision)
+        self.work
+            .lock()
+            .writer
+            .as_ref()
+            .map(|writer| writer.state.end.revision)
     }
 
     /// Reads the history of a view. It includes the archive if its [end](Archive::end) has reached the view's
@@ -198,9 +221,15 @@ impl Archive {
     ///
     /// # Errors
     /// Returns the error of `read`, or an error if the archive can't be read.
-    pub fn read<T>(&self, view: &View, mut read: impl FnMut(&Timeline<'_>) -> Result<T, Error>) -> Result<T, Error> {
+    pub fn read<T>(
+        &self,
+        view: &View,
+        mut read: impl FnMut(&Timeline<'_>) -> Result<T, Error>,
+    ) -> Result<T, Error> {
         let engine = self.engine.read();
-        let Some(engine) = &*engine else { return read(&Timeline::new(view)) };
+        let Some(engine) = &*engine else {
+            return read(&Timeline::new(view));
+        };
         let snapshot = engine.view();
         let is_damage = |result: &Result<T, Error>| matches!(result, Err(Error::Store(error)) if error.is_damage());
         let result = Timeline::with_archive(view, &*snapshot).and_then(|timeline| read(&timeline));
@@ -208,7 +237,8 @@ impl Archive {
             return result;
         }
         let result = read(&Timeline::new(view));
-        self.is_damaged.fetch_or(!is_damage(&result), Ordering::Relaxed);
+        self.is_damaged
+            .fetch_or(!is_damage(&result), Ordering::Relaxed);
         result
     }
 
@@ -221,7 +251,8 @@ impl Archive {
     ) -> Result<Step, ArchiveError> {
         let space = self.disk.space();
         // Archives that were set aside are removed when their changes have expired, or when space runs out.
-        let is_due = |since| space == Space::Exhausted || now.saturating_sub(since) > self.retention.age;
+        let is_due =
+            |since| space == Space::Exhausted || now.saturating_sub(since) > self.retention.age;
         if work.set_aside_at.take_if(|since| is_due(*since)).is_some() {
             self.disk.remove_set_aside()?;
             return Ok(Step::Worked);
@@ -246,9 +277,13 @@ impl Archive {
             _ if state.store_id != store_id => Some(Unusable::Foreign),
             _ if view.complete_from() > state.end.revision => Some(Unusable::Gap),
             None => None,
-            Some(seal) if seal.revision > view.revision() && !work.has_caught_up => return Ok(Step::Ahead),
+            Some(seal) if seal.revision > view.revision() && !work.has_caught_up => {
+                return Ok(Step::Ahead);
+            }
             Some(seal) => {
-                let sum = view.history_sum(seal.revision).map_err(ArchiveError::Store)?;
+                let sum = view
+                    .history_sum(seal.revision)
+                    .map_err(ArchiveError::Store)?;
                 (seal.revision > view.revision() || sum != seal.sum).then_some(Unusable::Abandoned)
             }
         };
@@ -276,18 +311,28 @@ impl Archive {
         Ok(if has_worked {
             Step::Worked
         } else {
-            Step::Idle { oldest: writer.state.oldest, bytes: writer.state.bytes }
+            Step::Idle {
+                oldest: writer.state.oldest,
+                bytes: writer.state.bytes,
+            }
         })
     }
 
-    fn open<E: Extension>(&self, store: &Store<E>, store_id: u64, now: Duration) -> Result<Writer, ArchiveError> {
+    fn open<E: Extension>(
+        &self,
+        store: &Store<E>,
+        store_id: u64,
+        now: Duration,
+    ) -> Result<Writer, ArchiveError> {
         // No space may be reclaimed between taking the view and holding what it has.
         store.hold_history(Revision::ZERO);
         let engine = self.disk.open()?;
         let state = match Extent::load(&*engine)? {
             Some(state) => state,
             None if engine.scan(Family::History, &[], None)?.next().is_some() => {
-                return Err(crate::Error::inconsistent("the state of the archive is missing").into());
+                return Err(
+                    crate::Error::inconsistent("the state of the archive is missing").into(),
+                );
             }
             None => {
                 // The member already serves, so it may have compacted changes that are still held.
@@ -295,7 +340,14 @@ impl Archive {
                 let held = view.complete_from().max(self.first_held);
                 let oldest = oldest_from(&view, held).map_err(ArchiveError::Store)?;
                 let start = oldest.revision.into();
-                let state = Extent { store_id, start, end: start, oldest, bytes: 0, seal: None };
+                let state = Extent {
+                    store_id,
+                    start,
+                    end: start,
+                    oldest,
+                    bytes: 0,
+                    seal: None,
+                };
                 engine.write(Update::new(state).into_batch(), Durability::Synced)?;
                 state
             }
@@ -309,7 +361,12 @@ impl Archive {
         self.is_damaged.store(false, Ordering::Relaxed);
     }
 
-    fn set_aside(&self, work: &mut Work, why: Unusable, now: Duration) -> Result<Step, ArchiveError> {
+    fn set_aside(
+        &self,
+        work: &mut Work,
+        why: Unusable,
+        now: Duration,
+    ) -> Result<Step, ArchiveError> {
         self.close(work);
         self.disk.set_aside()?;
         work.set_aside_at = Some(now);

@@ -52,7 +52,11 @@ pub(super) struct Writer {
 }
 
 impl Writer {
-    pub(super) fn new(engine: Arc<dyn Engine>, state: Extent, now: Duration) -> Result<Writer, ArchiveError> {
+    pub(super) fn new(
+        engine: Arc<dyn Engine>,
+        state: Extent,
+        now: Duration,
+    ) -> Result<Writer, ArchiveError> {
         Ok(Writer {
             ages: format::ages(&*engine)?,
             aged_at: now,
@@ -77,8 +81,11 @@ impl Writer {
         now: Duration,
     ) -> Result<bool, ArchiveError> {
         let current = self.state.bytes.max(MIN_QUOTA_BYTES);
-        self.reduced_quota = (space != Space::Enough).then(|| self.reduced_quota.unwrap_or(current));
-        let quota = retention.quota_bytes.min(self.reduced_quota.unwrap_or(u64::MAX));
+        self.reduced_quota =
+            (space != Space::Enough).then(|| self.reduced_quota.unwrap_or(current));
+        let quota = retention
+            .quota_bytes
+            .min(self.reduced_quota.unwrap_or(u64::MAX));
         self.age(view.revision(), retention.age, now)?;
         let expired = ages::expired(&self.ages, retention.age);
         let compacted = view.compacted().unwrap_or_default();
@@ -87,7 +94,9 @@ impl Writer {
             || self.copy(view, compacted)?
             || self.trim(quota, expired)?;
         let is_copied = self.state.end.revision >= compacted;
-        if self.durable < self.state.end.revision && (is_copied || self.unflushed_bytes >= FLUSH_BYTES) {
+        if self.durable < self.state.end.revision
+            && (is_copied || self.unflushed_bytes >= FLUSH_BYTES)
+        {
             self.flush(now)?;
         }
         Ok(has_worked)
@@ -98,9 +107,12 @@ impl Writer {
         if self.unreclaimed_bytes > 0 {
             self.unreclaimed_since.get_or_insert(now);
         }
-        let is_old = self.unreclaimed_since.is_some_and(|since| now.saturating_sub(since) >= RECLAIM_DELAY);
+        let is_old = self
+            .unreclaimed_since
+            .is_some_and(|since| now.saturating_sub(since) >= RECLAIM_DELAY);
         if is_old || self.unreclaimed_bytes >= RECLAIM_BYTES.max(self.state.bytes / 4) {
-            self.engine.reclaim(Family::History, Some(&self.state.start.to_bytes()))?;
+            self.engine
+                .reclaim(Family::History, Some(&self.state.start.to_bytes()))?;
             self.engine.reclaim(Family::Meta, None)?;
             self.unreclaimed_bytes = 0;
             self.unreclaimed_since = None;
@@ -109,7 +121,12 @@ impl Writer {
     }
 
     /// Adds the time since the last call to the ages of the changes.
-    fn age(&mut self, newest: Revision, retention: Duration, now: Duration) -> Result<(), EngineError> {
+    fn age(
+        &mut self,
+        newest: Revision,
+        retention: Duration,
+        now: Duration,
+    ) -> Result<(), EngineError> {
         let passed = now.saturating_sub(self.aged_at);
         self.aged_at = now;
         if ages::advance(&mut self.ages, passed, newest, retention) {
@@ -128,21 +145,35 @@ impl Writer {
         if self.state.end.revision >= compacted {
             return Ok(false);
         }
-        self.write(self.next_changes(view, compacted).map_err(ArchiveError::Store)?)?;
+        self.write(
+            self.next_changes(view, compacted)
+                .map_err(ArchiveError::Store)?,
+        )?;
         Ok(true)
     }
 
     /// Reads the changes that follow the archive from the store.
     fn next_changes(&self, view: &View, compacted: Revision) -> Result<Update, crate::Error> {
-        let seal = Some(Seal { revision: view.revision(), sum: view.history_sum(view.revision())? });
-        let mut update = Update::new(Extent { end: compacted.into(), seal, ..self.state });
-        for (copied, record) in view.records_between(self.state.end, compacted.into())?.enumerate() {
+        let seal = Some(Seal {
+            revision: view.revision(),
+            sum: view.history_sum(view.revision())?,
+        });
+        let mut update = Update::new(Extent {
+            end: compacted.into(),
+            seal,
+            ..self.state
+        });
+        for (copied, record) in view
+            .records_between(self.state.end, compacted.into())?
+            .enumerate()
+        {
             let record = record?;
             if copied == STEP_CHANGES || update.bytes() >= STEP_BYTES {
                 update.state.end = record.id;
                 break;
             }
-            if let Some(earlier) = replaced(&record)?.filter(|earlier| *earlier < self.state.start) {
+            if let Some(earlier) = replaced(&record)?.filter(|earlier| *earlier < self.state.start)
+            {
                 update.add(&view.record(earlier)?);
             }
             update.add(&record);
@@ -155,20 +186,27 @@ impl Writer {
     fn trim(&mut self, max_bytes: u64, expired: Revision) -> Result<bool, ArchiveError> {
         let engine = &*self.engine;
         let mut update = Update::new(self.state);
-        for record in format::records(engine, self.state.start, self.state.end)?.take(STEP_CHANGES) {
+        for record in format::records(engine, self.state.start, self.state.end)?.take(STEP_CHANGES)
+        {
             let record = record?;
             if update.state.bytes <= max_bytes && record.id.revision > expired {
                 break;
             }
             if let Some(earlier) = replaced(&record)? {
-                update.remove(&format::record(engine, earlier)?.ok_or_else(|| crate::Error::missing(earlier))?);
+                update.remove(
+                    &format::record(engine, earlier)?
+                        .ok_or_else(|| crate::Error::missing(earlier))?,
+                );
             }
             // A put that a later change in the archive has replaced is removed with that change.
             if record.is_delete() || self.newest_change(&record)? == Some(record.id) {
                 update.remove(&record);
             }
             update.state.start = record.id.next();
-            update.state.oldest = Stamp { revision: record.id.revision, unix_ms: record.time_unix_ms };
+            update.state.oldest = Stamp {
+                revision: record.id.revision,
+                unix_ms: record.time_unix_ms,
+            };
         }
         let has_removed = update.state != self.state;
         if has_removed {
@@ -180,7 +218,9 @@ impl Writer {
 
     /// Returns the newest archived change of a record's key.
     fn newest_change(&self, record: &Record) -> Result<Option<ChangeId>, ArchiveError> {
-        let newest = format::changes_of(&*self.engine, record.key(), Revision::MAX)?.next().transpose()?;
+        let newest = format::changes_of(&*self.engine, record.key(), Revision::MAX)?
+            .next()
+            .transpose()?;
         Ok(newest.map(|change| change.id))
     }
 

@@ -57,11 +57,24 @@ impl Timeline<'_> {
             let name = key.slice_ref(child.name);
             let bytes = child.name.len();
             if !child.is_prefix {
-                page.push(TreeEntry::Key { key: name, modified: put.revision }, bytes);
+                page.push(
+                    TreeEntry::Key {
+                        key: name,
+                        modified: put.revision,
+                    },
+                    bytes,
+                );
                 continue;
             }
             let (count, is_exact) = self.count(child, &key, at, &mut page)?;
-            page.push(TreeEntry::Prefix { prefix: name, keys: count, is_exact }, bytes);
+            page.push(
+                TreeEntry::Prefix {
+                    prefix: name,
+                    keys: count,
+                    is_exact,
+                },
+                bytes,
+            );
             keys = self.keys(&keys_from(prefix, &child.end()), at)?;
         }
         Ok(page.finish(None))

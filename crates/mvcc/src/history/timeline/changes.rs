@@ -23,16 +23,31 @@ impl Timeline<'_> {
     ///
     /// # Errors
     /// Returns an error if a record can't be read.
-    pub fn versions(&self, key: &[u8], up_to: Revision, limit: usize) -> Result<Page<Record, Revision>, Error> {
+    pub fn versions(
+        &self,
+        key: &[u8],
+        up_to: Revision,
+        limit: usize,
+    ) -> Result<Page<Record, Revision>, Error> {
         let index = self.view.index();
         let entry = index.entries_in(&KeyInterval::key(key.to_vec())).next();
-        let stored = entry.into_iter().flat_map(|entry| entry.changes().map(|change| change.id));
+        let stored = entry
+            .into_iter()
+            .flat_map(|entry| entry.changes().map(|change| change.id));
         // The index may still list compacted changes whose records are gone. The store keeps only the newest of them.
         let stored = stored.take_while(|id| id.revision >= self.compacted);
-        let last_compacted = index.get(key, self.compacted.previous()).map(|found| found.change);
+        let last_compacted = index
+            .get(key, self.compacted.previous())
+            .map(|found| found.change);
         let archived_up_to = up_to.min(self.compacted.previous());
-        let archived = self.archive.map(|(archive, _)| format::changes_of(archive, key, archived_up_to)).transpose()?;
-        let archived = archived.into_iter().flatten().map(|change| change.map(|change| change.id));
+        let archived = self
+            .archive
+            .map(|(archive, _)| format::changes_of(archive, key, archived_up_to))
+            .transpose()?;
+        let archived = archived
+            .into_iter()
+            .flatten()
+            .map(|change| change.map(|change| change.id));
 
         let mut page = PageBuilder::new(limit);
         let mut up_to = up_to;
@@ -66,14 +81,20 @@ impl Timeline<'_> {
     ) -> Result<Page<Change, ChangeId>, Error> {
         let from = from.max(Revision::FIRST.into());
         if from > self.newest().next().into() {
-            return Err(Error::Future { newest: self.newest() });
+            return Err(Error::Future {
+                newest: self.newest(),
+            });
         }
         if from < self.start() {
-            return Err(Error::TooOld { oldest: self.oldest()? });
+            return Err(Error::TooOld {
+                oldest: self.oldest()?,
+            });
         }
         // The caller may have seen writes that were lost, and no change would take those back.
         if self.is_skipped(from.revision.previous())? && self.is_skipped(from.revision)? {
-            return Err(Error::Skipped { revision: from.revision.previous() });
+            return Err(Error::Skipped {
+                revision: from.revision.previous(),
+            });
         }
         let mut page = PageBuilder::new(limit);
         for record in self.records_from(from)? {
@@ -95,7 +116,11 @@ impl Timeline<'_> {
         record: Record,
         with_replaced: bool,
     ) -> Result<(), Error> {
-        let replaced = if with_replaced { replaced(&record)? } else { None };
+        let replaced = if with_replaced {
+            replaced(&record)?
+        } else {
+            None
+        };
         let replaced = replaced.map(|put| self.record(put)).transpose()?;
         let bytes = size(replaced.iter().chain([&record]));
         page.push(Change { record, replaced }, bytes);

@@ -26,12 +26,24 @@ impl<'a> Timeline<'a> {
         range: &KeyInterval,
         at: Revision,
     ) -> Result<impl Iterator<Item = Result<KeyState, Error>> + use<'a>, Error> {
-        let mut archived = self.archive_at(at).map(|archive| ArchivedKeys::new(archive, range, at)).transpose()?;
+        let mut archived = self
+            .archive_at(at)
+            .map(|archive| ArchivedKeys::new(archive, range, at))
+            .transpose()?;
         // A key without archived changes was the same until just before the compacted revision.
-        let stored = self.view.index().range(range, at.max(self.compacted.previous()));
-        let stored = stored.map(|(key, found)| Ok((Bytes::copy_from_slice(key), Some(found.change))));
-        let joined = join(iter::from_fn(move || archived.as_mut()?.next().transpose()), stored);
-        Ok(joined.map(|joined| joined.map(|(key, archived, stored)| (key, archived.or(stored).flatten()))))
+        let stored = self
+            .view
+            .index()
+            .range(range, at.max(self.compacted.previous()));
+        let stored =
+            stored.map(|(key, found)| Ok((Bytes::copy_from_slice(key), Some(found.change))));
+        let joined = join(
+            iter::from_fn(move || archived.as_mut()?.next().transpose()),
+            stored,
+        );
+        Ok(joined.map(|joined| {
+            joined.map(|(key, archived, stored)| (key, archived.or(stored).flatten()))
+        }))
     }
 }
 
@@ -71,40 +83,70 @@ struct ArchivedKeys<'a> {
 }
 
 impl<'a> ArchivedKeys<'a> {
-    fn new(archive: &'a dyn Read, range: &KeyInterval, at: Revision) -> Result<ArchivedKeys<'a>, Error> {
+    fn new(
+        archive: &'a dyn Read,
+        range: &KeyInterval,
+        at: Revision,
+    ) -> Result<ArchivedKeys<'a>, Error> {
         let (start, end) = format::index_bounds(range);
         let scan = archive.scan(Family::Meta, &start, Some(&end))?;
-        let mut keys = ArchivedKeys { archive, at, end, scan, current: None };
+        let mut keys = ArchivedKeys {
+            archive,
+            at,
+            end,
+            scan,
+            current: None,
+        };
         keys.advance()?;
         Ok(keys)
     }
 
     fn advance(&mut self) -> Result<(), Error> {
-        self.current = self.scan.next().transpose()?.map(format::parse_entry).transpose()?;
+        self.current = self
+            .scan
+            .next()
+            .transpose()?
+            .map(format::parse_entry)
+            .transpose()?;
         Ok(())
     }
 
     /// Returns the current change if it is one of `key`.
     fn change_of(&self, key: &[u8]) -> Option<KeyChange> {
-        self.current.as_ref().filter(|(current, _)| current == key).map(|(_, change)| *change)
+        self.current
+            .as_ref()
+            .filter(|(current, _)| current == key)
+            .map(|(_, change)| *change)
     }
 
     /// Skips the changes of `key` that are after a revision.
     fn skip_to(&mut self, key: &[u8], at: Revision) -> Result<(), Error> {
         for _ in 0..SKIP_BY_STEPS {
-            if self.change_of(key).is_none_or(|change| change.id.revision <= at) {
+            if self
+                .change_of(key)
+                .is_none_or(|change| change.id.revision <= at)
+            {
                 return Ok(());
             }
             self.advance()?;
         }
-        self.scan = self.archive.scan(Family::Meta, &format::index_position(key, at), Some(&self.end))?;
+        self.scan = self.archive.scan(
+            Family::Meta,
+            &format::index_position(key, at),
+            Some(&self.end),
+        )?;
         self.advance()
     }
 
     fn next(&mut self) -> Result<Option<KeyState>, Error> {
-        let Some((key, _)) = self.current.clone() else { return Ok(None) };
+        let Some((key, _)) = self.current.clone() else {
+            return Ok(None);
+        };
         self.skip_to(&key, self.at)?;
-        let put = self.change_of(&key).filter(|change| !change.tombstone).map(|change| change.id);
+        let put = self
+            .change_of(&key)
+            .filter(|change| !change.tombstone)
+            .map(|change| change.id);
         self.skip_to(&key, Revision::ZERO)?;
         Ok(Some((key, put)))
     }

@@ -39,16 +39,29 @@ pub struct Timeline<'a> {
 impl<'a> Timeline<'a> {
     /// Returns the history that the store has not compacted.
     pub fn new(view: &'a View) -> Timeline<'a> {
-        Timeline { view, compacted: view.compacted().unwrap_or_default(), archive: None }
+        Timeline {
+            view,
+            compacted: view.compacted().unwrap_or_default(),
+            archive: None,
+        }
     }
 
     /// Adds the snapshot of an archive, unless there is a gap between them or it has nothing older.
-    pub(crate) fn with_archive(view: &'a View, archive: &'a dyn Read) -> Result<Timeline<'a>, Error> {
+    pub(crate) fn with_archive(
+        view: &'a View,
+        archive: &'a dyn Read,
+    ) -> Result<Timeline<'a>, Error> {
         let timeline = Timeline::new(view);
-        let extends =
-            |state: &Extent| (state.oldest.revision.next()..=state.end.revision).contains(&timeline.compacted);
-        let archive = Extent::load(archive)?.filter(extends).map(|state| (archive, state));
-        Ok(Timeline { archive, ..timeline })
+        let extends = |state: &Extent| {
+            (state.oldest.revision.next()..=state.end.revision).contains(&timeline.compacted)
+        };
+        let archive = Extent::load(archive)?
+            .filter(extends)
+            .map(|state| (archive, state));
+        Ok(Timeline {
+            archive,
+            ..timeline
+        })
     }
 
     /// Returns the oldest revision at which keys can be read.
@@ -68,21 +81,29 @@ impl<'a> Timeline<'a> {
     }
 
     fn oldest_revision(&self) -> Revision {
-        self.archive.map_or(self.compacted.max(Revision::FIRST), |(_, state)| state.oldest.revision)
+        self.archive
+            .map_or(self.compacted.max(Revision::FIRST), |(_, state)| {
+                state.oldest.revision
+            })
     }
 
     /// Returns the position from which all changes are kept.
     pub fn start(&self) -> ChangeId {
-        self.archive.map_or(self.compacted.into(), |(_, state)| state.start)
+        self.archive
+            .map_or(self.compacted.into(), |(_, state)| state.start)
     }
 
     /// Checks that keys can be read at a revision.
     fn check(&self, at: Revision) -> Result<(), Error> {
         if at > self.newest() {
-            return Err(Error::Future { newest: self.newest() });
+            return Err(Error::Future {
+                newest: self.newest(),
+            });
         }
         if at < self.oldest_revision() {
-            return Err(Error::TooOld { oldest: self.oldest()? });
+            return Err(Error::TooOld {
+                oldest: self.oldest()?,
+            });
         }
         if self.is_skipped(at)? {
             return Err(Error::Skipped { revision: at });
@@ -104,7 +125,9 @@ impl<'a> Timeline<'a> {
 
     /// Returns the archive, if it is needed to read at a revision.
     fn archive_at(&self, at: Revision) -> Option<&'a dyn Read> {
-        self.archive.filter(|_| at < self.compacted).map(|(archive, _)| archive)
+        self.archive
+            .filter(|_| at < self.compacted)
+            .map(|(archive, _)| archive)
     }
 
     fn record(&self, id: ChangeId) -> Result<Record, Error> {
@@ -117,11 +140,23 @@ impl<'a> Timeline<'a> {
     }
 
     /// Iterates over all changes from a position on.
-    fn records_from(&self, from: ChangeId) -> Result<impl Iterator<Item = Result<Record, Error>> + use<'a>, Error> {
+    fn records_from(
+        &self,
+        from: ChangeId,
+    ) -> Result<impl Iterator<Item = Result<Record, Error>> + use<'a>, Error> {
         let compacted = self.compacted.into();
-        let archived = self.archive_at(from.revision).map(|archive| format::records(archive, from, compacted));
-        let stored = self.view.records_between(from.max(compacted), self.newest().next().into())?;
-        Ok(archived.transpose()?.into_iter().flatten().chain(stored).map(|record| Ok(record?)))
+        let archived = self
+            .archive_at(from.revision)
+            .map(|archive| format::records(archive, from, compacted));
+        let stored = self
+            .view
+            .records_between(from.max(compacted), self.newest().next().into())?;
+        Ok(archived
+            .transpose()?
+            .into_iter()
+            .flatten()
+            .chain(stored)
+            .map(|record| Ok(record?)))
     }
 }
 

@@ -24,7 +24,12 @@ impl Timeline<'_> {
     ///
     /// # Errors
     /// Returns [`Error::TooOld`] or [`Error::Future`] if the revision can't be read.
-    pub fn range(&self, range: &KeyInterval, at: Revision, limit: usize) -> Result<Page<Record, Bytes>, Error> {
+    pub fn range(
+        &self,
+        range: &KeyInterval,
+        at: Revision,
+        limit: usize,
+    ) -> Result<Page<Record, Bytes>, Error> {
         self.check(at)?;
         let mut page = PageBuilder::new(limit);
         for state in self.keys(range, at)? {
@@ -69,10 +74,28 @@ impl Timeline<'_> {
                 continue;
             }
             let read = |put: Option<_>| put.map(|put| self.record(put)).transpose();
-            let is_deleted = if from < to { after.is_none() } else { before.is_none() };
-            let deletion = if is_deleted { self.versions(&key, from.max(to), 1)?.items.pop() } else { None };
-            let difference = Difference { before: read(before)?, after: read(after)?, deletion };
-            let bytes = size(difference.before.iter().chain(&difference.after).chain(&difference.deletion));
+            let is_deleted = if from < to {
+                after.is_none()
+            } else {
+                before.is_none()
+            };
+            let deletion = if is_deleted {
+                self.versions(&key, from.max(to), 1)?.items.pop()
+            } else {
+                None
+            };
+            let difference = Difference {
+                before: read(before)?,
+                after: read(after)?,
+                deletion,
+            };
+            let bytes = size(
+                difference
+                    .before
+                    .iter()
+                    .chain(&difference.after)
+                    .chain(&difference.deletion),
+            );
             page.examine(bytes);
             if content(difference.before.as_ref())? != content(difference.after.as_ref())? {
                 page.push(difference, bytes);
@@ -84,5 +107,8 @@ impl Timeline<'_> {
 
 /// Returns the value and the lease of a key, if it exists.
 fn content(put: Option<&Record>) -> Result<Option<(Bytes, i64)>, Error> {
-    Ok(put.map(Record::pair).transpose()?.map(|pair| (pair.value, pair.lease)))
+    Ok(put
+        .map(Record::pair)
+        .transpose()?
+        .map(|pair| (pair.value, pair.lease)))
 }

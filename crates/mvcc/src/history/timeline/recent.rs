@@ -35,14 +35,20 @@ impl Timeline<'_> {
             self.add_change(&mut page, self.record(id)?, with_replaced)?;
             before = id;
         }
-        let Some((archive, state)) = self.archive else { return Ok(page.finish(None)) };
+        let Some((archive, state)) = self.archive else {
+            return Ok(page.finish(None));
+        };
 
         // Engines only scan forwards, so this reads ever longer spans of revisions. The first one is always finished.
         before = before.min(self.compacted.into());
         let mut scanned = PageBuilder::<()>::new(1);
         let mut span = 1_i64;
         while before > state.start && !page.is_full() {
-            let from = state.start.max(Revision::new(before.revision.get() - span).unwrap_or_default().into());
+            let from = state.start.max(
+                Revision::new(before.revision.get() - span)
+                    .unwrap_or_default()
+                    .into(),
+            );
             let mut found = VecDeque::new();
             for record in format::records(archive, from, before)? {
                 if span > 1 && scanned.is_full() {
@@ -76,8 +82,14 @@ impl Timeline<'_> {
         }
         let mut newest = BinaryHeap::new();
         for entry in self.view.index().entries_in(range) {
-            let ids = entry.changes().map(|change| change.id).inspect(|_| work::add(work::KEY));
-            for id in ids.skip_while(|id| *id >= before).take_while(|id| id.revision >= self.compacted) {
+            let ids = entry
+                .changes()
+                .map(|change| change.id)
+                .inspect(|_| work::add(work::KEY));
+            for id in ids
+                .skip_while(|id| *id >= before)
+                .take_while(|id| id.revision >= self.compacted)
+            {
                 if newest.len() == most {
                     if newest.peek().is_some_and(|Reverse(oldest)| id < *oldest) {
                         break;
@@ -87,6 +99,10 @@ impl Timeline<'_> {
                 newest.push(Reverse(id));
             }
         }
-        newest.into_sorted_vec().into_iter().map(|Reverse(id)| id).collect()
+        newest
+            .into_sorted_vec()
+            .into_iter()
+            .map(|Reverse(id)| id)
+            .collect()
     }
 }

@@ -52,7 +52,11 @@ impl Timeline<'_> {
         limit: usize,
     ) -> Result<Searched, Error> {
         self.check(at)?;
-        let text = if search.match_case { search.text.to_vec() } else { search.text.to_ascii_lowercase() };
+        let text = if search.match_case {
+            search.text.to_vec()
+        } else {
+            search.text.to_ascii_lowercase()
+        };
         let finder = Finder::new(&text);
         let mut lowercase = Vec::new();
         let mut find = |bytes: &[u8]| {
@@ -70,7 +74,10 @@ impl Timeline<'_> {
             for state in self.keys(range, at)? {
                 let (key, put) = state?;
                 if page.is_full() {
-                    return Ok(Searched { page: page.finish(Some(key)), keys });
+                    return Ok(Searched {
+                        page: page.finish(Some(key)),
+                        keys,
+                    });
                 }
                 keys += u64::from(put.is_some());
                 let in_key = find(&key).is_some();
@@ -81,12 +88,26 @@ impl Timeline<'_> {
                 let record = self.record(put)?;
                 let bytes = size([&record]);
                 page.examine(bytes);
-                let in_value = if search.in_values { find(&record.pair()?.value) } else { None };
+                let in_value = if search.in_values {
+                    find(&record.pair()?.value)
+                } else {
+                    None
+                };
                 if in_key || in_value.is_some() {
-                    page.push(Match { record, in_key, in_value }, bytes);
+                    page.push(
+                        Match {
+                            record,
+                            in_key,
+                            in_value,
+                        },
+                        bytes,
+                    );
                 }
             }
         }
-        Ok(Searched { page: page.finish(None), keys })
+        Ok(Searched {
+            page: page.finish(None),
+            keys,
+        })
     }
 }

@@ -48,7 +48,13 @@ fn eras(jumps: &[ClockJump]) -> Vec<Era> {
     // The first era begins with the empty store.
     for jump in jumps.iter().rev().chain([&ClockJump::default()]) {
         let is_trusted = jumped_ms.abs() <= CLOCK_TOLERANCE_MS.into();
-        eras.push(Era { began_at: jump.revision, ended_at, began_ms: jump.to_unix_ms, ended_ms, is_trusted });
+        eras.push(Era {
+            began_at: jump.revision,
+            ended_at,
+            began_ms: jump.to_unix_ms,
+            ended_ms,
+            is_trusted,
+        });
         ended_at = jump.revision;
         ended_ms = jump.from_unix_ms;
         jumped_ms += i128::from(jump.to_unix_ms) - i128::from(jump.from_unix_ms);
@@ -72,7 +78,10 @@ impl Timeline<'_> {
     /// Returns [`Error::TooOld`] or [`Error::Future`] if keys can't be read at the revision.
     pub fn stamp(&self, revision: Revision) -> Result<Stamp, Error> {
         self.check(revision)?;
-        Ok(Stamp { revision, unix_ms: self.time_of(revision)?.unwrap_or(0) })
+        Ok(Stamp {
+            revision,
+            unix_ms: self.time_of(revision)?.unwrap_or(0),
+        })
     }
 
     /// Returns the revision that was the newest one at a time, in milliseconds since the Unix epoch. `jumps` are those
@@ -85,33 +94,49 @@ impl Timeline<'_> {
         let eras = eras(jumps);
         let begun = || eras.iter().filter(|era| era.began_ms <= unix_ms);
         let trusted = begun().find(|era| era.is_trusted && unix_ms <= era.ended_ms);
-        let era = trusted.or_else(|| begun().next()).ok_or(Error::TooOld { oldest })?;
-        let revision = self.revision_in(era, unix_ms)?.ok_or(Error::TooOld { oldest })?;
+        let era = trusted
+            .or_else(|| begun().next())
+            .ok_or(Error::TooOld { oldest })?;
+        let revision = self
+            .revision_in(era, unix_ms)?
+            .ok_or(Error::TooOld { oldest })?;
         // This state comes from a restore or an import, whose time is unknown.
-        let is_timeless = revision > Revision::FIRST && revision == oldest.revision && oldest.unix_ms == 0;
+        let is_timeless =
+            revision > Revision::FIRST && revision == oldest.revision && oldest.unix_ms == 0;
         // The time may belong to writes that were lost.
         let precedes_skipped = self.is_skipped(revision.next())?;
         let mut is_reliable = trusted.is_some() && !is_timeless && !precedes_skipped;
         for other in eras.iter().filter(|other| !other.is_trusted) {
             is_reliable = is_reliable && !self.has_revision_near(other, unix_ms)?;
         }
-        Ok(Resolved { revision, is_reliable })
+        Ok(Resolved {
+            revision,
+            is_reliable,
+        })
     }
 
     /// Returns the newest revision at a time by the clock of an era, unless that revision is no longer kept.
     fn revision_in(&self, era: &Era, unix_ms: u64) -> Result<Option<Revision>, Error> {
-        search(self.oldest_revision(), self.newest(), |revision| match revision.get() {
-            number if number <= era.began_at => Ok(true),
-            number if number > era.ended_at => Ok(false),
-            _ => Ok(self.time_of(revision)?.is_some_and(|made| made <= unix_ms)),
-        })
+        search(
+            self.oldest_revision(),
+            self.newest(),
+            |revision| match revision.get() {
+                number if number <= era.began_at => Ok(true),
+                number if number > era.ended_at => Ok(false),
+                _ => Ok(self.time_of(revision)?.is_some_and(|made| made <= unix_ms)),
+            },
+        )
     }
 
     /// Returns whether an era has a revision that is shown with about this time.
     fn has_revision_near(&self, era: &Era, unix_ms: u64) -> Result<bool, Error> {
         let found = self.revision_in(era, unix_ms.saturating_add(COPIED_WITHIN_MS))?;
-        let Some(found) = found.filter(|found| found.get() > era.began_at) else { return Ok(false) };
-        Ok(self.time_of(found)?.is_some_and(|made| made.abs_diff(unix_ms) <= COPIED_WITHIN_MS))
+        let Some(found) = found.filter(|found| found.get() > era.began_at) else {
+            return Ok(false);
+        };
+        Ok(self
+            .time_of(found)?
+            .is_some_and(|made| made.abs_diff(unix_ms) <= COPIED_WITHIN_MS))
     }
 
     /// Returns the time of a readable revision. If it has no changes, such as a revision that a restore has skipped,
@@ -120,17 +145,30 @@ impl Timeline<'_> {
         if revision <= self.oldest_revision() {
             return Ok(Some(self.oldest()?.unix_ms));
         }
-        Ok(self.records_from(revision.into())?.next().transpose()?.map(|record| record.time_unix_ms))
+        Ok(self
+            .records_from(revision.into())?
+            .next()
+            .transpose()?
+            .map(|record| record.time_unix_ms))
     }
 }
 
 /// Returns the start of a history: `revision` with its time. The store must still have the changes of that revision.
 pub(crate) fn oldest_from(view: &View, revision: Revision) -> Result<Stamp, crate::Error> {
     if revision <= Revision::FIRST {
-        return Ok(Stamp { revision: Revision::FIRST, unix_ms: 0 });
+        return Ok(Stamp {
+            revision: Revision::FIRST,
+            unix_ms: 0,
+        });
     }
-    let first = view.records_between(revision.into(), revision.next().into())?.next().transpose()?;
-    Ok(Stamp { revision, unix_ms: first.map_or(0, |record| record.time_unix_ms) })
+    let first = view
+        .records_between(revision.into(), revision.next().into())?
+        .next()
+        .transpose()?;
+    Ok(Stamp {
+        revision,
+        unix_ms: first.map_or(0, |record| record.time_unix_ms),
+    })
 }
 
 /// Returns the last revision from `oldest` to `newest` for which `was_made` is true. Determines it bit by bit.
@@ -141,7 +179,10 @@ fn search(
 ) -> Result<Option<Revision>, Error> {
     let mut found = Revision::ZERO;
     for bit in (0..i64::BITS - 1).rev() {
-        let Some(next) = Revision::new(found.get() | 1 << bit).filter(|next| *next <= newest) else { continue };
+        let Some(next) = Revision::new(found.get() | 1 << bit).filter(|next| *next <= newest)
+        else {
+            continue;
+        };
         if next < oldest || was_made(next)? {
             found = next;
         }

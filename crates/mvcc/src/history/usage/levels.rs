@@ -27,7 +27,8 @@ impl<'a> Levels<'a> {
         let range = keys_from(prefix, &[]);
         let keys = view.count(&range);
         let split = |first: &'a [u8]| {
-            iter::successors(Some(first), move |level| dominant_child(view, level, keys)).take(1 + MAX_SPLITS)
+            iter::successors(Some(first), move |level| dominant_child(view, level, keys))
+                .take(1 + MAX_SPLITS)
         };
         // The row `/` would say nothing.
         let root = prefix.is_empty().then_some(&b"/"[..]);
@@ -44,20 +45,28 @@ impl<'a> Levels<'a> {
 
     /// Returns the row of a key with the prefix.
     pub(super) fn row_of<'k>(&self, key: &'k [u8]) -> Child<'k> {
-        let level = self.levels.iter().rev().find(|level| key.starts_with(level));
+        let level = self
+            .levels
+            .iter()
+            .rev()
+            .find(|level| key.starts_with(level));
         Child::of(key, level.map_or(0, |level| level.len()))
     }
 
     /// Returns the row that contains a whole range within the prefix, if there is one.
     pub(super) fn row_around<'k>(&self, range: &'k KeyInterval) -> Option<Child<'k>> {
-        Some(self.row_of(range.start())).filter(|row| range.single().is_some() || covers(&row.range(), range))
+        Some(self.row_of(range.start()))
+            .filter(|row| range.single().is_some() || covers(&row.range(), range))
     }
 }
 
 /// Iterates over the children of a prefix that have keys.
 fn children<'a>(view: &'a View, prefix: &[u8]) -> impl Iterator<Item = Child<'a>> {
     let first_from = move |start: &[u8]| {
-        let (key, _) = view.index().range(&keys_from(prefix, start), view.revision()).next()?;
+        let (key, _) = view
+            .index()
+            .range(&keys_from(prefix, start), view.revision())
+            .next()?;
         Some(Child::of(key, prefix.len()))
     };
     iter::successors(first_from(&[]), move |child| first_from(&child.end()))
@@ -66,15 +75,24 @@ fn children<'a>(view: &'a View, prefix: &[u8]) -> impl Iterator<Item = Child<'a>
 /// Returns the child that has nearly all of the `keys`, if it consists of a few smaller prefixes.
 fn dominant_child<'a>(view: &'a View, prefix: &[u8], keys: u64) -> Option<&'a [u8]> {
     let range = keys_from(prefix, &[]);
-    let before = view.count(&KeyInterval::interval(KeyInterval::all().start().clone(), range.start().clone()));
+    let before = view.count(&KeyInterval::interval(
+        KeyInterval::all().start().clone(),
+        range.start().clone(),
+    ));
     // A child with most keys contains the middle one.
-    let middle = view.index().nth_live(before + view.count(&range) / 2).filter(|entry| range.contains(entry.key()))?;
+    let middle = view
+        .index()
+        .nth_live(before + view.count(&range) / 2)
+        .filter(|entry| range.contains(entry.key()))?;
     let child = Child::of(middle.key(), prefix.len());
     if !child.is_prefix || view.count(&child.range()) * 100 < keys * DOMINANT_PERCENT {
         return None;
     }
-    let parts: Vec<_> = children(view, child.name).take(ROWS_PER_FIGURE + 1).collect();
-    (parts.len() <= ROWS_PER_FIGURE && parts.iter().any(|part| part.is_prefix)).then_some(child.name)
+    let parts: Vec<_> = children(view, child.name)
+        .take(ROWS_PER_FIGURE + 1)
+        .collect();
+    (parts.len() <= ROWS_PER_FIGURE && parts.iter().any(|part| part.is_prefix))
+        .then_some(child.name)
 }
 
 /// Returns whether all keys of `inner` are in `outer`.

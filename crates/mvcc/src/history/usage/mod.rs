@@ -139,7 +139,13 @@ pub fn usage(
             let range = KeyInterval::from_wire(watched.key.clone(), watched.range_end.clone());
             // The other member may have split the rows differently.
             let is_in_row = levels.row_around(&range).is_some();
-            let row = if is_in_row { activity.entry(levels.row_of(&watched.key).name).or_default() } else { &mut rest };
+            let row = if is_in_row {
+                activity
+                    .entry(levels.row_of(&watched.key).name)
+                    .or_default()
+            } else {
+                &mut rest
+            };
             row.watchers += watched.watchers;
         }
     }
@@ -159,36 +165,68 @@ pub fn usage(
         history_bytes: part.history_bytes,
         versions: part.versions(),
         writes_per_minute: writes.per_minute(activity.writes),
-        watchers: Figure { value: activity.watchers, is_estimate: are_watchers_missing },
+        watchers: Figure {
+            value: activity.watchers,
+            is_estimate: are_watchers_missing,
+        },
     };
     let mut rows = Vec::with_capacity(parts.rows.len());
     for (name, part) in &parts.rows {
-        rows.push(usage(Child { name, ..levels.row_of(name) }, *part, activity.remove(name).unwrap_or_default()));
+        rows.push(usage(
+            Child {
+                name,
+                ..levels.row_of(name)
+            },
+            *part,
+            activity.remove(name).unwrap_or_default(),
+        ));
     }
     for other in activity.values() {
         rest.writes += other.writes;
         rest.watchers += other.watchers;
     }
-    let others = usage(Child { name: prefix, is_prefix: true }, parts.others, rest);
+    let others = usage(
+        Child {
+            name: prefix,
+            is_prefix: true,
+        },
+        parts.others,
+        rest,
+    );
     let mut total = others.clone();
     rows.iter().for_each(|row| total += row);
     total.watchers.is_estimate = false;
     let mut unexplained_bytes = 0;
     if prefix.is_empty() {
-        unexplained_bytes = view.counted_bytes().saturating_sub(total.stored_bytes.value);
-        total.stored_bytes = Figure { value: view.counted_bytes(), is_estimate: false };
+        unexplained_bytes = view
+            .counted_bytes()
+            .saturating_sub(total.stored_bytes.value);
+        total.stored_bytes = Figure {
+            value: view.counted_bytes(),
+            is_estimate: false,
+        };
     }
-    Ok(Breakdown { total, rows, others, unexplained_bytes })
+    Ok(Breakdown {
+        total,
+        rows,
+        others,
+        unexplained_bytes,
+    })
 }
 
 /// Returns the rows with the most writes, and those with the most watchers.
 fn busiest<'a>(activity: &BTreeMap<&'a [u8], Activity>) -> BTreeSet<&'a [u8]> {
     let most = |figure: fn(&Activity) -> u64| {
-        let mut rows: Vec<_> = activity.iter().map(|(name, activity)| (Reverse(figure(activity)), *name)).collect();
+        let mut rows: Vec<_> = activity
+            .iter()
+            .map(|(name, activity)| (Reverse(figure(activity)), *name))
+            .collect();
         rows.sort_unstable();
         rows.into_iter().take(ROWS_PER_FIGURE).map(|(_, name)| name)
     };
-    most(|activity| activity.writes).chain(most(|activity| activity.watchers)).collect()
+    most(|activity| activity.writes)
+        .chain(most(|activity| activity.watchers))
+        .collect()
 }
 
 /// Returns `count` positions below `len`, one from each of as many equal parts. The position within a part varies, so

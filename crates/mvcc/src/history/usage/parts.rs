@@ -15,7 +15,11 @@ use super::size::Part;
 use crate::history::{Error, Figure, Precision};
 
 /// Limits of each attempt at a sample: the number of versions, and their expected size in bytes.
-const ATTEMPTS: [(u64, u64); 3] = [(1 << 10, 16 << 20), (1 << 14, 64 << 20), (1 << 18, 256 << 20)];
+const ATTEMPTS: [(u64, u64); 3] = [
+    (1 << 10, 16 << 20),
+    (1 << 14, 64 << 20),
+    (1 << 18, 256 << 20),
+];
 
 /// Number of versions that are read of each row, however many rows there are.
 const MIN_READS: u64 = 2;
@@ -45,7 +49,11 @@ pub(super) struct Parts<'a> {
 
 impl<'a> Parts<'a> {
     /// Measures with a sample that is large enough to explain the size of the store, if that is affordable.
-    pub(super) fn sample(view: &'a View, levels: &Levels<'_>, wanted: &Wanted<'a>) -> Result<Parts<'a>, Error> {
+    pub(super) fn sample(
+        view: &'a View,
+        levels: &Levels<'_>,
+        wanted: &Wanted<'a>,
+    ) -> Result<Parts<'a>, Error> {
         if levels.is_whole_store() {
             return Ok(Parts::sample_store(view, levels, wanted)?.0);
         }
@@ -59,12 +67,19 @@ impl<'a> Parts<'a> {
     }
 
     /// Also returns the size of the sample.
-    fn sample_store(view: &'a View, levels: &Levels<'_>, wanted: &Wanted<'a>) -> Result<(Parts<'a>, u64), Error> {
+    fn sample_store(
+        view: &'a View,
+        levels: &Levels<'_>,
+        wanted: &Wanted<'a>,
+    ) -> Result<(Parts<'a>, u64), Error> {
         let counted = Parts::choose(view, levels, wanted, Precision::Sampled)?;
         let mut sampled = (Parts::default(), 0);
         for attempt in ATTEMPTS {
             let reads = affordable(view, attempt);
-            sampled = (counted.clone().estimate(view, levels, wanted, reads)?, reads);
+            sampled = (
+                counted.clone().estimate(view, levels, wanted, reads)?,
+                reads,
+            );
             if sampled.0.fit(view.counted_bytes()) {
                 break;
             }
@@ -88,7 +103,13 @@ impl<'a> Parts<'a> {
         while let Some(row) = entries.peek().map(|entry| levels.row_of(entry.key())) {
             let mut part = Part::default();
             let mut length = 0;
-            let is_in_row = |key: &[u8]| if row.is_prefix { key.starts_with(row.name) } else { key == row.name };
+            let is_in_row = |key: &[u8]| {
+                if row.is_prefix {
+                    key.starts_with(row.name)
+                } else {
+                    key == row.name
+                }
+            };
             while let Some(entry) = entries.next_if(|entry| is_in_row(entry.key())) {
                 part.count(view, entry);
                 length += 1;
@@ -112,9 +133,17 @@ impl<'a> Parts<'a> {
                 }
             }
         }
-        rows.extend(largest.into_iter().flatten().map(|(_, name, part)| (name, part)));
+        rows.extend(
+            largest
+                .into_iter()
+                .flatten()
+                .map(|(_, name, part)| (name, part)),
+        );
         let rest = |figure: fn(&Part) -> u64| figure(&all) - rows.values().map(figure).sum::<u64>();
-        let exactly = |value| Figure { value, is_estimate: false };
+        let exactly = |value| Figure {
+            value,
+            is_estimate: false,
+        };
         let others = Part {
             keys: rest(|part| part.keys),
             replaced: rest(|part| part.replaced),
@@ -127,7 +156,11 @@ impl<'a> Parts<'a> {
     }
 
     fn puts(&self) -> u64 {
-        self.rows.values().chain([&self.others]).map(Part::puts).sum()
+        self.rows
+            .values()
+            .chain([&self.others])
+            .map(Part::puts)
+            .sum()
     }
 
     /// Measures parts that were only counted. Half of the reads are shared equally, and half by the number of puts.
@@ -146,11 +179,16 @@ impl<'a> Parts<'a> {
         let equal = (reads / 2 / (2 * (self.rows.len() as u64 + 1))).max(MIN_READS);
         let reads = |puts: u64| equal + (reads / 2).saturating_mul(puts) / all_puts;
         for (name, part) in &mut self.rows {
-            part.measure(view, &mut view.index().entries_in(&levels.row_of(name).range()), &reads)?;
+            part.measure(
+                view,
+                &mut view.index().entries_in(&levels.row_of(name).range()),
+                &reads,
+            )?;
         }
         if self.others.versions() > 0 {
             let entries = view.index().entries_in(&levels.range);
-            let mut others = entries.filter(|entry| !self.rows.contains_key(levels.row_of(entry.key()).name));
+            let mut others =
+                entries.filter(|entry| !self.rows.contains_key(levels.row_of(entry.key()).name));
             self.others.measure(view, &mut others, &reads)?;
         }
         Ok(self)
@@ -161,8 +199,17 @@ impl<'a> Parts<'a> {
     fn fit(&mut self, bytes: u64) -> bool {
         let mut estimated = 0_u64;
         let mut exact = 0_u64;
-        for size in self.rows.values().chain([&self.others]).flat_map(|part| [part.current_bytes, part.history_bytes]) {
-            *(if size.is_estimate { &mut estimated } else { &mut exact }) += size.value;
+        for size in self
+            .rows
+            .values()
+            .chain([&self.others])
+            .flat_map(|part| [part.current_bytes, part.history_bytes])
+        {
+            *(if size.is_estimate {
+                &mut estimated
+            } else {
+                &mut exact
+            }) += size.value;
         }
         let mut rest = bytes.saturating_sub(exact);
         let is_close = estimated == 0 || estimated.abs_diff(rest) <= rest / 100 * TOLERANCE_PERCENT;
@@ -171,7 +218,10 @@ impl<'a> Parts<'a> {
         }
         for part in self.rows.values_mut().chain([&mut self.others]) {
             let unscaled = part.current_bytes.value;
-            for size in [&mut part.current_bytes, &mut part.history_bytes].into_iter().filter(|size| size.is_estimate) {
+            for size in [&mut part.current_bytes, &mut part.history_bytes]
+                .into_iter()
+                .filter(|size| size.is_estimate)
+            {
                 // Scaling by the remainder keeps rounding errors out of the sum.
                 let scaled = scale(size.value, rest, estimated);
                 estimated -= size.value;
@@ -191,7 +241,10 @@ fn scale(value: u64, to: u64, from: u64) -> u64 {
 
 /// Returns how many versions may be read in an attempt.
 fn affordable(view: &View, (versions, bytes): (u64, u64)) -> u64 {
-    let revisions = view.revision().get().abs_diff(view.compacted().unwrap_or_default().get());
+    let revisions = view
+        .revision()
+        .get()
+        .abs_diff(view.compacted().unwrap_or_default().get());
     let typical_bytes = view.counted_bytes() / (view.index().keys() + revisions).max(1);
     versions.min(bytes / typical_bytes.max(1))
 }

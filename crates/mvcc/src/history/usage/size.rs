@@ -120,11 +120,22 @@ fn tombstone_bytes(key: &[u8], id: ChangeId) -> u64 {
 fn picker(count: u64, reads: u64) -> impl FnMut() -> bool {
     let mut sample = sample_positions(count, reads).peekable();
     let mut positions = 0_u64..;
-    move || positions.next().is_some_and(|position| sample.next_if_eq(&position).is_some())
+    move || {
+        positions
+            .next()
+            .is_some_and(|position| sample.next_if_eq(&position).is_some())
+    }
 }
 
 /// Scales the sum of a sample of at most `sampled` puts to all of them.
 fn extrapolate(sum: u64, sampled: u64, puts: u64) -> Figure {
     let is_estimate = puts > sampled;
-    Figure { value: if is_estimate { (sum as f64 * puts as f64 / sampled as f64) as u64 } else { sum }, is_estimate }
+    Figure {
+        value: if is_estimate {
+            (sum as f64 * puts as f64 / sampled as f64) as u64
+        } else {
+            sum
+        },
+        is_estimate,
+    }
 }

@@ -14,7 +14,11 @@ const MAX_ROWS: usize = 10_000;
 
 /// Counts the watchers within a prefix by the rows of [`usage`](crate::history::usage), with the most watchers first. `watchers`
 /// must call its argument with the range of each watcher.
-pub fn watched(view: &View, prefix: &[u8], watchers: impl FnOnce(&mut dyn FnMut(&KeyInterval))) -> WatchedRanges {
+pub fn watched(
+    view: &View,
+    prefix: &[u8],
+    watchers: impl FnOnce(&mut dyn FnMut(&KeyInterval)),
+) -> WatchedRanges {
     let levels = Levels::new(view, prefix);
     let mut rows = BTreeMap::<Vec<u8>, u64>::new();
     let mut all = WatchedRanges::default();
@@ -37,7 +41,11 @@ pub fn watched(view: &View, prefix: &[u8], watchers: impl FnOnce(&mut dyn FnMut(
     });
     for (name, watchers) in rows {
         let (key, range_end) = levels.row_of(&name).range().to_wire();
-        all.ranges.push(watched_ranges::Range { key, range_end, watchers });
+        all.ranges.push(watched_ranges::Range {
+            key,
+            range_end,
+            watchers,
+        });
     }
     all.ranges.sort_by_key(|range| Reverse(range.watchers));
     all

@@ -28,21 +28,29 @@ pub(super) struct RecentWrites {
 }
 
 impl RecentWrites {
-    pub(super) fn sample(view: &View, now_unix_ms: u64, jumps: &[ClockJump]) -> Result<RecentWrites, Error> {
+    pub(super) fn sample(
+        view: &View,
+        now_unix_ms: u64,
+        jumps: &[ClockJump],
+    ) -> Result<RecentWrites, Error> {
         let (start, window_ms, mut is_estimate) =
             match Timeline::new(view).revision_at(now_unix_ms.saturating_sub(WINDOW_MS), jumps) {
                 Ok(start) => (start.revision, WINDOW_MS, !start.is_reliable),
                 // A compaction has shortened the window.
-                Err(Error::TooOld { oldest }) => {
-                    (oldest.revision, now_unix_ms.saturating_sub(oldest.unix_ms).clamp(1, WINDOW_MS), true)
-                }
+                Err(Error::TooOld { oldest }) => (
+                    oldest.revision,
+                    now_unix_ms
+                        .saturating_sub(oldest.unix_ms)
+                        .clamp(1, WINDOW_MS),
+                    true,
+                ),
                 Err(error) => return Err(error),
             };
         let revisions = view.revision().get().abs_diff(start.get());
         is_estimate |= revisions > MAX_REVISIONS;
         let mut keys = Vec::new();
-        let sample =
-            sample_positions(revisions, MAX_REVISIONS).filter_map(|n| start.next().get().checked_add_unsigned(n));
+        let sample = sample_positions(revisions, MAX_REVISIONS)
+            .filter_map(|n| start.next().get().checked_add_unsigned(n));
         for revision in sample.filter_map(Revision::new) {
             let mut records = view.history(revision, revision)?;
             for record in records.by_ref().take(MAX_CHANGES_PER_REVISION) {
@@ -52,12 +60,20 @@ impl RecentWrites {
             is_estimate |= records.next().is_some();
         }
         let weight = (revisions as f64 / MAX_REVISIONS as f64).max(1.0);
-        Ok(RecentWrites { keys, weight, window_ms, is_estimate })
+        Ok(RecentWrites {
+            keys,
+            weight,
+            window_ms,
+            is_estimate,
+        })
     }
 
     /// Converts a number of sampled changes to a rate.
     pub(super) fn per_minute(&self, sampled: u64) -> Figure {
         let changes = sampled as f64 * self.weight;
-        Figure { value: (changes * 60_000.0 / self.window_ms as f64).round() as u64, is_estimate: self.is_estimate }
+        Figure {
+            value: (changes * 60_000.0 / self.window_ms as f64).round() as u64,
+            is_estimate: self.is_estimate,
+        }
     }
 }

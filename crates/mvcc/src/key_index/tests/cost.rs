@@ -51,7 +51,8 @@ fn searches_for_changes_visit_only_changed_subtrees() {
     let mut index = filled();
     index.delete(&key(500), id(KEYS + 2, 0)).unwrap();
     index.put(&key(70_000), id(KEYS + 3, 0));
-    let search = |from, limit| entered(|| index.changes_since(&KeyInterval::all(), rev(from), limit));
+    let search =
+        |from, limit| entered(|| index.changes_since(&KeyInterval::all(), rev(from), limit));
     let (found, nodes) = search(KEYS + 2, 2);
     assert_eq!(found, Some(vec![id(KEYS + 2, 0), id(KEYS + 3, 0)]));
     assert!(nodes <= 2 * DEPTH, "{nodes}");
@@ -74,7 +75,10 @@ fn pages_skip_deleted_subtrees() {
             let keys = |(key, _): (&[u8], Found)| key.to_vec();
             let view = &index;
             if reverse {
-                view.range_in(Direction::Descending, range, Revision::ZERO..=at).take(10).map(keys).collect::<Vec<_>>()
+                view.range_in(Direction::Descending, range, Revision::ZERO..=at)
+                    .take(10)
+                    .map(keys)
+                    .collect::<Vec<_>>()
             } else {
                 view.range(range, at).take(10).map(keys).collect()
             }
@@ -85,12 +89,20 @@ fn pages_skip_deleted_subtrees() {
     let (found, nodes) = page(&KeyInterval::from_key(key(dead_from)), Revision::MAX, false);
     assert_eq!(found, keys(dead_to));
     assert!(nodes <= 2 * DEPTH, "{nodes}");
-    let (mut found, nodes) = page(&KeyInterval::interval(key(0), key(dead_to)), Revision::MAX, true);
+    let (mut found, nodes) = page(
+        &KeyInterval::interval(key(0), key(dead_to)),
+        Revision::MAX,
+        true,
+    );
     found.reverse();
     assert_eq!(found, keys(dead_from - 10));
     assert!(nodes <= 2 * DEPTH, "{nodes}");
     // This also holds for an old revision at which all of these were deleted.
-    let (found, nodes) = page(&KeyInterval::from_key(key(dead_from)), rev(before + dead_to - 1), false);
+    let (found, nodes) = page(
+        &KeyInterval::from_key(key(dead_from)),
+        rev(before + dead_to - 1),
+        false,
+    );
     assert_eq!(found, keys(dead_to));
     assert!(nodes <= 2 * DEPTH, "{nodes}");
     // A read before the deletions skips nothing.
@@ -106,8 +118,12 @@ fn pages_at_old_revisions_skip_later_keys() {
     for n in 0..KEYS {
         index.put(&key(n), id(n + 4, 0));
     }
-    let (found, nodes) =
-        entered(|| index.range(&KeyInterval::all(), rev(3)).map(|(key, _)| key.to_vec()).collect::<Vec<_>>());
+    let (found, nodes) = entered(|| {
+        index
+            .range(&KeyInterval::all(), rev(3))
+            .map(|(key, _)| key.to_vec())
+            .collect::<Vec<_>>()
+    });
     assert_eq!(found, [b"a", b"z"]);
     assert!(nodes <= 3 * DEPTH, "{nodes}");
 }
@@ -122,11 +138,15 @@ fn keys_cost_at_most_250_bytes() {
     }
     for entry in at_random.entries() {
         let changes: Vec<_> = entry.changes().collect();
-        builder.push(entry.key(), &changes, entry.generation()).unwrap();
+        builder
+            .push(entry.key(), &changes, entry.generation())
+            .unwrap();
     }
-    for (what, index, most) in
-        [("at random", at_random, 120), ("in order", in_order, 120), ("built", builder.finish(), 100)]
-    {
+    for (what, index, most) in [
+        ("at random", at_random, 120),
+        ("in order", in_order, 120),
+        ("built", builder.finish(), 100),
+    ] {
         let tree = index.root.memory_bytes() as i64 / KEYS;
         let all = index.memory_bytes() as i64 / KEYS;
         assert!(tree <= most, "{tree} bytes a key, {what}");
@@ -150,7 +170,10 @@ fn mass_deletes_leave_a_small_tree() {
     for n in 0..KEYS {
         index.compact_key(&key(n), rev(revision));
     }
-    assert_eq!((index.keys(), index.live_keys()), (KEYS as u64 / 50, KEYS as u64 / 50));
+    assert_eq!(
+        (index.keys(), index.live_keys()),
+        (KEYS as u64 / 50, KEYS as u64 / 50)
+    );
     let left = index.root.memory_bytes();
     assert!(left <= full / 35, "{left} bytes are left of {full}");
 }

@@ -13,13 +13,27 @@ use super::node::Shape;
 use super::*;
 
 /// Small limits, so that few keys create a deep tree and overflow the log.
-const SMALL: (Shape, LogLimits) =
-    (Shape { leaf: 6, inner: 5, bytes: 64 }, LogLimits { tail: 3, fan: 3, tail_bytes: 30, bytes: 1 << 12 });
+const SMALL: (Shape, LogLimits) = (
+    Shape {
+        leaf: 6,
+        inner: 5,
+        bytes: 64,
+    },
+    LogLimits {
+        tail: 3,
+        fan: 3,
+        tail_bytes: 30,
+        bytes: 1 << 12,
+    },
+);
 
 fn rev(n: i64) -> Revision {
     Revision::new(n).unwrap()
 }
 
 fn id(revision: i64, sub: u32) -> ChangeId {
-    ChangeId { revision: rev(revision), sub }
+    ChangeId {
+        revision: rev(revision),
+        sub,
+    }
 }

@@ -51,8 +51,20 @@ struct Seen {
 
 impl Seen {
     fn all(&self) -> bool {
-        let Seen { new_generations, put_after_delete_in_one_revision, delete_after_put_in_one_revision, .. } = self;
-        let Seen { keys_compacted_away, tombstones_kept, old_views, taken_back, rebuilt, .. } = self;
+        let Seen {
+            new_generations,
+            put_after_delete_in_one_revision,
+            delete_after_put_in_one_revision,
+            ..
+        } = self;
+        let Seen {
+            keys_compacted_away,
+            tombstones_kept,
+            old_views,
+            taken_back,
+            rebuilt,
+            ..
+        } = self;
         [
             new_generations,
             put_after_delete_in_one_revision,
@@ -98,10 +110,25 @@ impl Case {
         let pool = (0..size).map(|_| key(&mut rng)).collect();
         let deletes = rng.random_range(0.1..0.6);
         // Small limits reach far more situations, but the defaults must work as well.
-        let limits = if seed % 8 == 7 { (Shape::DEFAULT, LogLimits::DEFAULT) } else { SMALL };
+        let limits = if seed % 8 == 7 {
+            (Shape::DEFAULT, LogLimits::DEFAULT)
+        } else {
+            SMALL
+        };
         let index = Builder::with_limits(limits.0, limits.1).finish();
         let model = Model::default();
-        Case { rng, seed, index, model, revision: 1, compacted: 0, kept: vec![], pool, limits, deletes }
+        Case {
+            rng,
+            seed,
+            index,
+            model,
+            revision: 1,
+            compacted: 0,
+            kept: vec![],
+            pool,
+            limits,
+            deletes,
+        }
     }
 
     fn run(&mut self, seen: &mut Seen) {
@@ -118,7 +145,8 @@ impl Case {
         }
         self.read_everything();
         for kept in std::mem::take(&mut self.kept) {
-            (self.revision, self.compacted, self.model) = (kept.revision, kept.compacted, kept.model);
+            (self.revision, self.compacted, self.model) =
+                (kept.revision, kept.compacted, kept.model);
             check(&kept.view, &self.limits.0);
             for _ in 0..10 {
                 self.compare_read(&kept.view);
@@ -139,7 +167,12 @@ impl Case {
             let key = self.pool.choose(&mut self.rng).unwrap().clone();
             for _ in 0..self.rng.random_range(1..4) {
                 let at = id(self.revision, sub);
-                let before = self.model.keys.get(&key).and_then(|changes| changes.last()).copied();
+                let before = self
+                    .model
+                    .keys
+                    .get(&key)
+                    .and_then(|changes| changes.last())
+                    .copied();
                 let same_revision = before.is_some_and(|before| before.id.revision == at.revision);
                 let live = before.is_some_and(|before| before.generation.is_some());
                 if self.rng.random_bool(self.deletes) {
@@ -148,7 +181,12 @@ impl Case {
                     seen.delete_after_put_in_one_revision += u64::from(same_revision && live);
                     sub += u32::from(deleted.is_some());
                 } else {
-                    assert_eq!(self.index.put(&key, at), self.model.put(&key, at), "seed {}", self.seed);
+                    assert_eq!(
+                        self.index.put(&key, at),
+                        self.model.put(&key, at),
+                        "seed {}",
+                        self.seed
+                    );
                     seen.new_generations += u64::from(before.is_some() && !live);
                     seen.put_after_delete_in_one_revision += u64::from(same_revision && !live);
                     sub += 1;
@@ -162,7 +200,10 @@ impl Case {
         let live = self.model.range(&range, Revision::MAX);
         if self.rng.random_bool(0.3) {
             let keys = live.iter().map(|(key, ..)| &key[..]);
-            assert!(self.index.delete_sorted(Box::new(keys.clone()), id(self.revision, 0)));
+            assert!(
+                self.index
+                    .delete_sorted(Box::new(keys.clone()), id(self.revision, 0))
+            );
             for (key, sub) in keys.zip(0..) {
                 self.model.delete(key, id(self.revision, sub));
             }
@@ -170,7 +211,12 @@ impl Case {
         }
         for (sub, (key, ..)) in live.into_iter().enumerate() {
             let at = id(self.revision, sub as u32);
-            assert_eq!(self.index.delete(&key, at), self.model.delete(&key, at), "seed {}", self.seed);
+            assert_eq!(
+                self.index.delete(&key, at),
+                self.model.delete(&key, at),
+                "seed {}",
+                self.seed
+            );
         }
     }
 
@@ -202,7 +248,12 @@ impl Case {
     fn keep(&mut self) {
         let view = self.index.view();
         let model = self.model.clone();
-        self.kept.push(Kept { view, model, revision: self.revision, compacted: self.compacted });
+        self.kept.push(Kept {
+            view,
+            model,
+            revision: self.revision,
+            compacted: self.compacted,
+        });
     }
 
     /// Rolls back to an earlier copy, as after a failed batch.
@@ -221,7 +272,11 @@ impl Case {
     /// Rebuilds the index as when opening a store: from its entries, or by replaying the changes in order.
     fn rebuild(&mut self, seen: &mut Seen) {
         self.read_everything();
-        self.index = if self.rng.random() { self.rebuilt_from_entries() } else { self.rebuilt_from_changes() };
+        self.index = if self.rng.random() {
+            self.rebuilt_from_entries()
+        } else {
+            self.rebuilt_from_changes()
+        };
         seen.rebuilt += 1;
         self.read_everything();
     }
@@ -230,7 +285,9 @@ impl Case {
         let mut builder = Builder::with_limits(self.limits.0, self.limits.1);
         for entry in self.index.entries() {
             let changes: Vec<KeyChange> = entry.changes().collect();
-            builder.push(entry.key(), &changes, entry.generation()).unwrap();
+            builder
+                .push(entry.key(), &changes, entry.generation())
+                .unwrap();
         }
         builder.finish()
     }
@@ -238,11 +295,19 @@ impl Case {
     fn rebuilt_from_changes(&self) -> KeyIndex {
         let mut index = Builder::with_limits(self.limits.0, self.limits.1).finish();
         let keys = self.model.keys.iter();
-        let mut all: Vec<_> = keys.flat_map(|(key, changes)| changes.iter().map(move |c| (c, key))).collect();
+        let mut all: Vec<_> = keys
+            .flat_map(|(key, changes)| changes.iter().map(move |c| (c, key)))
+            .collect();
         all.sort_by_key(|(change, _)| change.id);
         for (change, key) in all {
-            let before = self.model.keys[key].iter().rev().find(|before| before.id < change.id);
-            assert_eq!(index.replay(key, change.id, change.generation), before.map(|before| before.id));
+            let before = self.model.keys[key]
+                .iter()
+                .rev()
+                .find(|before| before.id < change.id);
+            assert_eq!(
+                index.replay(key, change.id, change.generation),
+                before.map(|before| before.id)
+            );
         }
         index
     }
@@ -254,8 +319,16 @@ impl Case {
 
     /// Compares the newest state and checks the invariants, with some random reads.
     fn read_everything(&mut self) {
-        let entries = self.index.entries().map(|e| (e.key().to_vec(), e.changes().collect(), e.generation()));
-        assert_eq!(entries.collect::<Vec<_>>(), self.model.entries(), "seed {}", self.seed);
+        let entries = self
+            .index
+            .entries()
+            .map(|e| (e.key().to_vec(), e.changes().collect(), e.generation()));
+        assert_eq!(
+            entries.collect::<Vec<_>>(),
+            self.model.entries(),
+            "seed {}",
+            self.seed
+        );
         for _ in 0..5 {
             self.read();
         }
@@ -271,24 +344,62 @@ impl Case {
 
         let expected = self.model.range(&range, at);
         let found = |(key, found): (&[u8], Found)| (key.to_vec(), found.change, found.newest);
-        assert_eq!(view.range(&range, at).map(found).collect::<Vec<_>>(), expected, "{}", context());
-        let mut backwards: Vec<_> =
-            view.range_in(Direction::Descending, &range, Revision::ZERO..=at).map(found).collect();
+        assert_eq!(
+            view.range(&range, at).map(found).collect::<Vec<_>>(),
+            expected,
+            "{}",
+            context()
+        );
+        let mut backwards: Vec<_> = view
+            .range_in(Direction::Descending, &range, Revision::ZERO..=at)
+            .map(found)
+            .collect();
         backwards.reverse();
         assert_eq!(backwards, expected, "{}", context());
-        assert_eq!(view.count(&range, at), expected.len() as u64, "{}", context());
-        let with_tombstones = self.model.keys.keys().filter(|key| range.contains(key)).count();
-        assert_eq!(view.entries_in(&range).count(), with_tombstones, "{}", context());
+        assert_eq!(
+            view.count(&range, at),
+            expected.len() as u64,
+            "{}",
+            context()
+        );
+        let with_tombstones = self
+            .model
+            .keys
+            .keys()
+            .filter(|key| range.contains(key))
+            .count();
+        assert_eq!(
+            view.entries_in(&range).count(),
+            with_tombstones,
+            "{}",
+            context()
+        );
 
         let key = self.pool.choose(&mut self.rng).unwrap();
         let expected = self.model.range(&KeyInterval::key(key.clone()), at).pop();
         let got = view.get(key, at).map(|f| (key.clone(), f.change, f.newest));
         assert_eq!(got, expected, "seed {} key {key:?} at {at}", self.seed);
         let expected = self.model.change_at(key, at);
-        let expected = expected.map(|c| KeyChange { id: c.id, tombstone: c.generation.is_none() });
-        assert_eq!(view.change_at(key, at), expected, "seed {} key {key:?} at {at}", self.seed);
-        let live = self.model.keys.values().filter(|c| c.last().unwrap().generation.is_some()).count();
-        assert_eq!((view.keys(), view.live_keys()), (self.model.keys.len() as u64, live as u64));
+        let expected = expected.map(|c| KeyChange {
+            id: c.id,
+            tombstone: c.generation.is_none(),
+        });
+        assert_eq!(
+            view.change_at(key, at),
+            expected,
+            "seed {} key {key:?} at {at}",
+            self.seed
+        );
+        let live = self
+            .model
+            .keys
+            .values()
+            .filter(|c| c.last().unwrap().generation.is_some())
+            .count();
+        assert_eq!(
+            (view.keys(), view.live_keys()),
+            (self.model.keys.len() as u64, live as u64)
+        );
     }
 
     fn any_range(&mut self) -> KeyInterval {

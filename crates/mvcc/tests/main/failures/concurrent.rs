@@ -27,7 +27,13 @@ fn concurrent_writers_get_correct_results() {
                             .take_while(|n| {
                                 let key = key.clone().into();
                                 let value = n.to_string().into();
-                                store.put(PutRequest { key, value, ..PutRequest::default() }).is_ok()
+                                store
+                                    .put(PutRequest {
+                                        key,
+                                        value,
+                                        ..PutRequest::default()
+                                    })
+                                    .is_ok()
                             })
                             .count() as i64
                     })
@@ -39,13 +45,20 @@ fn concurrent_writers_get_correct_results() {
             } else {
                 disk.fail_next_write(Fault::Full)
             }
-            writers.into_iter().map(|writer| writer.join().unwrap()).collect()
+            writers
+                .into_iter()
+                .map(|writer| writer.join().unwrap())
+                .collect()
         });
         drop(store);
         disk.crash();
         let found = content(&open(&disk).unwrap());
-        let expected: Vec<String> =
-            keys.iter().zip(&acknowledged).filter(|(_, n)| **n > 0).map(|(key, n)| format!("{key}={n}")).collect();
+        let expected: Vec<String> = keys
+            .iter()
+            .zip(&acknowledged)
+            .filter(|(_, n)| **n > 0)
+            .map(|(key, n)| format!("{key}={n}"))
+            .collect();
         assert_eq!(found, expected.join(" "));
     }
 }

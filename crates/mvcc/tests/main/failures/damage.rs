@@ -14,15 +14,29 @@ use stentor_proto::storagepb::Compaction;
 use super::{content, everything, open, options, put};
 
 fn id(revision: i64) -> [u8; 12] {
-    ChangeId { revision: Revision::new(revision).unwrap(), sub: 0 }.to_bytes()
+    ChangeId {
+        revision: Revision::new(revision).unwrap(),
+        sub: 0,
+    }
+    .to_bytes()
 }
 
 fn filled(disk: &Disk) -> Store {
     let store = open(disk).unwrap();
-    store.put(PutRequest { lease: 5, ..put("a", "1") }).unwrap();
+    store
+        .put(PutRequest {
+            lease: 5,
+            ..put("a", "1")
+        })
+        .unwrap();
     store.put(put("b", "1")).unwrap();
     store.put(put("a", "2")).unwrap();
-    store.delete_range(DeleteRangeRequest { key: "b".into(), ..Default::default() }).unwrap();
+    store
+        .delete_range(DeleteRangeRequest {
+            key: "b".into(),
+            ..Default::default()
+        })
+        .unwrap();
     store.put(put("c", "1")).unwrap();
     store.compact(Revision::new(4).unwrap()).unwrap();
     store
@@ -33,16 +47,29 @@ fn corrupt_blocks_are_reported_and_stop_writes() {
     let disk = Disk::new();
     let store = filled(&disk);
     disk.damage(Family::History, &id(4));
-    let key = |key: &'static str| RangeRequest { key: key.into(), ..RangeRequest::default() };
-    assert_eq!(store.view().range(&key("c")).unwrap().count, 1, "undamaged keys must be readable");
+    let key = |key: &'static str| RangeRequest {
+        key: key.into(),
+        ..RangeRequest::default()
+    };
+    assert_eq!(
+        store.view().range(&key("c")).unwrap().count,
+        1,
+        "undamaged keys must be readable"
+    );
     let error = store.view().range(&key("a")).unwrap_err();
-    assert!(matches!(error, Error::Engine(EngineError::Corrupt(_))), "{error}");
+    assert!(
+        matches!(error, Error::Engine(EngineError::Corrupt(_))),
+        "{error}"
+    );
     let error = store.put(put("d", "1")).unwrap_err();
     assert!(error.is_damage(), "{error}");
     assert_eq!(store.view().range(&key("c")).unwrap().count, 1);
     assert!(store.finish_compactions().is_err());
     drop(store);
-    assert!(matches!(open(&disk).err(), Some(Error::Engine(EngineError::Corrupt(_)))));
+    assert!(matches!(
+        open(&disk).err(),
+        Some(Error::Engine(EngineError::Corrupt(_)))
+    ));
     disk.repair();
     assert_eq!(content(&open(&disk).unwrap()), "a=2 c=1");
 }
@@ -57,9 +84,21 @@ fn missing_records_are_reported() {
     batch.delete(Family::History, id(2));
     engine.write(batch, Durability::Synced).unwrap();
     let error = store.view().range(&everything()).unwrap_err();
-    assert!(error.to_string().contains("change 2/0 is not readable (it is missing)"), "{error}");
+    assert!(
+        error
+            .to_string()
+            .contains("change 2/0 is not readable (it is missing)"),
+        "{error}"
+    );
     // Operations that need the record fail; everything else works.
-    assert!(store.put(PutRequest { ignore_value: true, ..put("a", "") }).is_err());
+    assert!(
+        store
+            .put(PutRequest {
+                ignore_value: true,
+                ..put("a", "")
+            })
+            .is_err()
+    );
     store.put(put("a", "3")).unwrap();
     assert_eq!(content(&store), "a=3");
 }
@@ -72,10 +111,26 @@ fn a_compacted_revision_beyond_the_store_is_refused() {
     store.put(put("a", "1")).unwrap();
     drop(store);
     let mut batch = Batch::default();
-    batch.put(Family::Meta, b"compaction", Compaction { revision: 3, finished: 0, begun: 0 }.encode_to_vec());
+    batch.put(
+        Family::Meta,
+        b"compaction",
+        Compaction {
+            revision: 3,
+            finished: 0,
+            begun: 0,
+        }
+        .encode_to_vec(),
+    );
     engine.write(batch, Durability::Synced).unwrap();
-    let error = Store::<()>::open_with(engine, options()).map(|_: Store| ()).unwrap_err();
-    assert!(error.to_string().contains("compacted beyond the store's revision 2"), "{error}");
+    let error = Store::<()>::open_with(engine, options())
+        .map(|_: Store| ())
+        .unwrap_err();
+    assert!(
+        error
+            .to_string()
+            .contains("compacted beyond the store's revision 2"),
+        "{error}"
+    );
 }
 
 /// Returns the number of times that a store has reported damage.
@@ -94,15 +149,27 @@ fn every_read_reports_damage_once() {
     let reads: [(&str, Read); 7] = [
         ("range", |store| store.view().range(&everything()).map(drop)),
         ("history", |store| {
-            store.view().records_between(Revision::FIRST.into(), Revision::MAX.into())?.try_for_each(|r| r.map(drop))
+            store
+                .view()
+                .records_between(Revision::FIRST.into(), Revision::MAX.into())?
+                .try_for_each(|r| r.map(drop))
         }),
         ("snapshot", |store| {
             let mut snapshot = store.snapshot("test")?;
             while snapshot.next_chunk(1 << 20)?.is_some() {}
             Ok(())
         }),
-        ("hash", |store| store.view().hash(Hashed::Pairs(None)).map(drop)),
-        ("write", |store| store.put(PutRequest { ignore_value: true, ..put("a", "") }).map(drop)),
+        ("hash", |store| {
+            store.view().hash(Hashed::Pairs(None)).map(drop)
+        }),
+        ("write", |store| {
+            store
+                .put(PutRequest {
+                    ignore_value: true,
+                    ..put("a", "")
+                })
+                .map(drop)
+        }),
         ("compaction", |store| store.finish_compactions()),
         ("scrub", |store| verify(&*store.engine())),
     ];
@@ -121,8 +188,15 @@ fn every_read_reports_damage_once() {
             } else {
                 disk.damage(Family::History, &id(2));
             }
-            assert!(read(&store).unwrap_err().is_damage() && read(&store).is_err(), "{name}");
-            assert_eq!((count(), reports(&store)()), (1, 1), "{name}: a late listener is told as well");
+            assert!(
+                read(&store).unwrap_err().is_damage() && read(&store).is_err(),
+                "{name}"
+            );
+            assert_eq!(
+                (count(), reports(&store)()),
+                (1, 1),
+                "{name}: a late listener is told as well"
+            );
         }
     }
 }
@@ -134,8 +208,12 @@ fn only_the_current_engine_reports_damage() {
     let store = filled(&old);
     let count = reports(&store);
     let before = store.view();
-    store.replace(Arc::new(MemoryEngine::open(&new).unwrap())).unwrap();
-    [old, new].iter().for_each(|disk| disk.damage(Family::History, &id(4)));
+    store
+        .replace(Arc::new(MemoryEngine::open(&new).unwrap()))
+        .unwrap();
+    [old, new]
+        .iter()
+        .for_each(|disk| disk.damage(Family::History, &id(4)));
     assert!(before.range(&everything()).is_err() && count() == 0);
     assert!(store.view().range(&everything()).is_err() && count() == 1);
 }
@@ -170,7 +248,8 @@ fn a_scrub_reads_every_entry_in_bounded_steps() {
         let engine = MemoryEngine::open(&copy).unwrap();
         copy.damage_any(random);
         let mut scrub = Scrub::default();
-        let last = std::iter::repeat_with(|| scrub.step(&engine, 0)).find(|step| !matches!(step, Ok(true)));
+        let last = std::iter::repeat_with(|| scrub.step(&engine, 0))
+            .find(|step| !matches!(step, Ok(true)));
         assert!(last.unwrap().is_err(), "{random}");
     }
 }

@@ -17,13 +17,27 @@ type Files = BTreeMap<String, Vec<u8>>;
 
 fn files(path: &Path) -> Files {
     // RocksDB deletes obsolete files at any time.
-    let file = |entry: fs::DirEntry| Some((entry.file_name().into_string().unwrap(), fs::read(entry.path()).ok()?));
-    fs::read_dir(path).unwrap().filter_map(|entry| file(entry.unwrap())).collect()
+    let file = |entry: fs::DirEntry| {
+        Some((
+            entry.file_name().into_string().unwrap(),
+            fs::read(entry.path()).ok()?,
+        ))
+    };
+    fs::read_dir(path)
+        .unwrap()
+        .filter_map(|entry| file(entry.unwrap()))
+        .collect()
 }
 
 fn open(path: &Path) -> Result<Store, Error> {
     let engine = RocksDbEngine::open(path, &EngineOptions::replayed())?;
-    Store::open(engine, Options { durability: Durability::Buffered, ..options() })
+    Store::open(
+        engine,
+        Options {
+            durability: Durability::Buffered,
+            ..options()
+        },
+    )
 }
 
 /// The files of a store at several times, and its content in the end.
@@ -42,7 +56,13 @@ fn make(prefix: &str) -> Made {
         for n in 0..10 {
             let key = format!("{prefix}{round}{n}").into();
             let value = prefix.repeat(20).into();
-            store.put(PutRequest { key, value, ..PutRequest::default() }).unwrap();
+            store
+                .put(PutRequest {
+                    key,
+                    value,
+                    ..PutRequest::default()
+                })
+                .unwrap();
         }
         store.checkpoint_index().unwrap();
         files(directory.path())
@@ -51,14 +71,23 @@ fn make(prefix: &str) -> Made {
     let killed = round(1);
     let content = content(&store);
     drop(store);
-    Made { older, killed, stopped: files(directory.path()), content }
+    Made {
+        older,
+        killed,
+        stopped: files(directory.path()),
+        content,
+    }
 }
 
 /// Opens a directory with these files and reads all of it. Returns whether that has found damage.
 fn is_damaged(given: &Files, expected: &str, what: &str) -> bool {
     let directory = tempfile::tempdir().unwrap();
-    given.iter().for_each(|(name, bytes)| fs::write(directory.path().join(name), bytes).unwrap());
-    match open(directory.path()).and_then(|store| verify(&*store.engine()).map(|()| content(&store))) {
+    given
+        .iter()
+        .for_each(|(name, bytes)| fs::write(directory.path().join(name), bytes).unwrap());
+    match open(directory.path())
+        .and_then(|store| verify(&*store.engine()).map(|()| content(&store)))
+    {
         Ok(content) => {
             assert_eq!(content, expected, "{what}");
             false
@@ -67,7 +96,10 @@ fn is_damaged(given: &Files, expected: &str, what: &str) -> bool {
             assert!(error.is_damage(), "{what}: {error}");
             let left = files(directory.path());
             let mut tables = given.iter().filter(|(name, _)| name.ends_with(".sst"));
-            assert!(tables.all(|(name, bytes)| left.get(name) == Some(bytes)), "{what}: a table was deleted");
+            assert!(
+                tables.all(|(name, bytes)| left.get(name) == Some(bytes)),
+                "{what}: a table was deleted"
+            );
             true
         }
     }
@@ -94,7 +126,10 @@ fn damaged_files_never_lead_to_other_content() {
                 ("half cut", Some(bytes[..len / 2].to_vec())),
                 ("emptied", Some(Vec::new())),
                 ("zeroed", Some(vec![0; len])),
-                ("end zeroed", Some([&bytes[..len / 2], &vec![0; len - len / 2]].concat())),
+                (
+                    "end zeroed",
+                    Some([&bytes[..len / 2], &vec![0; len - len / 2]].concat()),
+                ),
                 ("deleted", None),
                 ("older", own.older.get(name).cloned()),
                 ("of another store", other.stopped.get(name).cloned()),
@@ -105,7 +140,11 @@ fn damaged_files_never_lead_to_other_content() {
                 bad.extend(replacement.map(|bytes| (name.clone(), bytes)));
                 // Only the manifest and its end marker depend on how the store was closed.
                 if bad != *good && (ending == "stop" || name.contains("MANIFEST")) {
-                    found += u32::from(is_damaged(&bad, &own.content, &format!("{name} {damage} after a {ending}")));
+                    found += u32::from(is_damaged(
+                        &bad,
+                        &own.content,
+                        &format!("{name} {damage} after a {ending}"),
+                    ));
                 }
             }
         }
@@ -123,7 +162,9 @@ fn a_store_that_has_lost_its_files_is_not_created_again() {
     }
     let directory = tempfile::tempdir().unwrap();
     for path in [directory.path(), &directory.path().join("missing")] {
-        let error = RocksDbEngine::open_existing(path, &EngineOptions::replayed()).err().unwrap();
+        let error = RocksDbEngine::open_existing(path, &EngineOptions::replayed())
+            .err()
+            .unwrap();
         assert!(Error::from(error).is_damage() && files(directory.path()).is_empty());
     }
 }
@@ -132,12 +173,25 @@ fn a_store_that_has_lost_its_files_is_not_created_again() {
 fn a_scrub_finds_files_that_are_lost_while_the_store_is_open() {
     for lost in [".sst", "MANIFEST-", "CURRENT"] {
         let directory = tempfile::tempdir().unwrap();
-        let engine = Arc::new(RocksDbEngine::open(directory.path(), &EngineOptions::replayed()).unwrap());
-        Store::<()>::open_with(engine.clone(), options()).unwrap().put(super::put("k", "v")).unwrap();
+        let engine =
+            Arc::new(RocksDbEngine::open(directory.path(), &EngineOptions::replayed()).unwrap());
+        Store::<()>::open_with(engine.clone(), options())
+            .unwrap()
+            .put(super::put("k", "v"))
+            .unwrap();
         verify(&*engine).unwrap();
-        let name = files(directory.path()).into_keys().rfind(|name| name.contains(lost)).unwrap();
+        let name = files(directory.path())
+            .into_keys()
+            .rfind(|name| name.contains(lost))
+            .unwrap();
         fs::remove_file(directory.path().join(name)).unwrap();
-        assert!(Scrub::default().step(&*engine, 0).unwrap_err().is_damage(), "{lost}");
-        assert!(Error::from(engine.flush().unwrap_err()).is_damage(), "{lost}");
+        assert!(
+            Scrub::default().step(&*engine, 0).unwrap_err().is_damage(),
+            "{lost}"
+        );
+        assert!(
+            Error::from(engine.flush().unwrap_err()).is_damage(),
+            "{lost}"
+        );
     }
 }

@@ -13,28 +13,42 @@ use super::{content, options, put};
 const DIRECTORY: &str = "STENTOR_STORE_DIRECTORY";
 
 fn open(path: &Path) -> Result<Store, Error> {
-    Store::open(RocksDbEngine::open(path, &EngineOptions::default())?, options())
+    Store::open(
+        RocksDbEngine::open(path, &EngineOptions::default())?,
+        options(),
+    )
 }
 
 #[test]
 #[ignore = "run by the other tests of this file"]
 fn child() {
-    let Some(directory) = std::env::var_os(DIRECTORY) else { return };
+    let Some(directory) = std::env::var_os(DIRECTORY) else {
+        return;
+    };
     let store = open(Path::new(&directory)).unwrap();
     let mut random = 1u64;
     for n in 0.. {
         // A value that doesn't compress.
         let mut step = || {
-            random = random.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1);
+            random = random
+                .wrapping_mul(6_364_136_223_846_793_005)
+                .wrapping_add(1);
             (random >> 56) as u8
         };
         let value: Vec<u8> = (0..10_000).map(|_| step()).collect();
-        let put = |key| PutRequest { key, value: value.clone().into(), ..PutRequest::default() };
+        let put = |key| PutRequest {
+            key,
+            value: value.clone().into(),
+            ..PutRequest::default()
+        };
         match store.put(put(format!("{n:05}").into())) {
             Ok(_) => assert!(n < 10_000, "the limit is not there"),
             Err(error) => {
                 let again = store.put(put("again".into())).unwrap_err();
-                let readable = store.view().range(&RangeRequest { key: "00000".into(), ..Default::default() });
+                let readable = store.view().range(&RangeRequest {
+                    key: "00000".into(),
+                    ..Default::default()
+                });
                 assert_eq!(readable.unwrap().count, 1, "reads must continue");
                 println!("\nACKNOWLEDGED {n}\nERROR {error}\nAGAIN {again}");
                 return;
@@ -50,24 +64,54 @@ fn full_disks_lose_no_acknowledged_write() {
     let output = Command::new("sh")
         .args(["-c", "trap '' XFSZ; ulimit -f 2048; exec \"$@\"", "sh"])
         .arg(std::env::current_exe().unwrap())
-        .args(["failures::files::child", "--exact", "--ignored", "--nocapture"])
+        .args([
+            "failures::files::child",
+            "--exact",
+            "--ignored",
+            "--nocapture",
+        ])
         .env(DIRECTORY, directory.path())
         .output()
         .unwrap();
     let output = String::from_utf8_lossy(&output.stdout).into_owned();
-    let line = |name| output.lines().find_map(|line| line.strip_prefix(name)).unwrap_or_else(|| panic!("{output}"));
+    let line = |name| {
+        output
+            .lines()
+            .find_map(|line| line.strip_prefix(name))
+            .unwrap_or_else(|| panic!("{output}"))
+    };
     let acknowledged: i64 = line("ACKNOWLEDGED ").parse().unwrap();
     assert!(acknowledged > 10, "{output}");
-    assert!(line("ERROR ").contains("no space left on the disk"), "{output}");
+    assert!(
+        line("ERROR ").contains("no space left on the disk"),
+        "{output}"
+    );
     assert!(line("AGAIN ").contains("restart"), "{output}");
 
     let store = open(directory.path()).unwrap();
-    let all = RangeRequest { key: b"\0"[..].into(), range_end: b"\0"[..].into(), ..RangeRequest::default() };
-    let found = store.view().range(&RangeRequest { keys_only: true, ..all }).unwrap();
+    let all = RangeRequest {
+        key: b"\0"[..].into(),
+        range_end: b"\0"[..].into(),
+        ..RangeRequest::default()
+    };
+    let found = store
+        .view()
+        .range(&RangeRequest {
+            keys_only: true,
+            ..all
+        })
+        .unwrap();
     // The failed write may have been stored completely.
-    assert!((acknowledged..=acknowledged + 1).contains(&found.count), "{} of {acknowledged}", found.count);
+    assert!(
+        (acknowledged..=acknowledged + 1).contains(&found.count),
+        "{} of {acknowledged}",
+        found.count
+    );
     let numbers = found.kvs.iter().map(|p| p.key.clone());
-    assert!(numbers.eq((0..found.count).map(|n| format!("{n:05}"))), "not the first ones");
+    assert!(
+        numbers.eq((0..found.count).map(|n| format!("{n:05}"))),
+        "not the first ones"
+    );
     store.put(put("after", "1")).unwrap();
 }
 
@@ -77,7 +121,13 @@ fn corrupt_tables_cause_a_clear_error() {
     let store = open(directory.path()).unwrap();
     for n in 0..50 {
         let value = format!("value {n} ").repeat(200);
-        store.put(PutRequest { key: format!("{n:02}").into(), value: value.into(), ..Default::default() }).unwrap();
+        store
+            .put(PutRequest {
+                key: format!("{n:02}").into(),
+                value: value.into(),
+                ..Default::default()
+            })
+            .unwrap();
     }
     store.flush().unwrap();
     drop(store);
@@ -86,14 +136,22 @@ fn corrupt_tables_cause_a_clear_error() {
         .map(|entry| entry.unwrap().path())
         .filter(|path| path.extension().is_some_and(|e| e == "sst"))
         .collect();
-    let largest = tables.iter().max_by_key(|path| path.metadata().unwrap().len()).unwrap();
+    let largest = tables
+        .iter()
+        .max_by_key(|path| path.metadata().unwrap().len())
+        .unwrap();
     let good = std::fs::read(largest).unwrap();
     for at in [10, good.len() / 4, good.len() / 2, good.len() - 20] {
         let mut bad = good.clone();
         bad[at] ^= 0x10;
         std::fs::write(largest, &bad).unwrap();
-        let error = open(directory.path()).err().unwrap_or_else(|| panic!("damage at {at} is not seen"));
-        assert!(matches!(error, Error::Engine(EngineError::Corrupt(_))), "{error}");
+        let error = open(directory.path())
+            .err()
+            .unwrap_or_else(|| panic!("damage at {at} is not seen"));
+        assert!(
+            matches!(error, Error::Engine(EngineError::Corrupt(_))),
+            "{error}"
+        );
     }
     std::fs::write(largest, &good).unwrap();
     let store = open(directory.path()).unwrap();

@@ -15,7 +15,10 @@ use stentor_proto::etcdserverpb::{PutRequest, RangeRequest};
 
 /// Disables the cache of pairs.
 fn options() -> Options {
-    Options { cache_bytes: 0, ..Options::default() }
+    Options {
+        cache_bytes: 0,
+        ..Options::default()
+    }
 }
 
 /// Opens a store on a simulated disk.
@@ -24,18 +27,31 @@ fn open(disk: &Disk) -> Result<Store, Error> {
 }
 
 fn put(key: &'static str, value: &'static str) -> PutRequest {
-    PutRequest { key: key.into(), value: value.into(), ..PutRequest::default() }
+    PutRequest {
+        key: key.into(),
+        value: value.into(),
+        ..PutRequest::default()
+    }
 }
 
 fn everything() -> RangeRequest {
-    RangeRequest { key: b"\0"[..].into(), range_end: b"\0"[..].into(), ..RangeRequest::default() }
+    RangeRequest {
+        key: b"\0"[..].into(),
+        range_end: b"\0"[..].into(),
+        ..RangeRequest::default()
+    }
 }
 
 /// Returns all pairs as `key=value` in one line.
 fn content(store: &Store<impl Extension>) -> String {
     let found = store.view().range(&everything()).unwrap();
     assert_eq!(found.count, found.kvs.len() as i64);
-    let pair =
-        |p: &stentor_proto::mvccpb::KeyValue| format!("{}={}", p.key.escape_ascii(), String::from_utf8_lossy(&p.value));
+    let pair = |p: &stentor_proto::mvccpb::KeyValue| {
+        format!(
+            "{}={}",
+            p.key.escape_ascii(),
+            String::from_utf8_lossy(&p.value)
+        )
+    };
     found.kvs.iter().map(pair).collect::<Vec<_>>().join(" ")
 }

@@ -13,7 +13,9 @@ use stentor_mvcc::{CompactionStep, Error, Hashed};
 use stentor_proto::etcdserverpb::compare::{CompareResult, CompareTarget, TargetUnion};
 use stentor_proto::etcdserverpb::request_op::Request;
 use stentor_proto::etcdserverpb::response_op::Response;
-use stentor_proto::etcdserverpb::{Compare, DeleteRangeRequest, PutRequest, RangeRequest, RequestOp, TxnRequest};
+use stentor_proto::etcdserverpb::{
+    Compare, DeleteRangeRequest, PutRequest, RangeRequest, RequestOp, TxnRequest,
+};
 use stentor_proto::mvccpb::KeyValue;
 use stentor_proto::{EtcdError, Revision};
 
@@ -31,7 +33,11 @@ struct Faulty {
 impl Faulty {
     fn new(panics: bool) -> Arc<Faulty> {
         let engine = MemoryEngine::default();
-        Arc::new(Faulty { engine, left: AtomicI64::new(-1), panics })
+        Arc::new(Faulty {
+            engine,
+            left: AtomicI64::new(-1),
+            panics,
+        })
     }
 
     fn read(&self) -> Result<(), EngineError> {
@@ -49,7 +55,12 @@ impl Read for Faulty {
         self.engine.get(family, key)
     }
 
-    fn scan(&self, family: Family, from: &[u8], to: Option<&[u8]>) -> Result<Scan<'_>, EngineError> {
+    fn scan(
+        &self,
+        family: Family,
+        from: &[u8],
+        to: Option<&[u8]>,
+    ) -> Result<Scan<'_>, EngineError> {
         self.read()?;
         let scan = self.engine.scan(family, from, to)?;
         Ok(Box::new(scan.map(|entry| self.read().and(entry))))
@@ -99,12 +110,18 @@ impl Engine for Faulty {
 }
 
 fn op(request: Request) -> RequestOp {
-    RequestOp { request: Some(request) }
+    RequestOp {
+        request: Some(request),
+    }
 }
 
 /// Returns a group in which every kind of operation reads from history, at least for its response.
 fn group() -> Vec<Op> {
-    let delete = |key: &'static str, prev_kv| DeleteRangeRequest { key: key.into(), prev_kv, ..Default::default() };
+    let delete = |key: &'static str, prev_kv| DeleteRangeRequest {
+        key: key.into(),
+        prev_kv,
+        ..Default::default()
+    };
     let compare = Compare {
         key: "b".into(),
         range_end: "f".into(),
@@ -115,8 +132,17 @@ fn group() -> Vec<Op> {
     vec![
         Op::Put(put("z", "0")),
         Op::Grant(9),
-        Op::Put(PutRequest { lease: 9, prev_kv: true, ..put("a", "2") }),
-        Op::Put(PutRequest { key: "b".into(), ignore_value: true, lease: 8, ..Default::default() }),
+        Op::Put(PutRequest {
+            lease: 9,
+            prev_kv: true,
+            ..put("a", "2")
+        }),
+        Op::Put(PutRequest {
+            key: "b".into(),
+            ignore_value: true,
+            lease: 8,
+            ..Default::default()
+        }),
         Op::DeleteRange(delete("c", true)),
         Op::Txn(TxnRequest {
             compare: vec![compare],
@@ -134,11 +160,22 @@ fn group() -> Vec<Op> {
 
 /// Applies operations as one group. The reads for their responses are still outstanding.
 fn apply(store: &Store, ops: Vec<Op>) -> Result<Vec<Outcome>, Error> {
-    application::apply(store, &ops.into_iter().map(|op| Entry { time_unix_ms: 1, op }).collect::<Vec<_>>())
+    application::apply(
+        store,
+        &ops.into_iter()
+            .map(|op| Entry {
+                time_unix_ms: 1,
+                op,
+            })
+            .collect::<Vec<_>>(),
+    )
 }
 
 fn read(outcomes: Vec<Outcome>) -> Result<Vec<Applied>, Error> {
-    application::read(outcomes)?.into_iter().map(|outcome| Ok(outcome?)).collect()
+    application::read(outcomes)?
+        .into_iter()
+        .map(|outcome| Ok(outcome?))
+        .collect()
 }
 
 fn execute(store: &Store, op: Op) -> Result<Applied, Error> {
@@ -149,7 +186,14 @@ fn filled(engine: &Arc<Faulty>) -> Store {
     let store = Store::open_with(engine.clone(), options()).unwrap();
     execute(&store, Op::Grant(8)).unwrap();
     for key in ["a", "b", "c", "d", "e"] {
-        execute(&store, Op::Put(PutRequest { lease: if key < "c" { 8 } else { 0 }, ..put(key, "1") })).unwrap();
+        execute(
+            &store,
+            Op::Put(PutRequest {
+                lease: if key < "c" { 8 } else { 0 },
+                ..put(key, "1")
+            }),
+        )
+        .unwrap();
     }
     store
 }
@@ -171,14 +215,23 @@ fn leaves_no_trace(panics: bool) {
         match catch_unwind(AssertUnwindSafe(|| apply(&store, group()))) {
             // Every read has failed once.
             Ok(Ok(_)) => break,
-            Ok(Err(error)) => assert!(matches!(error, Error::Engine(EngineError::Io(_))), "{error}"),
+            Ok(Err(error)) => assert!(
+                matches!(error, Error::Engine(EngineError::Io(_))),
+                "{error}"
+            ),
             Err(_) => assert!(panics),
         }
         engine.left.store(-1, Ordering::SeqCst);
         failed += 1;
 
         assert_eq!(content(&store), before);
-        assert_eq!((store.view().revision(), store.view().hash(Hashed::History(None)).unwrap()), (revision, hash));
+        assert_eq!(
+            (
+                store.view().revision(),
+                store.view().hash(Hashed::History(None)).unwrap()
+            ),
+            (revision, hash)
+        );
         assert_eq!(store.published().extension, leases);
         let responses = read(apply(&store, group()).unwrap()).unwrap();
         assert_eq!(responses, expected, "after read {failed} had failed");
@@ -202,18 +255,35 @@ fn groups_that_panic_have_no_effect() {
 fn reads_for_a_response_do_not_delay_the_writer() {
     let engine = Faulty::new(true);
     let store = filled(&engine);
-    let sorted = RangeRequest { sort_order: 1, sort_target: 4, ..everything() };
-    let delete = |key: &'static str| DeleteRangeRequest { key: key.into(), prev_kv: true, ..Default::default() };
+    let sorted = RangeRequest {
+        sort_order: 1,
+        sort_target: 4,
+        ..everything()
+    };
+    let delete = |key: &'static str| DeleteRangeRequest {
+        key: key.into(),
+        prev_kv: true,
+        ..Default::default()
+    };
     let ops = || {
         let txn = vec![
-            op(Request::RequestPut(PutRequest { prev_kv: true, ..put("a", "2") })),
+            op(Request::RequestPut(PutRequest {
+                prev_kv: true,
+                ..put("a", "2")
+            })),
             op(Request::RequestRange(sorted.clone())),
             op(Request::RequestDeleteRange(delete("b"))),
             op(Request::RequestRange(everything())),
         ];
         vec![
-            Op::Txn(TxnRequest { success: txn, ..TxnRequest::default() }),
-            Op::Put(PutRequest { prev_kv: true, ..put("a", "3") }),
+            Op::Txn(TxnRequest {
+                success: txn,
+                ..TxnRequest::default()
+            }),
+            Op::Put(PutRequest {
+                prev_kv: true,
+                ..put("a", "3")
+            }),
             Op::DeleteRange(delete("c")),
         ]
     };
@@ -223,11 +293,17 @@ fn reads_for_a_response_do_not_delay_the_writer() {
     assert_eq!(content(&store), "a=3 d=1 e=1");
 
     let responses = read(outcomes).unwrap();
-    let [Applied::Txn(txn), Applied::Put(put), Applied::DeleteRange(delete)] = &responses[..] else {
+    let [
+        Applied::Txn(txn),
+        Applied::Put(put),
+        Applied::DeleteRange(delete),
+    ] = &responses[..]
+    else {
         panic!("{responses:?}")
     };
     let line = |pairs: &[KeyValue]| {
-        let pair = |pair: &KeyValue| format!("{}={}", pair.key.escape_ascii(), pair.value.escape_ascii());
+        let pair =
+            |pair: &KeyValue| format!("{}={}", pair.key.escape_ascii(), pair.value.escape_ascii());
         pairs.iter().map(pair).collect::<Vec<_>>().join(" ")
     };
     let read: Vec<String> = txn
@@ -242,8 +318,14 @@ fn reads_for_a_response_do_not_delay_the_writer() {
         })
         .collect();
     // An operation sees the changes before it and none after it.
-    assert_eq!(read, ["a=1", "b=1 c=1 d=1 e=1 a=2", "b=1", "a=2 c=1 d=1 e=1"]);
-    assert_eq!(put.known().prev_kv.as_ref().map(|pair| &pair.value[..]), Some(&b"2"[..]));
+    assert_eq!(
+        read,
+        ["a=1", "b=1 c=1 d=1 e=1 a=2", "b=1", "a=2 c=1 d=1 e=1"]
+    );
+    assert_eq!(
+        put.known().prev_kv.as_ref().map(|pair| &pair.value[..]),
+        Some(&b"2"[..])
+    );
     assert_eq!(line(&delete.known().prev_kvs), "c=1");
 }
 
@@ -252,7 +334,10 @@ fn compaction_keeps_records_of_unread_responses() {
     let engine = Faulty::new(false);
     let store = filled(&engine);
     let txn = TxnRequest {
-        success: vec![op(Request::RequestRange(everything())), op(Request::RequestPut(put("a", "2")))],
+        success: vec![
+            op(Request::RequestRange(everything())),
+            op(Request::RequestPut(put("a", "2"))),
+        ],
         ..TxnRequest::default()
     };
     let outcomes = apply(&store, vec![Op::Txn(txn)]).unwrap();
@@ -261,9 +346,16 @@ fn compaction_keeps_records_of_unread_responses() {
     }
     execute(&store, Op::Compact(store.view().revision().get())).unwrap();
     assert_eq!(store.compact_step(100).unwrap(), CompactionStep::Waiting);
-    let Applied::Txn(response) = read(outcomes).unwrap().remove(0) else { panic!("it was a transaction") };
-    let Some(Response::ResponseRange(range)) = &response.known().responses[0].response else { panic!("{response:?}") };
-    assert!(range.kvs.len() == 5 && range.kvs.iter().all(|pair| pair.value == "1"), "{range:?}");
+    let Applied::Txn(response) = read(outcomes).unwrap().remove(0) else {
+        panic!("it was a transaction")
+    };
+    let Some(Response::ResponseRange(range)) = &response.known().responses[0].response else {
+        panic!("{response:?}")
+    };
+    assert!(
+        range.kvs.len() == 5 && range.kvs.iter().all(|pair| pair.value == "1"),
+        "{range:?}"
+    );
     assert_ne!(store.compact_step(100).unwrap(), CompactionStep::Waiting);
 }
 
@@ -275,7 +367,15 @@ fn reads_to_evaluate_a_transaction_are_bounded() {
     let keys: Vec<String> = (0..17).map(|n| format!("large/{n:02}")).collect();
     for key in &keys {
         let value = vec![b'v'; BYTES].into();
-        execute(&store, Op::Put(PutRequest { key: key.clone().into(), value, ..PutRequest::default() })).unwrap();
+        execute(
+            &store,
+            Op::Put(PutRequest {
+                key: key.clone().into(),
+                value,
+                ..PutRequest::default()
+            }),
+        )
+        .unwrap();
     }
     let compare = |end: &str| Compare {
         key: "large/".into(),
@@ -285,19 +385,45 @@ fn reads_to_evaluate_a_transaction_are_bounded() {
         target_union: Some(TargetUnion::Value("other".into())),
     };
     let keep = |key: &String| {
-        let keep = PutRequest { key: key.clone().into(), ignore_value: true, ..PutRequest::default() };
+        let keep = PutRequest {
+            key: key.clone().into(),
+            ignore_value: true,
+            ..PutRequest::default()
+        };
         op(Request::RequestPut(keep))
     };
-    let compares = |compare| TxnRequest { compare, ..TxnRequest::default() };
-    let keeps = |keys: &[String]| TxnRequest { success: keys.iter().map(keep).collect(), ..TxnRequest::default() };
+    let compares = |compare| TxnRequest {
+        compare,
+        ..TxnRequest::default()
+    };
+    let keeps = |keys: &[String]| TxnRequest {
+        success: keys.iter().map(keep).collect(),
+        ..TxnRequest::default()
+    };
     let txn = |request| store.write(|group| group.txn(&request));
-    assert!(txn(compares(vec![compare("large/15")])).unwrap().known().succeeded);
+    assert!(
+        txn(compares(vec![compare("large/15")]))
+            .unwrap()
+            .known()
+            .succeeded
+    );
     txn(keeps(&keys[..16])).unwrap();
     let revision = store.view().revision();
-    for refused in [compares(vec![compare("large0")]), compares(vec![compare("large/08"); 3]), keeps(&keys)] {
-        assert!(matches!(txn(refused), Err(Error::Refused(EtcdError::TooManyOps))));
+    for refused in [
+        compares(vec![compare("large0")]),
+        compares(vec![compare("large/08"); 3]),
+        keeps(&keys),
+    ] {
+        assert!(matches!(
+            txn(refused),
+            Err(Error::Refused(EtcdError::TooManyOps))
+        ));
     }
-    assert_eq!(store.view().revision(), revision, "a refused transaction must have no effect");
+    assert_eq!(
+        store.view().revision(),
+        revision,
+        "a refused transaction must have no effect"
+    );
 }
 
 #[test]
@@ -316,7 +442,10 @@ fn reclaiming_space_continues_after_a_failed_read() {
         match store.compact_step(2) {
             Ok(CompactionStep::Idle) => break,
             Ok(_) => {}
-            Err(error) => assert!(matches!(error, Error::Engine(EngineError::Io(_))), "{error}"),
+            Err(error) => assert!(
+                matches!(error, Error::Engine(EngineError::Io(_))),
+                "{error}"
+            ),
         }
         failed += 1;
         assert!(failed < 100, "the operation never succeeds");
@@ -334,14 +463,21 @@ fn failed_reads_affect_no_other_reads() {
     let all = |range: &dyn Fn() -> Result<(), Error>| {
         for read in 0..2 {
             engine.left.store(read, Ordering::SeqCst);
-            assert!(matches!(range(), Err(Error::Engine(EngineError::Io(_)))), "read {read}");
+            assert!(
+                matches!(range(), Err(Error::Engine(EngineError::Io(_)))),
+                "read {read}"
+            );
             range().unwrap();
         }
     };
     all(&|| view.range(&everything()).map(drop));
     all(&|| view.hash(Hashed::History(None)).map(drop));
     all(&|| view.hash(Hashed::Pairs(None)).map(drop));
-    all(&|| view.history(Revision::FIRST, view.revision())?.collect::<Result<Vec<_>, _>>().map(drop));
+    all(&|| {
+        view.history(Revision::FIRST, view.revision())?
+            .collect::<Result<Vec<_>, _>>()
+            .map(drop)
+    });
     all(&|| Store::open_with(engine.clone(), options()).map(drop));
     execute(&store, Op::Put(put("f", "1"))).unwrap();
 }

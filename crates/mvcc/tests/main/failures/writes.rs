@@ -26,8 +26,12 @@ enum On {
     Sync,
 }
 
-const WAYS: [(On, Fault); 4] =
-    [(On::Write, Fault::Full), (On::Write, Fault::Io), (On::Sync, Fault::Full), (On::Sync, Fault::Io)];
+const WAYS: [(On, Fault); 4] = [
+    (On::Write, Fault::Full),
+    (On::Write, Fault::Io),
+    (On::Sync, Fault::Full),
+    (On::Sync, Fault::Io),
+];
 
 fn fail(disk: &Disk, (on, fault): (On, Fault)) {
     match on {
@@ -47,7 +51,9 @@ fn says(error: &Error, (_, fault): (On, Fault)) -> bool {
 fn write_group(store: &Store) -> Result<(), Error> {
     store.write(|group| {
         group.applied.index += 2;
-        [put("a", "2"), put("b", "1")].iter().try_for_each(|put| group.put(put).map(drop))
+        [put("a", "2"), put("b", "1")]
+            .iter()
+            .try_for_each(|put| group.put(put).map(drop))
     })
 }
 
@@ -63,14 +69,20 @@ fn failed_writes_are_invisible_and_stop_writes() {
         fail(&disk, way);
         let error = write_group(&store).unwrap_err();
         assert!(says(&error, way), "{way:?}: {error}");
-        assert!(error.to_string().contains("restart"), "the error must suggest a remedy: {error}");
+        assert!(
+            error.to_string().contains("restart"),
+            "the error must suggest a remedy: {error}"
+        );
 
         // The disk works again, but the effect of the failed write is unknown.
         let after = store.put(put("c", "1")).unwrap_err();
         assert!(says(&after, way), "{way:?}: {after}");
         assert!(store.compact(store.view().revision()).is_err());
         assert_eq!(content(&store), "a=1");
-        assert_eq!((store.view().revision().get(), store.view().applied().index), (2, 1));
+        assert_eq!(
+            (store.view().revision().get(), store.view().applied().index),
+            (2, 1)
+        );
         assert_eq!(count.0.load(Ordering::SeqCst), 0);
 
         drop(store);
@@ -93,7 +105,10 @@ fn groups_with_a_failed_sync_are_atomic() {
     drop(store);
     let store = open(&disk).unwrap();
     assert_eq!(content(&store), "a=2 b=1");
-    assert_eq!((store.view().revision().get(), store.view().applied().index), (4, 3));
+    assert_eq!(
+        (store.view().revision().get(), store.view().applied().index),
+        (4, 3)
+    );
 }
 
 #[test]
@@ -104,20 +119,37 @@ fn failing_to_reclaim_space_keeps_everything_readable() {
         store.put(put("a", value)).unwrap();
     }
     store.compact(Revision::new(4).unwrap()).unwrap();
-    assert!(matches!(store.compact_step(1).unwrap(), CompactionStep::Worked { .. }));
+    assert!(matches!(
+        store.compact_step(1).unwrap(),
+        CompactionStep::Worked { .. }
+    ));
     disk.fail_next_write(Fault::Io);
     let error = store.compact_step(1).unwrap_err();
-    assert!(matches!(error, Error::Engine(EngineError::Io(_))), "{error}");
+    assert!(
+        matches!(error, Error::Engine(EngineError::Io(_))),
+        "{error}"
+    );
     assert!(store.put(put("b", "1")).is_err(), "writes are refused");
     assert!(store.compact_step(1).is_err());
     let hash = store.view().hash(Hashed::History(None)).unwrap();
     assert_eq!(content(&store), "a=4");
-    assert_eq!(store.view().history(Revision::new(4).unwrap(), Revision::new(5).unwrap()).unwrap().count(), 2);
+    assert_eq!(
+        store
+            .view()
+            .history(Revision::new(4).unwrap(), Revision::new(5).unwrap())
+            .unwrap()
+            .count(),
+        2
+    );
 
     drop(store);
     let store = open(&disk).unwrap();
     store.finish_compactions().unwrap();
     assert_eq!(store.view().hash(Hashed::History(None)).unwrap(), hash);
-    let before = store.view().pair_at(b"a", Revision::new(3).unwrap()).unwrap().unwrap();
+    let before = store
+        .view()
+        .pair_at(b"a", Revision::new(3).unwrap())
+        .unwrap()
+        .unwrap();
     assert_eq!(before.value, "2");
 }

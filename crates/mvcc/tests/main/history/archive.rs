@@ -29,9 +29,15 @@ fn space_is_reclaimed_only_after_history_is_archived() {
     let fixture = with_history();
     fixture.put("k", "a");
     fixture.store.compact(fixture.put("k", "b")).unwrap();
-    assert_eq!(fixture.store.compact_step(100).unwrap(), CompactionStep::Waiting);
+    assert_eq!(
+        fixture.store.compact_step(100).unwrap(),
+        CompactionStep::Waiting
+    );
     fixture.settle().unwrap();
-    assert!(matches!(fixture.store.compact_step(100).unwrap(), CompactionStep::Worked { .. }));
+    assert!(matches!(
+        fixture.store.compact_step(100).unwrap(),
+        CompactionStep::Worked { .. }
+    ));
 }
 
 #[test]
@@ -46,8 +52,14 @@ fn a_new_archive_has_what_was_compacted_since_the_start() {
     fixture.compact();
     let oldest = fixture.read(|timeline| timeline.oldest()).unwrap();
     assert_eq!((oldest.revision, oldest.unix_ms), (first, fixture.now_ms));
-    let changes = fixture.read(|timeline| timeline.changes(&KeyInterval::all(), first.into(), true, 10)).unwrap().items;
-    let replaced: Vec<_> = changes.into_iter().map(|change| change.replaced.unwrap().id.revision.get()).collect();
+    let changes = fixture
+        .read(|timeline| timeline.changes(&KeyInterval::all(), first.into(), true, 10))
+        .unwrap()
+        .items;
+    let replaced: Vec<_> = changes
+        .into_iter()
+        .map(|change| change.replaced.unwrap().id.revision.get())
+        .collect();
     assert_eq!(replaced, [2, 3, 4]);
 }
 
@@ -55,7 +67,13 @@ fn a_new_archive_has_what_was_compacted_since_the_start() {
 fn an_archive_without_space_holds_nothing_back_and_starts_again() {
     let faults: [fn(&Fixture, bool); 2] = [
         |fixture, is_on| fixture.archive_disk.disk().set_full(is_on),
-        |fixture, is_on| fixture.archive_disk.set_space(if is_on { Space::Exhausted } else { Space::Enough }),
+        |fixture, is_on| {
+            fixture.archive_disk.set_space(if is_on {
+                Space::Exhausted
+            } else {
+                Space::Enough
+            })
+        },
     ];
     for fault in faults {
         let fixture = with_history();
@@ -63,7 +81,10 @@ fn an_archive_without_space_holds_nothing_back_and_starts_again() {
         let compacted = fixture.put("k", "new");
         fixture.store.compact(compacted).unwrap();
         assert!(fixture.settle().is_err());
-        assert!(matches!(fixture.store.compact_step(100).unwrap(), CompactionStep::Worked { .. }));
+        assert!(matches!(
+            fixture.store.compact_step(100).unwrap(),
+            CompactionStep::Worked { .. }
+        ));
         assert_eq!(fixture.oldest(), compacted);
 
         // The store has begun to reclaim what the archive lacks.
@@ -103,7 +124,10 @@ fn a_short_failure_loses_nothing_and_a_long_one_holds_nothing_back() {
             fixture.step().unwrap_err();
             fixture.now_ms += failing_ms;
         }
-        assert_eq!(fixture.store.compact_step(100).unwrap() == CompactionStep::Waiting, is_held);
+        assert_eq!(
+            fixture.store.compact_step(100).unwrap() == CompactionStep::Waiting,
+            is_held
+        );
         if is_held {
             fixture.settle().unwrap();
             assert_eq!(fixture.oldest(), Revision::FIRST);
@@ -113,7 +137,10 @@ fn a_short_failure_loses_nothing_and_a_long_one_holds_nothing_back() {
 
 #[test]
 fn changes_expire_by_running_time_whatever_their_times_are() {
-    let mut fixture = Fixture::new(Retention { age: Duration::from_secs(3_600), ..UNLIMITED });
+    let mut fixture = Fixture::new(Retention {
+        age: Duration::from_secs(3_600),
+        ..UNLIMITED
+    });
     let now_ms = fixture.now_ms;
     for time in [0, now_ms + (1 << 40), 1, now_ms] {
         fixture.now_ms = time;
@@ -132,7 +159,11 @@ fn changes_expire_by_running_time_whatever_their_times_are() {
 
 #[test]
 fn a_damaged_archive_is_set_aside_until_it_would_have_expired() {
-    let mut fixture = Fixture::new(Retention { age: Duration::from_secs(10), ..UNLIMITED }).crash_as(1);
+    let mut fixture = Fixture::new(Retention {
+        age: Duration::from_secs(10),
+        ..UNLIMITED
+    })
+    .crash_as(1);
     fixture.archive_disk.disk().damage(Family::Meta, b"archive");
     assert_eq!(fixture.step().unwrap(), Step::SetAside(Unusable::Damaged));
     for (ms, set_aside) in [(9_000, 1), (2_000, 0)] {
@@ -144,7 +175,10 @@ fn a_damaged_archive_is_set_aside_until_it_would_have_expired() {
 #[test]
 fn a_reader_that_finds_damage_continues_without_the_archive() {
     let fixture = with_history();
-    fixture.archive_disk.disk().damage(Family::History, &ChangeId::from(revision(5)).to_bytes());
+    fixture
+        .archive_disk
+        .disk()
+        .damage(Family::History, &ChangeId::from(revision(5)).to_bytes());
     let read = fixture.read(|timeline| timeline.range(&KeyInterval::all(), revision(5), 10));
     assert!(matches!(read, Err(Error::TooOld { .. })));
     assert_eq!(fixture.step().unwrap(), Step::SetAside(Unusable::Damaged));
@@ -156,14 +190,21 @@ fn the_archive_of_another_store_is_never_read() {
     assert_eq!(fixture.oldest(), revision(11));
     assert_eq!(fixture.step().unwrap(), Step::SetAside(Unusable::Foreign));
     fixture.settle().unwrap();
-    assert_eq!((fixture.oldest(), fixture.archive_disk.count_set_aside()), (revision(11), 1));
+    assert_eq!(
+        (fixture.oldest(), fixture.archive_disk.count_set_aside()),
+        (revision(11), 1)
+    );
 }
 
 #[test]
 fn an_archive_is_read_only_by_a_store_that_has_had_its_history() {
-    for (first_value, puts, is_continued) in
-        [(0, 10, true), (0, 15, true), (9, 10, false), (9, 15, false), (0, 5, false)]
-    {
+    for (first_value, puts, is_continued) in [
+        (0, 10, true),
+        (0, 15, true),
+        (9, 10, false),
+        (9, 15, false),
+        (0, 5, false),
+    ] {
         let fixture = with_history().with_store_of(Fixture::new(UNLIMITED));
         fixture.put("k", [first_value]);
         assert_eq!(fixture.step().unwrap(), Step::Ahead);
@@ -172,8 +213,15 @@ fn an_archive_is_read_only_by_a_store_that_has_had_its_history() {
         }
         fixture.archive.store_has_caught_up();
         fixture.compact();
-        assert_eq!(fixture.archive_disk.count_set_aside() == 0, is_continued, "{first_value}, {puts}");
-        let first = fixture.read(|timeline| timeline.versions(b"k", revision(2), 1)).unwrap().items;
+        assert_eq!(
+            fixture.archive_disk.count_set_aside() == 0,
+            is_continued,
+            "{first_value}, {puts}"
+        );
+        let first = fixture
+            .read(|timeline| timeline.versions(b"k", revision(2), 1))
+            .unwrap()
+            .items;
         assert_eq!(first[0].pair().unwrap().value, [first_value][..]);
     }
 }
@@ -203,7 +251,10 @@ fn a_received_store_with_a_gap_restarts_the_archive() {
 #[test]
 fn a_quiet_key_can_be_read_for_the_whole_retention() {
     const HOUR_MS: u64 = 3_600_000;
-    let mut fixture = Fixture::new(Retention { age: Duration::from_millis(24 * HOUR_MS), ..UNLIMITED });
+    let mut fixture = Fixture::new(Retention {
+        age: Duration::from_millis(24 * HOUR_MS),
+        ..UNLIMITED
+    });
     fixture.put("k", "older");
     let old = fixture.put("k", "old");
     fixture.pass(HOUR_MS);
@@ -212,29 +263,65 @@ fn a_quiet_key_can_be_read_for_the_whole_retention() {
     fixture.put("k", "newer");
     fixture.compact();
     assert_eq!(
-        fixture.read(|timeline| timeline.revision_at(fixture.now_ms - 23 * HOUR_MS, &[])).unwrap().revision,
+        fixture
+            .read(|timeline| timeline.revision_at(fixture.now_ms - 23 * HOUR_MS, &[]))
+            .unwrap()
+            .revision,
         old
     );
-    let versions = fixture.read(|timeline| timeline.versions(b"k", Revision::MAX, 10)).unwrap().items;
+    let versions = fixture
+        .read(|timeline| timeline.versions(b"k", Revision::MAX, 10))
+        .unwrap()
+        .items;
     assert_eq!(
-        versions.iter().map(|version| version.pair().unwrap().value).collect::<Vec<_>>(),
+        versions
+            .iter()
+            .map(|version| version.pair().unwrap().value)
+            .collect::<Vec<_>>(),
         ["newer", "new", "old"]
     );
 }
 
 #[test]
 fn a_large_deletion_is_archived_and_trimmed_in_steps() {
-    let mut fixture = Fixture::new(Retention { age: Duration::from_secs(1), ..UNLIMITED });
-    let filled = (0..1_500).map(|n| fixture.put(format!("/dir/{n:04}"), "v")).last().unwrap();
+    let mut fixture = Fixture::new(Retention {
+        age: Duration::from_secs(1),
+        ..UNLIMITED
+    });
+    let filled = (0..1_500)
+        .map(|n| fixture.put(format!("/dir/{n:04}"), "v"))
+        .last()
+        .unwrap();
     let deleted = fixture.delete(&KeyInterval::all());
     fixture.put("/other", "v");
     fixture.compact();
     let all_keys = KeyInterval::all();
-    assert_eq!(fixture.read(|timeline| timeline.range(&all_keys, filled, 10_000)).unwrap().items.len(), 1_500);
-    let deletions = fixture.read(|timeline| all(deleted.into(), |from| timeline.changes(&all_keys, from, false, 100)));
+    assert_eq!(
+        fixture
+            .read(|timeline| timeline.range(&all_keys, filled, 10_000))
+            .unwrap()
+            .items
+            .len(),
+        1_500
+    );
+    let deletions = fixture.read(|timeline| {
+        all(deleted.into(), |from| {
+            timeline.changes(&all_keys, from, false, 100)
+        })
+    });
     assert_eq!(deletions.unwrap().len(), 1_501);
-    let tree = fixture.read(|timeline| timeline.browse(b"/", b"", filled, 10)).unwrap().items;
-    assert_eq!(tree, [TreeEntry::Prefix { prefix: "/dir/".into(), keys: 1_000, is_exact: false }]);
+    let tree = fixture
+        .read(|timeline| timeline.browse(b"/", b"", filled, 10))
+        .unwrap()
+        .items;
+    assert_eq!(
+        tree,
+        [TreeEntry::Prefix {
+            prefix: "/dir/".into(),
+            keys: 1_000,
+            is_exact: false
+        }]
+    );
 
     fixture.pass(100);
     fixture.now_ms += 2_000;
@@ -242,7 +329,13 @@ fn a_large_deletion_is_archived_and_trimmed_in_steps() {
         fixture.step().unwrap();
     }
     // A part of the deletion is gone.
-    assert!(fixture.read(|timeline| timeline.range(&all_keys, deleted, 10)).unwrap().items.is_empty());
+    assert!(
+        fixture
+            .read(|timeline| timeline.range(&all_keys, deleted, 10))
+            .unwrap()
+            .items
+            .is_empty()
+    );
     let partial = fixture.read(|timeline| timeline.changes(&all_keys, deleted.into(), false, 10));
     assert!(matches!(partial, Err(Error::TooOld { .. })));
     assert_eq!(fixture.settle().unwrap(), 0);
@@ -251,7 +344,12 @@ fn a_large_deletion_is_archived_and_trimmed_in_steps() {
 #[test]
 fn pages_are_bounded_by_size() {
     let fixture = Fixture::new(UNLIMITED);
-    let newest = (0..5).map(|n| fixture.put([b'a' + n], vec![0; PAGE_BYTES / 2])).last().unwrap();
-    let page = fixture.read(|timeline| timeline.range(&KeyInterval::all(), newest, 100)).unwrap();
+    let newest = (0..5)
+        .map(|n| fixture.put([b'a' + n], vec![0; PAGE_BYTES / 2]))
+        .last()
+        .unwrap();
+    let page = fixture
+        .read(|timeline| timeline.range(&KeyInterval::all(), newest, 100))
+        .unwrap();
     assert_eq!((page.items.len(), page.next), (2, Some(Bytes::from("c"))));
 }

@@ -13,7 +13,10 @@ use stentor_mvcc::{Responses, Store};
 use stentor_proto::etcdserverpb::{DeleteRangeRequest, PutRequest};
 use stentor_proto::{KeyInterval, Revision};
 
-pub(crate) const UNLIMITED: Retention = Retention { age: Duration::MAX, quota_bytes: u64::MAX };
+pub(crate) const UNLIMITED: Retention = Retention {
+    age: Duration::MAX,
+    quota_bytes: u64::MAX,
+};
 
 pub(crate) struct Fixture {
     pub(crate) store: Store,
@@ -38,10 +41,26 @@ impl Fixture {
         Fixture::open(Disk::new(), TestDisk::default(), retention, 1, 1_000_000)
     }
 
-    fn open(store_disk: Disk, archive_disk: TestDisk, retention: Retention, store_id: u64, now_ms: u64) -> Fixture {
-        let store = Store::open(MemoryEngine::open(&store_disk).unwrap(), Default::default()).unwrap();
+    fn open(
+        store_disk: Disk,
+        archive_disk: TestDisk,
+        retention: Retention,
+        store_id: u64,
+        now_ms: u64,
+    ) -> Fixture {
+        let store =
+            Store::open(MemoryEngine::open(&store_disk).unwrap(), Default::default()).unwrap();
         let archive = Archive::new(&store, Arc::new(archive_disk.clone()), retention).unwrap();
-        Fixture { store, archive, archive_disk, now_ms, opened_ms: now_ms, store_id, store_disk, retention }
+        Fixture {
+            store,
+            archive,
+            archive_disk,
+            now_ms,
+            opened_ms: now_ms,
+            store_id,
+            store_disk,
+            retention,
+        }
     }
 
     /// Loses the archive's unsynced data, but none of the store's.
@@ -49,26 +68,55 @@ impl Fixture {
         self.store.flush().unwrap();
         self.store_disk.crash();
         self.archive_disk.disk().crash();
-        Fixture::open(self.store_disk, self.archive_disk, self.retention, store_id, self.now_ms)
+        Fixture::open(
+            self.store_disk,
+            self.archive_disk,
+            self.retention,
+            store_id,
+            self.now_ms,
+        )
     }
 
     /// Starts again with this archive and the store of another fixture, which has the same id.
     pub(crate) fn with_store_of(self, other: Fixture) -> Fixture {
-        Fixture { store: other.store, store_disk: other.store_disk, ..self }.crash_as(1)
+        Fixture {
+            store: other.store,
+            store_disk: other.store_disk,
+            ..self
+        }
+        .crash_as(1)
     }
 
     pub(crate) fn put(&self, key: impl AsRef<[u8]>, value: impl AsRef<[u8]>) -> Revision {
-        let (key, value) = (Bytes::copy_from_slice(key.as_ref()), Bytes::copy_from_slice(value.as_ref()));
-        let put = PutRequest { key, value, ..Default::default() };
+        let (key, value) = (
+            Bytes::copy_from_slice(key.as_ref()),
+            Bytes::copy_from_slice(value.as_ref()),
+        );
+        let put = PutRequest {
+            key,
+            value,
+            ..Default::default()
+        };
         self.write(|group| group.put(&put).map(drop))
     }
 
     pub(crate) fn delete(&self, range: &KeyInterval) -> Revision {
         let (key, range_end) = range.to_wire();
-        self.write(|group| group.delete_range(&DeleteRangeRequest { key, range_end, prev_kv: false }).map(drop))
+        self.write(|group| {
+            group
+                .delete_range(&DeleteRangeRequest {
+                    key,
+                    range_end,
+                    prev_kv: false,
+                })
+                .map(drop)
+        })
     }
 
-    fn write(&self, write: impl FnOnce(&mut stentor_mvcc::Group<'_>) -> Result<(), stentor_mvcc::Error>) -> Revision {
+    fn write(
+        &self,
+        write: impl FnOnce(&mut stentor_mvcc::Group<'_>) -> Result<(), stentor_mvcc::Error>,
+    ) -> Revision {
         let written = self.store.write(|group| {
             group.begin(self.now_ms, Responses::Dropped);
             write(group).map(|()| group.revision())
@@ -77,7 +125,11 @@ impl Fixture {
     }
 
     pub(crate) fn step(&self) -> Result<Step, ArchiveError> {
-        self.archive.step(&self.store, self.store_id, Duration::from_millis(self.now_ms - self.opened_ms))
+        self.archive.step(
+            &self.store,
+            self.store_id,
+            Duration::from_millis(self.now_ms - self.opened_ms),
+        )
     }
 
     /// Runs the archive until it is idle. Returns its size.
@@ -104,7 +156,10 @@ impl Fixture {
         bytes
     }
 
-    pub(crate) fn read<T>(&self, read: impl FnMut(&Timeline<'_>) -> Result<T, Error>) -> Result<T, Error> {
+    pub(crate) fn read<T>(
+        &self,
+        read: impl FnMut(&Timeline<'_>) -> Result<T, Error>,
+    ) -> Result<T, Error> {
         self.archive.read(&self.store.view(), read)
     }
 
@@ -118,7 +173,10 @@ pub(crate) fn revision(number: i64) -> Revision {
 }
 
 /// Returns the items of all pages.
-pub(crate) fn all<T, P>(first: P, page: impl Fn(P) -> Result<Page<T, P>, Error>) -> Result<Vec<T>, Error> {
+pub(crate) fn all<T, P>(
+    first: P,
+    page: impl Fn(P) -> Result<Page<T, P>, Error>,
+) -> Result<Vec<T>, Error> {
     let mut items = Vec::new();
     let mut next = Some(first);
     while let Some(start) = next {

@@ -5,23 +5,48 @@ use stentor_proto::KeyInterval;
 
 use super::fixture::{Fixture, UNLIMITED};
 
-fn measure(fixture: &Fixture, prefix: &str, precision: Precision, watchers: &[KeyInterval]) -> Breakdown {
+fn measure(
+    fixture: &Fixture,
+    prefix: &str,
+    precision: Precision,
+    watchers: &[KeyInterval],
+) -> Breakdown {
     let view = fixture.store.view();
-    let watched = watched(&view, prefix.as_bytes(), |visit| watchers.iter().for_each(visit));
-    usage(&view, prefix.as_bytes(), precision, fixture.now_ms, &[], &[watched]).unwrap()
+    let watched = watched(&view, prefix.as_bytes(), |visit| {
+        watchers.iter().for_each(visit)
+    });
+    usage(
+        &view,
+        prefix.as_bytes(),
+        precision,
+        fixture.now_ms,
+        &[],
+        &[watched],
+    )
+    .unwrap()
 }
 
 fn row<'a>(breakdown: &'a Breakdown, key: &str) -> &'a Usage {
-    breakdown.rows.iter().find(|row| row.key == key).unwrap_or_else(|| panic!("no {key} in {breakdown:?}"))
+    breakdown
+        .rows
+        .iter()
+        .find(|row| row.key == key)
+        .unwrap_or_else(|| panic!("no {key} in {breakdown:?}"))
 }
 
 fn exact(value: u64) -> Figure {
-    Figure { value, is_estimate: false }
+    Figure {
+        value,
+        is_estimate: false,
+    }
 }
 
 #[track_caller]
 fn assert_near(figure: Figure, expected: u64) {
-    assert!(figure.is_estimate && figure.value.abs_diff(expected) < expected / 5, "{figure:?} is not {expected}");
+    assert!(
+        figure.is_estimate && figure.value.abs_diff(expected) < expected / 5,
+        "{figure:?} is not {expected}"
+    );
 }
 
 #[test]
@@ -53,10 +78,30 @@ fn small_prefixes_are_exact() {
         watchers: exact(2),
     };
     assert_eq!(row(&found, "/a/"), &expected);
-    let rows: Vec<_> = found.rows.iter().map(|row| (&row.key[..], row.is_prefix, row.keys)).collect();
-    assert_eq!(rows, [(&b"/a/"[..], true, 2), (b"/b", false, 1), (b"/c/", true, 1), (b"/z/", true, 0)]);
+    let rows: Vec<_> = found
+        .rows
+        .iter()
+        .map(|row| (&row.key[..], row.is_prefix, row.keys))
+        .collect();
+    assert_eq!(
+        rows,
+        [
+            (&b"/a/"[..], true, 2),
+            (b"/b", false, 1),
+            (b"/c/", true, 1),
+            (b"/z/", true, 0)
+        ]
+    );
     let (stored_bytes, watchers) = (exact(154 + 30 + 32), exact(4));
-    let total = Usage { key: "/".into(), keys: 4, bytes: exact(38), stored_bytes, versions: 7, watchers, ..expected };
+    let total = Usage {
+        key: "/".into(),
+        keys: 4,
+        bytes: exact(38),
+        stored_bytes,
+        versions: 7,
+        watchers,
+        ..expected
+    };
     assert_eq!(found.total, total);
 }
 
@@ -65,7 +110,10 @@ fn large_prefixes_are_estimated_unless_exact_figures_are_requested() {
     let fixture = Fixture::new(UNLIMITED);
     // Alternating writers and sizes would mislead a sample at regular distances.
     for n in 0..4_096 {
-        fixture.put(format!("/a/{n:04}"), vec![0; if n % 2 == 0 { 3 } else { 183 }]);
+        fixture.put(
+            format!("/a/{n:04}"),
+            vec![0; if n % 2 == 0 { 3 } else { 183 }],
+        );
         fixture.put(format!("/b/{n:04}"), [0; 3]);
     }
     let sampled = measure(&fixture, "/", Precision::Sampled, &[]);
@@ -73,7 +121,10 @@ fn large_prefixes_are_estimated_unless_exact_figures_are_requested() {
     assert_near(row(&sampled, "/a/").bytes, 409_600);
     assert_near(row(&sampled, "/b/").bytes, 40_960);
     assert_near(row(&sampled, "/a/").writes_per_minute, 6 * 4_096);
-    assert_eq!(measure(&fixture, "/", Precision::Exact, &[]).total.bytes, exact(450_560));
+    assert_eq!(
+        measure(&fixture, "/", Precision::Exact, &[]).total.bytes,
+        exact(450_560)
+    );
 }
 
 #[test]
@@ -86,30 +137,62 @@ fn a_prefix_with_nearly_all_keys_is_split() {
     }
     let rows = measure(&fixture, "", Precision::Sampled, &[]).rows;
     let keys: Vec<_> = rows.into_iter().map(|row| row.key).collect();
-    assert_eq!(keys, ["/registry/nodes/", "/registry/pods/", "compact_rev_key"]);
+    assert_eq!(
+        keys,
+        ["/registry/nodes/", "/registry/pods/", "compact_rev_key"]
+    );
 }
 
 #[test]
 fn busy_and_large_keys_are_found_among_many() {
     let mut fixture = Fixture::new(UNLIMITED);
     for n in 0..5_000 {
-        fixture.put(format!("{n:04}"), vec![0; if n == 4_321 { 100_000 } else { 1 }]);
+        fixture.put(
+            format!("{n:04}"),
+            vec![0; if n == 4_321 { 100_000 } else { 1 }],
+        );
     }
     fixture.now_ms += 60_000;
     fixture.put("3333", "v");
-    let sampled = measure(&fixture, "", Precision::Sampled, &[KeyInterval::key("2222")]);
+    let sampled = measure(
+        &fixture,
+        "",
+        Precision::Sampled,
+        &[KeyInterval::key("2222")],
+    );
     assert!(sampled.rows.len() < 1_000);
-    assert_eq!((row(&sampled, "3333").writes_per_minute, row(&sampled, "2222").watchers), (exact(6), exact(1)));
-    assert_eq!(row(&measure(&fixture, "", Precision::Exact, &[]), "4321").bytes, exact(100_004));
+    assert_eq!(
+        (
+            row(&sampled, "3333").writes_per_minute,
+            row(&sampled, "2222").watchers
+        ),
+        (exact(6), exact(1))
+    );
+    assert_eq!(
+        row(&measure(&fixture, "", Precision::Exact, &[]), "4321").bytes,
+        exact(100_004)
+    );
 }
 
 /// Returns the row that counts the most towards the quota, after checking that the rows add up to it.
 fn largest(fixture: &Fixture, prefix: &str, precision: Precision) -> Usage {
     let found = measure(fixture, prefix, precision, &[]);
-    let sum: u64 = found.rows.iter().chain([&found.others]).map(|row| row.stored_bytes.value).sum();
-    assert_eq!((sum, found.unexplained_bytes), (found.total.stored_bytes.value, 0));
+    let sum: u64 = found
+        .rows
+        .iter()
+        .chain([&found.others])
+        .map(|row| row.stored_bytes.value)
+        .sum();
+    assert_eq!(
+        (sum, found.unexplained_bytes),
+        (found.total.stored_bytes.value, 0)
+    );
     assert!(!prefix.is_empty() || sum == fixture.store.view().counted_bytes());
-    found.rows.into_iter().max_by_key(|row| row.stored_bytes.value).unwrap()
+    found
+        .rows
+        .into_iter()
+        .max_by_key(|row| row.stored_bytes.value)
+        .unwrap()
 }
 
 #[test]
@@ -125,14 +208,26 @@ fn deleted_values_are_attributed_to_their_prefix() {
             fixture.put(format!("{hog}{n}"), vec![0; bytes]);
         }
         fixture.delete(&KeyInterval::prefix(hog));
-        for (precision, prefix) in [(Precision::Sampled, ""), (Precision::Sampled, "/"), (Precision::Exact, "")] {
+        for (precision, prefix) in [
+            (Precision::Sampled, ""),
+            (Precision::Sampled, "/"),
+            (Precision::Exact, ""),
+        ] {
             let attributed = largest(&fixture, prefix, precision);
-            assert!(attributed.key == row && attributed.history_bytes.value > 3 << 20, "{hog}: {attributed:?}");
+            assert!(
+                attributed.key == row && attributed.history_bytes.value > 3 << 20,
+                "{hog}: {attributed:?}"
+            );
         }
-        let (before, total) =
-            (fixture.store.view().counted_bytes(), measure(&fixture, "", Precision::Exact, &[]).total);
+        let (before, total) = (
+            fixture.store.view().counted_bytes(),
+            measure(&fixture, "", Precision::Exact, &[]).total,
+        );
         fixture.compact();
-        assert_eq!(exact(before - fixture.store.view().counted_bytes()), total.history_bytes);
+        assert_eq!(
+            exact(before - fixture.store.view().counted_bytes()),
+            total.history_bytes
+        );
     }
 }
 
@@ -140,9 +235,15 @@ fn deleted_values_are_attributed_to_their_prefix() {
 fn estimates_add_up_to_the_size_of_the_store() {
     let fixture = Fixture::new(UNLIMITED);
     for n in 0..6_000 {
-        fixture.put(format!("/{}/{}", n % 2, n % 1_000), vec![0; n % 2 * 100 + n % 77]);
+        fixture.put(
+            format!("/{}/{}", n % 2, n % 1_000),
+            vec![0; n % 2 * 100 + n % 77],
+        );
     }
     let attributed = largest(&fixture, "", Precision::Sampled);
     assert_eq!(attributed.key, "/1/");
-    assert_near(attributed.history_bytes, largest(&fixture, "", Precision::Exact).history_bytes.value);
+    assert_near(
+        attributed.history_bytes,
+        largest(&fixture, "", Precision::Exact).history_bytes.value,
+    );
 }

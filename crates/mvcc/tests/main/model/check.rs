@@ -26,11 +26,22 @@ pub(crate) fn check_put(put: &PutRequest) -> Result<(), EtcdError> {
 }
 
 pub(crate) fn check_key(key: &Bytes) -> Result<(), EtcdError> {
-    if key.is_empty() { Err(EtcdError::EmptyKey) } else { Ok(()) }
+    if key.is_empty() {
+        Err(EtcdError::EmptyKey)
+    } else {
+        Ok(())
+    }
 }
 
 fn form(request: &TxnRequest, most: usize) -> Result<(), EtcdError> {
-    let longest = [request.compare.len(), request.success.len(), request.failure.len()].into_iter().max().unwrap_or(0);
+    let longest = [
+        request.compare.len(),
+        request.success.len(),
+        request.failure.len(),
+    ]
+    .into_iter()
+    .max()
+    .unwrap_or(0);
     if longest > most {
         return Err(EtcdError::TooManyOps);
     }
@@ -40,7 +51,9 @@ fn form(request: &TxnRequest, most: usize) -> Result<(), EtcdError> {
     for op in request.success.iter().chain(&request.failure) {
         match op.request.as_ref().ok_or(EtcdError::KeyNotFound)? {
             Request::RequestRange(r) if r.key.is_empty() => return Err(EtcdError::EmptyKey),
-            Request::RequestRange(r) if !(0..=2).contains(&r.sort_order) || !(0..=4).contains(&r.sort_target) => {
+            Request::RequestRange(r)
+                if !(0..=2).contains(&r.sort_order) || !(0..=4).contains(&r.sort_target) =>
+            {
                 return Err(EtcdError::InvalidSortOption);
             }
             Request::RequestPut(r) => check_put(r)?,
@@ -64,7 +77,9 @@ fn writes(branch: &[RequestOp]) -> Result<Writes<'_>, EtcdError> {
         _ => None,
     }));
     for op in ops() {
-        let Request::RequestTxn(nested) = op else { continue };
+        let Request::RequestTxn(nested) = op else {
+            continue;
+        };
         let (then_puts, then_deletes) = writes(&nested.success)?;
         let (else_puts, else_deletes) = writes(&nested.failure)?;
         let either = else_puts.iter().filter(|key| !then_puts.contains(key));
@@ -82,7 +97,11 @@ fn writes(branch: &[RequestOp]) -> Result<Writes<'_>, EtcdError> {
     Ok((puts, deletes))
 }
 
-fn add<'a>(puts: &mut Vec<&'a Bytes>, deletes: &[&DeleteRangeRequest], key: &'a Bytes) -> Result<(), EtcdError> {
+fn add<'a>(
+    puts: &mut Vec<&'a Bytes>,
+    deletes: &[&DeleteRangeRequest],
+    key: &'a Bytes,
+) -> Result<(), EtcdError> {
     if puts.contains(&key) || deletes.iter().any(|d| in_range(key, &d.key, &d.range_end)) {
         return Err(EtcdError::DuplicateKey);
     }

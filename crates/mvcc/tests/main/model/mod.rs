@@ -9,7 +9,9 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::rc::Rc;
 
 use bytes::Bytes;
-use stentor_proto::etcdserverpb::{DeleteRangeRequest, DeleteRangeResponse, PutRequest, PutResponse, ResponseHeader};
+use stentor_proto::etcdserverpb::{
+    DeleteRangeRequest, DeleteRangeResponse, PutRequest, PutResponse, ResponseHeader,
+};
 use stentor_proto::mvccpb::KeyValue;
 use stentor_proto::{EtcdError, Revision};
 
@@ -78,7 +80,11 @@ impl Model {
 
     /// Returns the keys attached to a lease.
     pub(crate) fn keys_of(&self, lease: i64) -> Vec<Bytes> {
-        self.newest().values().filter(|p| p.lease == lease).map(|p| p.key.clone()).collect()
+        self.newest()
+            .values()
+            .filter(|p| p.lease == lease)
+            .map(|p| p.key.clone())
+            .collect()
     }
 
     /// Iterates over the events from a revision on.
@@ -106,7 +112,8 @@ impl Model {
             newest_below.insert(event.pair.key.clone(), (event.revision, event.sub));
         }
         self.events.iter().filter(move |e| {
-            e.revision >= finished || newest_below.get(&e.pair.key) == Some(&(e.revision, e.sub)) && !e.delete
+            e.revision >= finished
+                || newest_below.get(&e.pair.key) == Some(&(e.revision, e.sub)) && !e.delete
         })
     }
 
@@ -171,20 +178,34 @@ impl Model {
     }
 
     fn lease_exists(&self, lease: i64) -> Result<(), EtcdError> {
-        if lease == 0 || self.leases.contains(&lease) { Ok(()) } else { Err(EtcdError::LeaseNotFound) }
+        if lease == 0 || self.leases.contains(&lease) {
+            Ok(())
+        } else {
+            Err(EtcdError::LeaseNotFound)
+        }
     }
 }
 
 impl Change {
     /// Returns the revision seen by reads within the entry.
     fn current(&self) -> i64 {
-        if self.events.is_empty() { self.revision - 1 } else { self.revision }
+        if self.events.is_empty() {
+            self.revision - 1
+        } else {
+            self.revision
+        }
     }
 
     fn add(&mut self, delete: bool, pair: KeyValue) {
         let sub = self.events.len() as u32;
         let (revision, time_unix_ms) = (self.revision, self.time_unix_ms);
-        self.events.push(Rc::new(Event { revision, sub, delete, pair, time_unix_ms }));
+        self.events.push(Rc::new(Event {
+            revision,
+            sub,
+            delete,
+            pair,
+            time_unix_ms,
+        }));
     }
 
     fn put(&mut self, put: &PutRequest) -> Result<PutResponse, EtcdError> {
@@ -195,27 +216,50 @@ impl Change {
         let kept = old.clone().unwrap_or_default();
         let pair = KeyValue {
             key: put.key.clone(),
-            create_revision: if old.is_some() { kept.create_revision } else { self.revision },
+            create_revision: if old.is_some() {
+                kept.create_revision
+            } else {
+                self.revision
+            },
             mod_revision: self.revision,
             version: kept.version + 1,
-            value: if put.ignore_value { kept.value } else { put.value.clone() },
-            lease: if put.ignore_lease { kept.lease } else { put.lease },
+            value: if put.ignore_value {
+                kept.value
+            } else {
+                put.value.clone()
+            },
+            lease: if put.ignore_lease {
+                kept.lease
+            } else {
+                put.lease
+            },
         };
         self.state.insert(put.key.clone(), pair.clone());
         self.add(false, pair);
-        Ok(PutResponse { header: header(self.revision), prev_kv: old.filter(|_| put.prev_kv) })
+        Ok(PutResponse {
+            header: header(self.revision),
+            prev_kv: old.filter(|_| put.prev_kv),
+        })
     }
 
     fn delete(&mut self, key: &Bytes) -> Option<KeyValue> {
         let old = self.state.remove(key)?;
-        let pair = KeyValue { key: key.clone(), mod_revision: self.revision, ..KeyValue::default() };
+        let pair = KeyValue {
+            key: key.clone(),
+            mod_revision: self.revision,
+            ..KeyValue::default()
+        };
         self.add(true, pair);
         Some(old)
     }
 
     fn delete_range(&mut self, delete: &DeleteRangeRequest) -> DeleteRangeResponse {
-        let keys: Vec<Bytes> =
-            self.state.keys().filter(|k| in_range(k, &delete.key, &delete.range_end)).cloned().collect();
+        let keys: Vec<Bytes> = self
+            .state
+            .keys()
+            .filter(|k| in_range(k, &delete.key, &delete.range_end))
+            .cloned()
+            .collect();
         let old: Vec<KeyValue> = keys.iter().filter_map(|key| self.delete(key)).collect();
         DeleteRangeResponse {
             header: header(self.current()),
@@ -238,7 +282,10 @@ fn hash<'a>(events: impl IntoIterator<Item = &'a Rc<Event>>) -> u32 {
 
 /// Creates a header as the store does.
 fn header(revision: i64) -> Option<ResponseHeader> {
-    Some(ResponseHeader { revision, ..ResponseHeader::default() })
+    Some(ResponseHeader {
+        revision,
+        ..ResponseHeader::default()
+    })
 }
 
 /// Creates a revision from a non-negative number.

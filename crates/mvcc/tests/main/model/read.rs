@@ -19,7 +19,11 @@ pub(crate) struct Found {
 impl Model {
     /// Reads a range outside of transactions.
     pub(crate) fn range(&self, request: &RangeRequest) -> Result<Found, EtcdError> {
-        let at = if request.revision <= 0 { self.revision() } else { request.revision };
+        let at = if request.revision <= 0 {
+            self.revision()
+        } else {
+            request.revision
+        };
         if at > self.revision() {
             return Err(EtcdError::FutureRev);
         } else if at < self.compacted {
@@ -41,15 +45,32 @@ pub(crate) fn in_range(key: &Bytes, start: &Bytes, end: &Bytes) -> bool {
 /// Reads a range from a state. Equal elements remain in key order when sorting.
 pub(crate) fn range(state: &State, request: &RangeRequest) -> Found {
     let r = request;
-    let mut kvs: Vec<KeyValue> = state.values().filter(|p| in_range(&p.key, &r.key, &r.range_end)).cloned().collect();
+    let mut kvs: Vec<KeyValue> = state
+        .values()
+        .filter(|p| in_range(&p.key, &r.key, &r.range_end))
+        .cloned()
+        .collect();
     let count = kvs.len() as i64;
     if r.count_only {
-        return Found { kvs: Vec::new(), more: false, count };
+        return Found {
+            kvs: Vec::new(),
+            more: false,
+            count,
+        };
     }
     let order = r.sort_order();
     let target = r.sort_target();
-    let bounds = [r.min_mod_revision, r.max_mod_revision, r.min_create_revision, r.max_create_revision];
-    let limit = if r.limit > 0 { r.limit as usize } else { usize::MAX };
+    let bounds = [
+        r.min_mod_revision,
+        r.max_mod_revision,
+        r.min_create_revision,
+        r.max_create_revision,
+    ];
+    let limit = if r.limit > 0 {
+        r.limit as usize
+    } else {
+        usize::MAX
+    };
     // Without order and filters, the limit applies before sorting.
     if order == SortOrder::None && bounds == [0; 4] {
         kvs.truncate(limit.saturating_add(1));
@@ -69,7 +90,11 @@ pub(crate) fn range(state: &State, request: &RangeRequest) -> Found {
             SortTarget::Mod => a.mod_revision.cmp(&b.mod_revision),
             SortTarget::Value => a.value.cmp(&b.value),
         };
-        if order == SortOrder::Descend { ascending.reverse() } else { ascending }
+        if order == SortOrder::Descend {
+            ascending.reverse()
+        } else {
+            ascending
+        }
     });
     let more = kvs.len() > limit;
     kvs.truncate(limit);

@@ -7,7 +7,8 @@ use stentor_proto::etcdserverpb::compare::{CompareResult, CompareTarget, TargetU
 use stentor_proto::etcdserverpb::request_op::Request;
 use stentor_proto::etcdserverpb::response_op::Response;
 use stentor_proto::etcdserverpb::{
-    Compare, RangeRequest, RangeResponse, RequestOp, ResponseHeader, ResponseOp, TxnRequest, TxnResponse,
+    Compare, RangeRequest, RangeResponse, RequestOp, ResponseHeader, ResponseOp, TxnRequest,
+    TxnResponse,
 };
 use stentor_proto::mvccpb::KeyValue;
 
@@ -27,12 +28,20 @@ enum ChosenOp<'a> {
 impl Model {
     /// Runs a read-only transaction.
     pub(crate) fn read_only_txn(&self, request: &TxnRequest) -> Result<TxnResponse, EtcdError> {
-        let mut change =
-            Change { state: self.newest().clone(), events: Vec::new(), revision: self.revision() + 1, time_unix_ms: 0 };
+        let mut change = Change {
+            state: self.newest().clone(),
+            events: Vec::new(),
+            revision: self.revision() + 1,
+            time_unix_ms: 0,
+        };
         self.txn(&mut change, request)
     }
 
-    pub(super) fn txn(&self, change: &mut Change, request: &TxnRequest) -> Result<TxnResponse, EtcdError> {
+    pub(super) fn txn(
+        &self,
+        change: &mut Change,
+        request: &TxnRequest,
+    ) -> Result<TxnResponse, EtcdError> {
         let chosen = self.choose(request);
         let mut ops = Vec::new();
         flatten(&chosen, &mut ops);
@@ -40,7 +49,9 @@ impl Model {
             match op {
                 Request::RequestPut(put) => {
                     self.lease_exists(put.lease)?;
-                    if (put.ignore_value || put.ignore_lease) && !self.newest().contains_key(&put.key) {
+                    if (put.ignore_value || put.ignore_lease)
+                        && !self.newest().contains_key(&put.key)
+                    {
                         return Err(EtcdError::KeyNotFound);
                     }
                 }
@@ -48,8 +59,14 @@ impl Model {
                 _ => {}
             }
         }
-        let responses = self.run(change, &chosen).inspect_err(|_| self.rolled_back.set(self.rolled_back.get() + 1))?;
-        Ok(TxnResponse { header: header(change.current()), succeeded: chosen.succeeded, responses })
+        let responses = self
+            .run(change, &chosen)
+            .inspect_err(|_| self.rolled_back.set(self.rolled_back.get() + 1))?;
+        Ok(TxnResponse {
+            header: header(change.current()),
+            succeeded: chosen.succeeded,
+            responses,
+        })
     }
 
     fn check_range(&self, range: &RangeRequest) -> Result<(), EtcdError> {
@@ -80,25 +97,35 @@ impl Model {
                         count: found.count,
                     })
                 }
-                ChosenOp::Plain(Request::RequestPut(put)) => Response::ResponsePut(change.put(put)?),
+                ChosenOp::Plain(Request::RequestPut(put)) => {
+                    Response::ResponsePut(change.put(put)?)
+                }
                 ChosenOp::Plain(Request::RequestDeleteRange(delete)) => {
                     Response::ResponseDeleteRange(change.delete_range(delete))
                 }
-                ChosenOp::Plain(Request::RequestTxn(_)) => unreachable!("nested ones are chosen too"),
+                ChosenOp::Plain(Request::RequestTxn(_)) => {
+                    unreachable!("nested ones are chosen too")
+                }
                 ChosenOp::Nested(nested) => Response::ResponseTxn(TxnResponse {
                     header: Some(ResponseHeader::default()),
                     succeeded: nested.succeeded,
                     responses: self.run(change, nested)?,
                 }),
             };
-            responses.push(ResponseOp { response: Some(response) });
+            responses.push(ResponseOp {
+                response: Some(response),
+            });
         }
         Ok(responses)
     }
 
     fn choose<'a>(&self, request: &'a TxnRequest) -> Chosen<'a> {
         let succeeded = request.compare.iter().all(|c| self.holds(c));
-        let branch: &[RequestOp] = if succeeded { &request.success } else { &request.failure };
+        let branch: &[RequestOp] = if succeeded {
+            &request.success
+        } else {
+            &request.failure
+        };
         let ops = branch
             .iter()
             .filter_map(|op| op.request.as_ref())
@@ -111,10 +138,14 @@ impl Model {
     }
 
     fn holds(&self, compare: &Compare) -> bool {
-        let pairs: Vec<&KeyValue> =
-            self.newest().values().filter(|p| in_range(&p.key, &compare.key, &compare.range_end)).collect();
+        let pairs: Vec<&KeyValue> = self
+            .newest()
+            .values()
+            .filter(|p| in_range(&p.key, &compare.key, &compare.range_end))
+            .collect();
         if pairs.is_empty() {
-            return compare.target() != CompareTarget::Value && holds_for(compare, &KeyValue::default());
+            return compare.target() != CompareTarget::Value
+                && holds_for(compare, &KeyValue::default());
         }
         pairs.into_iter().all(|pair| holds_for(compare, pair))
     }
@@ -133,7 +164,9 @@ fn holds_for(compare: &Compare, pair: &KeyValue) -> bool {
     let ordering = match (compare.target(), &compare.target_union) {
         (CompareTarget::Version, Some(TargetUnion::Version(n))) => pair.version.cmp(n),
         (CompareTarget::Version, _) => pair.version.cmp(&0),
-        (CompareTarget::Create, Some(TargetUnion::CreateRevision(n))) => pair.create_revision.cmp(n),
+        (CompareTarget::Create, Some(TargetUnion::CreateRevision(n))) => {
+            pair.create_revision.cmp(n)
+        }
         (CompareTarget::Create, _) => pair.create_revision.cmp(&0),
         (CompareTarget::Mod, Some(TargetUnion::ModRevision(n))) => pair.mod_revision.cmp(n),
         (CompareTarget::Mod, _) => pair.mod_revision.cmp(&0),

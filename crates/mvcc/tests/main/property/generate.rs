@@ -7,7 +7,9 @@ use rand::rngs::StdRng;
 use rand::seq::IndexedRandom;
 use stentor_proto::etcdserverpb::compare::TargetUnion;
 use stentor_proto::etcdserverpb::request_op::Request;
-use stentor_proto::etcdserverpb::{Compare, DeleteRangeRequest, PutRequest, RangeRequest, RequestOp, TxnRequest};
+use stentor_proto::etcdserverpb::{
+    Compare, DeleteRangeRequest, PutRequest, RangeRequest, RequestOp, TxnRequest,
+};
 
 use crate::application::Op;
 
@@ -72,7 +74,9 @@ fn step(rng: &mut StdRng) -> Step {
         90 => Step::Defragment,
         91..=92 => Step::Replace,
         93..=94 => Step::Reopen,
-        _ => Step::Crash { apply_again: rng.random_bool(0.7) },
+        _ => Step::Crash {
+            apply_again: rng.random_bool(0.7),
+        },
     }
 }
 
@@ -87,7 +91,17 @@ fn op(rng: &mut StdRng) -> Op {
     }
 }
 
-const KEYS: [&[u8]; 9] = [b"a", b"a\0", b"ab", b"b", b"c", b"cc", b"\xff", b"\xff\xff", b"z"];
+const KEYS: [&[u8]; 9] = [
+    b"a",
+    b"a\0",
+    b"ab",
+    b"b",
+    b"c",
+    b"cc",
+    b"\xff",
+    b"\xff\xff",
+    b"z",
+];
 const ENDS: [&[u8]; 8] = [b"", b"\0", b"\0", b"b", b"c", b"b\0", b"\xff", b"z"];
 
 fn key(rng: &mut StdRng) -> Bytes {
@@ -103,7 +117,10 @@ fn ends(rng: &mut StdRng) -> (Bytes, Bytes) {
     if rng.random_bool(0.1) {
         return (Bytes::from_static(b"\0"), Bytes::from_static(b"\0"));
     }
-    (key(rng), Bytes::from_static(ENDS[rng.random_range(0..ENDS.len())]))
+    (
+        key(rng),
+        Bytes::from_static(ENDS[rng.random_range(0..ENDS.len())]),
+    )
 }
 
 fn value(rng: &mut StdRng) -> Bytes {
@@ -148,16 +165,28 @@ fn put(rng: &mut StdRng) -> PutRequest {
 
 fn delete(rng: &mut StdRng) -> DeleteRangeRequest {
     let (key, range_end) = ends(rng);
-    DeleteRangeRequest { key, range_end, prev_kv: rng.random_bool(0.3) }
+    DeleteRangeRequest {
+        key,
+        range_end,
+        prev_kv: rng.random_bool(0.3),
+    }
 }
 
 pub(crate) fn range(rng: &mut StdRng) -> RangeRequest {
-    let (key, range_end) = if rng.random_bool(0.4) { (b"\0"[..].into(), b"\0"[..].into()) } else { ends(rng) };
+    let (key, range_end) = if rng.random_bool(0.4) {
+        (b"\0"[..].into(), b"\0"[..].into())
+    } else {
+        ends(rng)
+    };
     let mut request = RangeRequest {
         key,
         range_end,
         limit: *[0, 0, 0, 1, 2, 3, -1].choose(rng).unwrap(),
-        revision: if rng.random_bool(0.5) { 0 } else { revision(rng) },
+        revision: if rng.random_bool(0.5) {
+            0
+        } else {
+            revision(rng)
+        },
         sort_order: rng.random_range(0..3),
         sort_target: rng.random_range(0..5),
         keys_only: rng.random_bool(0.2),
@@ -170,8 +199,12 @@ pub(crate) fn range(rng: &mut StdRng) -> RangeRequest {
     }
     if rng.random_bool(0.25) {
         let r = &mut request;
-        let bounds =
-            [&mut r.min_mod_revision, &mut r.max_mod_revision, &mut r.min_create_revision, &mut r.max_create_revision];
+        let bounds = [
+            &mut r.min_mod_revision,
+            &mut r.max_mod_revision,
+            &mut r.min_create_revision,
+            &mut r.max_create_revision,
+        ];
         for bound in bounds {
             if rng.random_bool(0.4) {
                 *bound = revision(rng);
@@ -188,7 +221,11 @@ fn compare(rng: &mut StdRng) -> Compare {
     let (key, range_end) = ends(rng);
     let number = *[0, 1, 2, 3].choose(rng).unwrap();
     let target = rng.random_range(0..5);
-    let union = if rng.random_bool(0.9) { target } else { rng.random_range(0..6) };
+    let union = if rng.random_bool(0.9) {
+        target
+    } else {
+        rng.random_range(0..6)
+    };
     let target_union = match union {
         0 => Some(TargetUnion::Version(number)),
         1 => Some(TargetUnion::CreateRevision(revision(rng))),
@@ -201,14 +238,20 @@ fn compare(rng: &mut StdRng) -> Compare {
         result: rng.random_range(0..4),
         target,
         key,
-        range_end: if rng.random_bool(0.5) { Bytes::new() } else { range_end },
+        range_end: if rng.random_bool(0.5) {
+            Bytes::new()
+        } else {
+            range_end
+        },
         target_union,
     }
 }
 
 pub(crate) fn txn(rng: &mut StdRng, depth: usize) -> TxnRequest {
     let branch = |rng: &mut StdRng| {
-        let mut ops: Vec<RequestOp> = (0..rng.random_range(0..=4)).map(|_| request_op(rng, depth)).collect();
+        let mut ops: Vec<RequestOp> = (0..rng.random_range(0..=4))
+            .map(|_| request_op(rng, depth))
+            .collect();
         if rng.random_bool(0.08) {
             ops.extend(overlooked(rng));
         }
@@ -225,9 +268,22 @@ pub(crate) fn txn(rng: &mut StdRng, depth: usize) -> TxnRequest {
 /// `ignore_value`, which then fails.
 fn overlooked(rng: &mut StdRng) -> [RequestOp; 2] {
     let key = Bytes::from_static(KEYS[rng.random_range(0..4)]);
-    let delete = DeleteRangeRequest { key: key.clone(), range_end: Bytes::from_static(b"\0"), prev_kv: true };
-    let put = PutRequest { key, ignore_value: rng.random_bool(0.4), prev_kv: true, ..PutRequest::default() };
-    [Request::RequestDeleteRange(delete), Request::RequestPut(put)].map(|op| RequestOp { request: Some(op) })
+    let delete = DeleteRangeRequest {
+        key: key.clone(),
+        range_end: Bytes::from_static(b"\0"),
+        prev_kv: true,
+    };
+    let put = PutRequest {
+        key,
+        ignore_value: rng.random_bool(0.4),
+        prev_kv: true,
+        ..PutRequest::default()
+    };
+    [
+        Request::RequestDeleteRange(delete),
+        Request::RequestPut(put),
+    ]
+    .map(|op| RequestOp { request: Some(op) })
 }
 
 fn request_op(rng: &mut StdRng, depth: usize) -> RequestOp {
@@ -238,7 +294,9 @@ fn request_op(rng: &mut StdRng, depth: usize) -> RequestOp {
         75 => return RequestOp { request: None },
         _ => Request::RequestRange(in_txn(rng)),
     };
-    RequestOp { request: Some(request) }
+    RequestOp {
+        request: Some(request),
+    }
 }
 
 /// Mostly read the newest revision, or transactions would almost always fail.
@@ -252,7 +310,11 @@ fn in_txn(rng: &mut StdRng) -> RangeRequest {
 
 fn read_only_txn(rng: &mut StdRng) -> TxnRequest {
     let branch = |rng: &mut StdRng| {
-        (0..rng.random_range(0..3)).map(|_| RequestOp { request: Some(Request::RequestRange(in_txn(rng))) }).collect()
+        (0..rng.random_range(0..3))
+            .map(|_| RequestOp {
+                request: Some(Request::RequestRange(in_txn(rng))),
+            })
+            .collect()
     };
     TxnRequest {
         compare: (0..rng.random_range(0..=2)).map(|_| compare(rng)).collect(),

@@ -6,7 +6,9 @@ use std::sync::Arc;
 use parking_lot::Mutex;
 use stentor_mvcc::engine::{Durability, Engine};
 use stentor_mvcc::snapshot::{RecordAction, RestoreOptions, restore_with};
-use stentor_mvcc::{Commit, CompactionStep, Coverage, Hashed, Observer, Options, Published, Revision, check};
+use stentor_mvcc::{
+    Commit, CompactionStep, Coverage, Hashed, Observer, Options, Published, Revision, check,
+};
 use stentor_proto::etcdserverpb::{RangeRequest, TxnRequest};
 use stentor_proto::{EtcdError, KeyInterval};
 
@@ -81,7 +83,11 @@ pub(crate) struct Harness<P: TestStorage> {
 }
 
 impl<P: TestStorage> Harness<P> {
-    pub(crate) fn new(storage: P, durability: Durability, delete_summary_bytes: usize) -> Result<Harness<P>, String> {
+    pub(crate) fn new(
+        storage: P,
+        durability: Durability,
+        delete_summary_bytes: usize,
+    ) -> Result<Harness<P>, String> {
         let mut harness = Harness {
             storage,
             replaced_storage: Vec::new(),
@@ -122,7 +128,8 @@ impl<P: TestStorage> Harness<P> {
             delete_summary_bytes: self.delete_summary_bytes,
             ..Options::default()
         };
-        let store = Store::open_with(engine.clone(), options).map_err(|e| format!("opening: {e}"))?;
+        let store =
+            Store::open_with(engine.clone(), options).map_err(|e| format!("opening: {e}"))?;
         self.recorder = Arc::default();
         store.observe(&self.recorder);
         self.engine = Some(engine);
@@ -146,11 +153,24 @@ impl<P: TestStorage> Harness<P> {
     /// Compares the watchers that could start at compacted revisions with the model, which keeps all events.
     fn check_coverage(&mut self) -> Checked {
         let view = self.store().view();
-        let keys: BTreeSet<_> = self.model.events.iter().map(|event| event.pair.key.clone()).collect();
-        let ranges = keys.into_iter().flat_map(|key| [KeyInterval::key, KeyInterval::prefix].map(|of| of(key.clone())));
+        let keys: BTreeSet<_> = self
+            .model
+            .events
+            .iter()
+            .map(|event| event.pair.key.clone())
+            .collect();
+        let ranges = keys
+            .into_iter()
+            .flat_map(|key| [KeyInterval::key, KeyInterval::prefix].map(|of| of(key.clone())));
         for range in ranges.chain([KeyInterval::all(), KeyInterval::interval("aa", "c")]) {
-            let compacted = self.model.events.iter().filter(|event| event.revision < self.model.compacted);
-            let last = compacted.rev().find(|event| range.contains(&event.pair.key));
+            let compacted = self
+                .model
+                .events
+                .iter()
+                .filter(|event| event.revision < self.model.compacted);
+            let last = compacted
+                .rev()
+                .find(|event| range.contains(&event.pair.key));
             for from in 1..self.model.compacted {
                 let has_missed = from == 1 || last.is_some_and(|last| last.revision >= from);
                 self.reached.note(match view.coverage(&range, model::revision(from), usize::MAX) {
@@ -180,7 +200,12 @@ impl<P: TestStorage> Harness<P> {
             Step::Hold => {
                 let published = self.store().published();
                 let model = self.model.clone();
-                self.held.push_back(Held { published, model, epoch: self.epoch, replaced: false });
+                self.held.push_back(Held {
+                    published,
+                    model,
+                    epoch: self.epoch,
+                    replaced: false,
+                });
                 Ok(())
             }
             Step::Release => self.release(),
@@ -214,12 +239,18 @@ impl<P: TestStorage> Harness<P> {
             if self.form(&op)?.is_err() {
                 continue;
             }
-            let entry = Entry { time_unix_ms: 1000 + (self.log.len() + entries.len()) as u64, op };
+            let entry = Entry {
+                time_unix_ms: 1000 + (self.log.len() + entries.len()) as u64,
+                op,
+            };
             expected.push(self.expect(&entry));
             entries.push(entry);
         }
         let outcomes = apply(self.store(), &entries)?;
-        ensure!(outcomes == expected, "the responses were {outcomes:#?}, not {expected:#?}");
+        ensure!(
+            outcomes == expected,
+            "the responses were {outcomes:#?}, not {expected:#?}"
+        );
         self.log.extend(entries.into_iter().zip(expected));
         self.after_group()
     }
@@ -228,7 +259,8 @@ impl<P: TestStorage> Harness<P> {
     fn expect(&mut self, entry: &Entry) -> Outcome {
         let before = self.model.clone();
         let outcome = self.model.apply(entry);
-        self.reached.note_entry(entry, &outcome, &before, &self.model);
+        self.reached
+            .note_entry(entry, &outcome, &before, &self.model);
         outcome
     }
 
@@ -240,7 +272,10 @@ impl<P: TestStorage> Harness<P> {
             Op::Txn(r) => (check::txn(r, MAX_TXN_OPS), model::check_txn(r, MAX_TXN_OPS)),
             _ => (Ok(()), Ok(())),
         };
-        ensure!(found == expected, "the check of {op:?} says {found:?}, not {expected:?}");
+        ensure!(
+            found == expected,
+            "the check of {op:?} says {found:?}, not {expected:?}"
+        );
         if let Err(error) = found {
             self.reached.refused(error);
         }
@@ -255,17 +290,32 @@ impl<P: TestStorage> Harness<P> {
         let events = &self.model.events[before.events.len()..];
         let commits = std::mem::take(&mut *self.recorder.0.lock());
         match &commits[..] {
-            [] => ensure!(events.is_empty() && !compacting, "observers were not notified"),
+            [] => ensure!(
+                events.is_empty() && !compacting,
+                "observers were not notified"
+            ),
             [commit] => {
                 verify::events(commit.records.iter(), events.iter())?;
-                ensure!(commit.revision.get() == self.model.revision(), "notified of revision {}", commit.revision);
+                ensure!(
+                    commit.revision.get() == self.model.revision(),
+                    "notified of revision {}",
+                    commit.revision
+                );
                 self.reached.note("observer notified");
             }
             _ => return Err("observers were notified twice".to_owned()),
         }
         let view = self.store().view();
-        ensure!(view.revision().get() == self.model.revision(), "the store is at {}", view.revision());
-        ensure!(view.applied().index == index, "the store has applied {:?}, not {index}", view.applied());
+        ensure!(
+            view.revision().get() == self.model.revision(),
+            "the store is at {}",
+            view.revision()
+        );
+        ensure!(
+            view.applied().index == index,
+            "the store has applied {:?}, not {index}",
+            view.applied()
+        );
         verify::compacted(&view, &self.model)?;
         self.epoch += u64::from(compacting);
         if self.durability == Durability::Synced {
@@ -282,12 +332,22 @@ impl<P: TestStorage> Harness<P> {
         resolve::range(&mut request, &self.model);
         let checked = check::range(&request);
         if let Err(error) = checked {
-            let expected = if request.key.is_empty() { EtcdError::EmptyKey } else { EtcdError::InvalidSortOption };
-            ensure!(error == expected, "the check of {request:?} says {error:?}, not {expected:?}");
+            let expected = if request.key.is_empty() {
+                EtcdError::EmptyKey
+            } else {
+                EtcdError::InvalidSortOption
+            };
+            ensure!(
+                error == expected,
+                "the check of {request:?} says {error:?}, not {expected:?}"
+            );
             self.reached.refused(error);
             return Ok(());
         }
-        ensure!(!request.key.is_empty() && request.sort_order < 3, "{request:?} passed its check");
+        ensure!(
+            !request.key.is_empty() && request.sort_order < 3,
+            "{request:?} passed its check"
+        );
         let expected = self.model.range(&request);
         self.reached.note_range(&request, &expected, &self.model);
         verify::range(&self.store().view(), &request, &expected)
@@ -301,32 +361,53 @@ impl<P: TestStorage> Harness<P> {
         }
         let expected = self.model.read_only_txn(&request);
         let found = refusal(self.store().view().txn(&request))?;
-        ensure!(found == expected, "{request:#?} returned {found:#?}, not {expected:#?}");
+        ensure!(
+            found == expected,
+            "{request:#?} returned {found:#?}, not {expected:#?}"
+        );
         Ok(())
     }
 
     fn hash(&self, choice: i64) -> Checked {
-        verify::hash(&self.store().view(), &self.model, resolve::revision(choice, &self.model))
+        verify::hash(
+            &self.store().view(),
+            &self.model,
+            resolve::revision(choice, &self.model),
+        )
     }
 
     fn release(&mut self) -> Checked {
-        let Some(held) = self.held.pop_front() else { return Ok(()) };
-        self.reached.note_if(held.epoch < self.epoch, "held view outlived a compaction");
-        verify::all(&held.published, &held.model).map_err(|e| format!("a view held since an earlier step: {e}"))
+        let Some(held) = self.held.pop_front() else {
+            return Ok(());
+        };
+        self.reached
+            .note_if(held.epoch < self.epoch, "held view outlived a compaction");
+        verify::all(&held.published, &held.model)
+            .map_err(|e| format!("a view held since an earlier step: {e}"))
     }
 
     pub(crate) fn verify(&mut self) -> Checked {
         self.reached.note_compacted(&self.model);
         let published = self.store().published();
         verify::all(&published, &self.model)?;
-        verify::on_disk(&published.view, self.engine(), &self.model, self.store().compaction_finished())
+        verify::on_disk(
+            &published.view,
+            self.engine(),
+            &self.model,
+            self.store().compaction_finished(),
+        )
     }
 
     fn compact_step(&mut self, most: usize) -> Checked {
         let store = self.store();
         let pending = self.model.compacted > store.compaction_finished().get();
-        let waiting = self.held.iter().any(|held| held.epoch < self.epoch && !held.replaced);
-        let step = store.compact_step(most).map_err(|e| format!("compacting: {e}"))?;
+        let waiting = self
+            .held
+            .iter()
+            .any(|held| held.epoch < self.epoch && !held.replaced);
+        let step = store
+            .compact_step(most)
+            .map_err(|e| format!("compacting: {e}"))?;
         let saved = store.index_checkpoint().map(|r| r.get());
         match step {
             CompactionStep::Idle => ensure!(!pending, "there is space left to reclaim"),
@@ -337,16 +418,25 @@ impl<P: TestStorage> Harness<P> {
             }
             CompactionStep::Finished(revision) => {
                 ensure!(pending && !waiting, "space is reclaimed too early");
-                ensure!(revision.get() <= self.model.compacted, "finished {revision}");
+                ensure!(
+                    revision.get() <= self.model.compacted,
+                    "finished {revision}"
+                );
                 verify::on_disk(&store.view(), self.engine(), &self.model, revision)?;
                 self.reached.note("reclaiming finished");
                 let newer = revision.get() < self.model.compacted;
-                self.reached.note_if(newer, "newer compaction before the last was finished");
+                self.reached
+                    .note_if(newer, "newer compaction before the last was finished");
             }
         }
         if saved != self.checkpoint.map(|(at, _)| at) {
-            let is_overtaken = self.checkpoint.is_some_and(|(at, _)| self.model.compacted > at + 1);
-            ensure!(is_overtaken && saved == Some(self.model.revision()), "the checkpoint is now at {saved:?}");
+            let is_overtaken = self
+                .checkpoint
+                .is_some_and(|(at, _)| self.model.compacted > at + 1);
+            ensure!(
+                is_overtaken && saved == Some(self.model.revision()),
+                "the checkpoint is now at {saved:?}"
+            );
             self.checkpoint = Some((self.model.revision(), self.model.compacted));
             self.durable = self.log.len() as u64;
             self.reached.note("checkpoint renewed by a compaction");
@@ -354,7 +444,8 @@ impl<P: TestStorage> Harness<P> {
         match step {
             CompactionStep::Waiting => self.reached.note("reclaiming waited for a view"),
             CompactionStep::Worked { .. } => {
-                self.reached.note_if(self.interrupted, "reclaiming resumed after reopening");
+                self.reached
+                    .note_if(self.interrupted, "reclaiming resumed after reopening");
                 self.reached.note_if(self.working, "reclaiming in parts");
                 (self.working, self.interrupted) = (true, false);
             }
@@ -365,11 +456,16 @@ impl<P: TestStorage> Harness<P> {
     }
 
     fn checkpoint(&mut self) -> Checked {
-        self.store().checkpoint_index().map_err(|e| format!("writing a checkpoint: {e}"))?;
+        self.store()
+            .checkpoint_index()
+            .map_err(|e| format!("writing a checkpoint: {e}"))?;
         self.checkpoint = Some((self.model.revision(), self.model.compacted));
         // A checkpoint makes everything durable first.
         self.durable = self.log.len() as u64;
-        ensure!(self.store().index_checkpoint().map(|r| r.get()) == Some(self.model.revision()), "it is not used");
+        ensure!(
+            self.store().index_checkpoint().map(|r| r.get()) == Some(self.model.revision()),
+            "it is not used"
+        );
         Ok(())
     }
 
@@ -377,50 +473,90 @@ impl<P: TestStorage> Harness<P> {
     fn check_checkpoint(&mut self) -> Checked {
         let used = self.store().index_checkpoint().map(|r| r.get());
         let usable = self.checkpoint.map(|(at, _)| at);
-        ensure!(used == usable, "the checkpoint at {used:?} was used, not the one at {usable:?}");
-        self.reached
-            .note_if(used.is_some_and(|at| self.model.compacted > at + 1), "checkpoint overtaken by a compaction");
+        ensure!(
+            used == usable,
+            "the checkpoint at {used:?} was used, not the one at {usable:?}"
+        );
+        self.reached.note_if(
+            used.is_some_and(|at| self.model.compacted > at + 1),
+            "checkpoint overtaken by a compaction",
+        );
         let Some(used) = used else { return Ok(()) };
         verify::same_as_without_checkpoint(&self.store().view(), self.engine())?;
         self.reached.note("opened from a checkpoint");
-        self.reached.note_if(used < self.model.revision(), "opened from a checkpoint and changes after it");
-        let trimmed = self.checkpoint.is_some_and(|(_, compacted)| compacted < self.model.compacted);
-        self.reached.note_if(trimmed, "opened from a checkpoint, trimmed by a later compaction");
+        self.reached.note_if(
+            used < self.model.revision(),
+            "opened from a checkpoint and changes after it",
+        );
+        let trimmed = self
+            .checkpoint
+            .is_some_and(|(_, compacted)| compacted < self.model.compacted);
+        self.reached.note_if(
+            trimmed,
+            "opened from a checkpoint, trimmed by a later compaction",
+        );
         Ok(())
     }
 
     /// Replaces the store by a copy restored from a snapshot.
     fn replace(&mut self) -> Checked {
         let Published { view, extension } = &*self.store().published();
-        let mut snapshot =
-            self.store().replica_snapshot("test", view, extension.records()).map_err(|e| e.to_string())?;
+        let mut snapshot = self
+            .store()
+            .replica_snapshot("test", view, extension.records())
+            .map_err(|e| e.to_string())?;
         let mut bytes = Vec::new();
         while let Some(chunk) = snapshot.next_chunk(777).map_err(|e| e.to_string())? {
             bytes.extend_from_slice(&chunk);
         }
-        ensure!(snapshot.remaining_bytes() == 0, "{} bytes remain at the end", snapshot.remaining_bytes());
+        ensure!(
+            snapshot.remaining_bytes() == 0,
+            "{} bytes remain at the end",
+            snapshot.remaining_bytes()
+        );
         drop(snapshot);
         let storage = self.storage.another();
         let engine = storage.open();
-        let action =
-            |key: &[u8]| if key.starts_with(LEASE_PREFIX) { RecordAction::Restore } else { RecordAction::Refuse };
-        restore_with(&mut &bytes[..], &*engine, &RestoreOptions::default(), action)
-            .map_err(|e| format!("restoring: {e}"))?;
+        let action = |key: &[u8]| {
+            if key.starts_with(LEASE_PREFIX) {
+                RecordAction::Restore
+            } else {
+                RecordAction::Refuse
+            }
+        };
+        restore_with(
+            &mut &bytes[..],
+            &*engine,
+            &RestoreOptions::default(),
+            action,
+        )
+        .map_err(|e| format!("restoring: {e}"))?;
         let less = self.store().compaction_finished().get() < self.model.compacted;
-        self.reached.note_if(less, "snapshot omitted reclaimable changes");
-        self.store().replace(engine.clone()).map_err(|e| format!("replacing: {e}"))?;
-        ensure!(self.store().view().checksum() == view.checksum(), "the snapshot has lost the checksum");
+        self.reached
+            .note_if(less, "snapshot omitted reclaimable changes");
+        self.store()
+            .replace(engine.clone())
+            .map_err(|e| format!("replacing: {e}"))?;
+        ensure!(
+            self.store().view().checksum() == view.checksum(),
+            "the snapshot has lost the checksum"
+        );
         self.engine = Some(engine);
         self.checkpoint = Some((self.model.revision(), self.model.compacted));
-        self.replaced_storage.push(std::mem::replace(&mut self.storage, storage));
+        self.replaced_storage
+            .push(std::mem::replace(&mut self.storage, storage));
         self.durable = self.log.len() as u64;
         (self.working, self.interrupted) = (false, false);
         let commits = std::mem::take(&mut *self.recorder.0.lock());
         let revision = stentor_proto::Revision::new(self.model.revision());
-        let right = commits.len() == 1 && commits.iter().all(|c| c.records.is_empty() && Some(c.revision) == revision);
+        let right = commits.len() == 1
+            && commits
+                .iter()
+                .all(|c| c.records.is_empty() && Some(c.revision) == revision);
         ensure!(right, "observers were notified of {commits:?}");
         self.reached.note("replaced by a snapshot");
-        self.reached.note_if(!self.held.is_empty(), "replaced while a view was held");
+        self.reached
+            .note_if(!self.held.is_empty(), "replaced while a view was held");
         self.held.iter_mut().for_each(|held| held.replaced = true);
         self.verify()
     }
@@ -440,8 +576,15 @@ impl<P: TestStorage> Harness<P> {
         self.open()?;
         let index = self.store().view().applied().index;
         let before = self.log.len() as u64;
-        ensure!(self.durable <= index && index <= before, "after a crash it has {index} of {before} entries");
-        self.reached.note(if index < before { "crash lost entries" } else { "crash lost nothing" });
+        ensure!(
+            self.durable <= index && index <= before,
+            "after a crash it has {index} of {before} entries"
+        );
+        self.reached.note(if index < before {
+            "crash lost entries"
+        } else {
+            "crash lost nothing"
+        });
         self.past.retain(|(at, _)| *at <= index);
         let lost = self.log.split_off(index as usize);
         let (at, model) = self.past.last().expect("there is a beginning");
@@ -450,7 +593,8 @@ impl<P: TestStorage> Harness<P> {
         self.durable = index;
         self.check_checkpoint()?;
         let outlived = index < before && self.store().index_checkpoint().is_some();
-        self.reached.note_if(outlived, "checkpoint outlived a crash that lost entries");
+        self.reached
+            .note_if(outlived, "checkpoint outlived a crash that lost entries");
         self.verify()?;
         if apply_again {
             for (entry, outcome) in lost {
@@ -462,9 +606,15 @@ impl<P: TestStorage> Harness<P> {
 
     fn apply_again(&mut self, entry: Entry, outcome: Outcome) -> Checked {
         let again = apply(self.store(), std::slice::from_ref(&entry))?;
-        ensure!(again == [outcome.clone()], "applied again it was {again:#?}, not {outcome:#?}");
+        ensure!(
+            again == [outcome.clone()],
+            "applied again it was {again:#?}, not {outcome:#?}"
+        );
         let expected = self.model.apply(&entry);
-        ensure!(outcome == expected, "applied again the model says {expected:#?}, not {outcome:#?}");
+        ensure!(
+            outcome == expected,
+            "applied again the model says {expected:#?}, not {outcome:#?}"
+        );
         self.log.push((entry, outcome));
         self.reached.note("lost entries applied again");
         self.after_group()
@@ -474,30 +624,44 @@ impl<P: TestStorage> Harness<P> {
     /// responses and its content must be the same.
     pub(crate) fn twin(&self, group: usize) -> Checked {
         let storage = crate::storage::Memory::new();
-        let twin = Store::open_with(storage.open(), Options::default()).map_err(|e| e.to_string())?;
+        let twin =
+            Store::open_with(storage.open(), Options::default()).map_err(|e| e.to_string())?;
         for chunk in self.log.chunks(group) {
             let (entries, expected): (Vec<_>, Vec<_>) = chunk.iter().cloned().unzip();
             let outcomes = apply(&twin, &entries)?;
-            ensure!(outcomes == expected, "in groups of {group} the responses were {outcomes:#?}, not {expected:#?}");
+            ensure!(
+                outcomes == expected,
+                "in groups of {group} the responses were {outcomes:#?}, not {expected:#?}"
+            );
             twin.finish_compactions().map_err(|e| e.to_string())?;
         }
         let view = self.store().view();
         let twin = twin.published();
         for at in self.model.compacted.max(1)..=self.model.revision() {
             let hashed = Hashed::History(Revision::new(at));
-            let (ours, theirs) = (refusal(view.hash(hashed))?, refusal(twin.view.hash(hashed))?);
-            ensure!(ours == theirs, "a store with groups of {group} has the hash {theirs:?} at {at}, not {ours:?}");
+            let (ours, theirs) = (
+                refusal(view.hash(hashed))?,
+                refusal(twin.view.hash(hashed))?,
+            );
+            ensure!(
+                ours == theirs,
+                "a store with groups of {group} has the hash {theirs:?} at {at}, not {ours:?}"
+            );
         }
         verify::leases(&twin, &self.model)
     }
 }
 
 fn apply(store: &Store, entries: &[Entry]) -> Result<Vec<Outcome>, String> {
-    application::apply(store, entries).and_then(application::read).map_err(|e| format!("applying: {e}"))
+    application::apply(store, entries)
+        .and_then(application::read)
+        .map_err(|e| format!("applying: {e}"))
 }
 
 /// Separates refusals from errors that must not happen here.
-pub(crate) fn refusal<T>(result: Result<T, stentor_mvcc::Error>) -> Result<Result<T, EtcdError>, String> {
+pub(crate) fn refusal<T>(
+    result: Result<T, stentor_mvcc::Error>,
+) -> Result<Result<T, EtcdError>, String> {
     match result {
         Ok(response) => Ok(Ok(response)),
         Err(stentor_mvcc::Error::Refused(error)) => Ok(Err(error)),

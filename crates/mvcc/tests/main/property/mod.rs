@@ -17,7 +17,11 @@ use run::Plan;
 
 #[test]
 fn memory_agrees_with_the_model() {
-    let plan = Plan { name: "memory_agrees_with_the_model", cases: count("STENTOR_CASES", 300), steps: 26 };
+    let plan = Plan {
+        name: "memory_agrees_with_the_model",
+        cases: count("STENTOR_CASES", 300),
+        steps: 26,
+    };
     run::all(&plan, |_| Memory::new());
 }
 
@@ -25,6 +29,10 @@ fn memory_agrees_with_the_model() {
 #[test]
 fn rocksdb_agrees_with_the_model() {
     let cases = count("STENTOR_ROCKSDB_CASES", 20);
-    let plan = Plan { name: "rocksdb_agrees_with_the_model", cases, steps: 40 };
+    let plan = Plan {
+        name: "rocksdb_agrees_with_the_model",
+        cases,
+        steps: 40,
+    };
     run::all(&plan, crate::storage::RocksDb::new);
 }

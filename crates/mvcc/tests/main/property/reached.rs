@@ -100,33 +100,61 @@ impl Reached {
 
     /// Returns the situations that were never reached.
     pub(crate) fn missing(&self) -> Vec<&'static str> {
-        NAMES.iter().filter(|name| !self.0.contains_key(*name)).copied().collect()
+        NAMES
+            .iter()
+            .filter(|name| !self.0.contains_key(*name))
+            .copied()
+            .collect()
     }
 }
 
 impl Reached {
     /// Counts the effects of an entry.
-    pub(crate) fn note_entry(&mut self, entry: &Entry, outcome: &Outcome, before: &Model, after: &Model) {
+    pub(crate) fn note_entry(
+        &mut self,
+        entry: &Entry,
+        outcome: &Outcome,
+        before: &Model,
+        after: &Model,
+    ) {
         let events = &after.events[before.events.len()..];
         match (&entry.op, outcome) {
             (_, Err(error)) => {
                 self.refused(*error);
-                self.note_if(after.rolled_back.get() > before.rolled_back.get(), "txn rolled back");
+                self.note_if(
+                    after.rolled_back.get() > before.rolled_back.get(),
+                    "txn rolled back",
+                );
             }
             (Op::Put(put), Ok(_)) => {
                 self.note("put");
                 let lease = before.newest().get(&put.key).map_or(0, |old| old.lease);
-                self.note_if(lease != 0 && put.lease != 0 && put.lease != lease, "lease moved");
-                self.note_if(lease != 0 && put.lease == 0 && !put.ignore_lease, "lease detached");
+                self.note_if(
+                    lease != 0 && put.lease != 0 && put.lease != lease,
+                    "lease moved",
+                );
+                self.note_if(
+                    lease != 0 && put.lease == 0 && !put.ignore_lease,
+                    "lease detached",
+                );
             }
             (Op::DeleteRange(_), Ok(_)) => {
-                self.note(if events.is_empty() { "delete of nothing" } else { "delete" });
+                self.note(if events.is_empty() {
+                    "delete of nothing"
+                } else {
+                    "delete"
+                });
             }
             (Op::Txn(txn), Ok(_)) => {
-                self.note(if events.is_empty() { "txn changing nothing" } else { "txn" });
+                self.note(if events.is_empty() {
+                    "txn changing nothing"
+                } else {
+                    "txn"
+                });
                 let ops = txn.success.iter().chain(&txn.failure);
                 self.note_if(
-                    ops.into_iter().any(|op| matches!(op.request, Some(Request::RequestTxn(_)))),
+                    ops.into_iter()
+                        .any(|op| matches!(op.request, Some(Request::RequestTxn(_)))),
                     "nested txn",
                 );
             }
@@ -135,18 +163,33 @@ impl Reached {
             (Op::Revoke(_), Ok(_)) => self.note_if(!events.is_empty(), "revoke with keys"),
         }
         for (i, second) in events.iter().enumerate() {
-            for first in events[..i].iter().filter(|first| first.pair.key == second.pair.key) {
-                self.note_if(!first.delete && second.delete, "put then delete in one revision");
-                self.note_if(first.delete && !second.delete, "delete then put in one revision");
+            for first in events[..i]
+                .iter()
+                .filter(|first| first.pair.key == second.pair.key)
+            {
+                self.note_if(
+                    !first.delete && second.delete,
+                    "put then delete in one revision",
+                );
+                self.note_if(
+                    first.delete && !second.delete,
+                    "delete then put in one revision",
+                );
             }
         }
     }
 
     /// Counts properties of the compacted revision.
     pub(crate) fn note_compacted(&mut self, model: &Model) {
-        let at: Vec<_> = model.events.iter().filter(|e| e.revision == model.compacted).collect();
+        let at: Vec<_> = model
+            .events
+            .iter()
+            .filter(|e| e.revision == model.compacted)
+            .collect();
         for (i, event) in at.iter().enumerate() {
-            let had = model.state(event.revision - 1).contains_key(&event.pair.key);
+            let had = model
+                .state(event.revision - 1)
+                .contains_key(&event.pair.key);
             self.note_if(had, "previous value at the compacted revision");
             self.note_if(event.delete, "tombstone at the compacted revision");
             let again = at[..i].iter().any(|e| e.pair.key == event.pair.key);
@@ -155,18 +198,27 @@ impl Reached {
     }
 
     /// Counts properties of a range read.
-    pub(crate) fn note_range(&mut self, request: &RangeRequest, found: &Result<Found, EtcdError>, model: &Model) {
+    pub(crate) fn note_range(
+        &mut self,
+        request: &RangeRequest,
+        found: &Result<Found, EtcdError>,
+        model: &Model,
+    ) {
         let old = request.revision > 0 && request.revision < model.revision();
         match found {
             Err(error) => {
                 self.refused(*error);
-                self.note_if(*error == EtcdError::Compacted, "read of a compacted revision refused");
+                self.note_if(
+                    *error == EtcdError::Compacted,
+                    "read of a compacted revision refused",
+                );
             }
             Ok(found) => {
                 self.note_if(old && found.count > 0, "read at an old revision");
                 self.note_if(found.more, "more");
                 self.note_if(found.more && request.sort_target != 0, "sorted and limited");
-                let filtered = found.count as usize > found.kvs.len() && !found.more && !request.count_only;
+                let filtered =
+                    found.count as usize > found.kvs.len() && !found.more && !request.count_only;
                 self.note_if(filtered, "filtered");
             }
         }

@@ -47,7 +47,9 @@ pub(crate) fn range(request: &mut RangeRequest, model: &Model) {
 
 pub(crate) fn txn(request: &mut TxnRequest, model: &Model) {
     for compare in &mut request.compare {
-        if let Some(TargetUnion::CreateRevision(n) | TargetUnion::ModRevision(n)) = &mut compare.target_union {
+        if let Some(TargetUnion::CreateRevision(n) | TargetUnion::ModRevision(n)) =
+            &mut compare.target_union
+        {
             *n = revision(*n, model);
         }
     }

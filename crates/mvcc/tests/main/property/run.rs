@@ -30,25 +30,45 @@ pub(crate) fn all<P: TestStorage>(plan: &Plan, storage: impl Fn(Durability) -> P
     let mut reached = Reached::default();
     for seed in (settings::seed(1)..).take(plan.cases as usize) {
         let mut rng = StdRng::seed_from_u64(seed);
-        let durability = if rng.random_bool(0.5) { Durability::Synced } else { Durability::Buffered };
+        let durability = if rng.random_bool(0.5) {
+            Durability::Synced
+        } else {
+            Durability::Buffered
+        };
         let group = rng.random_range(1..5);
         let steps = generate::steps(&mut rng, plan.steps);
         let summary_bytes = [0, 40, usize::MAX][rng.random_range(0..3)];
-        let run = |steps: &[Step]| run(Harness::new(storage(durability), durability, summary_bytes)?, group, steps);
+        let run = |steps: &[Step]| {
+            run(
+                Harness::new(storage(durability), durability, summary_bytes)?,
+                group,
+                steps,
+            )
+        };
         match run(&steps) {
             Ok(reached_now) => reached.add(reached_now),
             Err(_) => fail(plan, seed, steps, run),
         }
     }
     let missing = reached.missing();
-    assert!(plan.cases < ENOUGH_CASES || missing.is_empty(), "{} cases never reached {missing:?}", plan.cases);
+    assert!(
+        plan.cases < ENOUGH_CASES || missing.is_empty(),
+        "{} cases never reached {missing:?}",
+        plan.cases
+    );
 }
 
-fn run<P: TestStorage>(mut harness: Harness<P>, group: usize, steps: &[Step]) -> Result<Reached, String> {
+fn run<P: TestStorage>(
+    mut harness: Harness<P>,
+    group: usize,
+    steps: &[Step],
+) -> Result<Reached, String> {
     // Treat a panic in the store like any other failure, so that the case can be reduced.
     let checked = catch_unwind(AssertUnwindSafe(|| -> Checked {
         for (at, step) in steps.iter().enumerate() {
-            harness.run(step).map_err(|e| format!("step {at}, {step:?}: {e}"))?;
+            harness
+                .run(step)
+                .map_err(|e| format!("step {at}, {step:?}: {e}"))?;
         }
         harness.twin(group)
     }));
@@ -57,8 +77,15 @@ fn run<P: TestStorage>(mut harness: Harness<P>, group: usize, steps: &[Step]) ->
 }
 
 /// Removes steps as long as the case still fails without them.
-fn fail(plan: &Plan, seed: u64, mut steps: Vec<Step>, run: impl Fn(&[Step]) -> Result<Reached, String>) -> ! {
-    let whole = run(&steps).err().unwrap_or_else(|| "it passed when run again: not deterministic".to_owned());
+fn fail(
+    plan: &Plan,
+    seed: u64,
+    mut steps: Vec<Step>,
+    run: impl Fn(&[Step]) -> Result<Reached, String>,
+) -> ! {
+    let whole = run(&steps)
+        .err()
+        .unwrap_or_else(|| "it passed when run again: not deterministic".to_owned());
     let mut tries = 0;
     let mut size = steps.len() / 2;
     while size > 0 {
@@ -67,12 +94,20 @@ fn fail(plan: &Plan, seed: u64, mut steps: Vec<Step>, run: impl Fn(&[Step]) -> R
             tries += 1;
             let mut fewer = steps.clone();
             fewer.drain(at..(at + size).min(fewer.len()));
-            if run(&fewer).is_err() { steps = fewer } else { at += size }
+            if run(&fewer).is_err() {
+                steps = fewer
+            } else {
+                at += size
+            }
         }
         size /= 2;
     }
     let short = run(&steps).err().unwrap_or(whole);
-    let variable = if plan.name.contains("rocksdb") { "STENTOR_ROCKSDB_CASES" } else { "STENTOR_CASES" };
+    let variable = if plan.name.contains("rocksdb") {
+        "STENTOR_ROCKSDB_CASES"
+    } else {
+        "STENTOR_CASES"
+    };
     panic!(
         "seed {seed} fails; to run it again:\n\
          STENTOR_SEED={seed} {variable}=1 cargo test -p stentor-mvcc --test main {}\n\n\

@@ -20,8 +20,16 @@ use crate::model::{Event, Found, Model, revision};
 /// Compares everything that can be read.
 pub(crate) fn all(published: &Published<Leases>, model: &Model) -> Checked {
     let view = &published.view;
-    ensure!(view.revision().get() == model.revision(), "the revision is {}", view.revision());
-    ensure!(view.keys() == model.newest().len() as u64, "there are {} keys", view.keys());
+    ensure!(
+        view.revision().get() == model.revision(),
+        "the revision is {}",
+        view.revision()
+    );
+    ensure!(
+        view.keys() == model.newest().len() as u64,
+        "there are {} keys",
+        view.keys()
+    );
     compacted(view, model)?;
     leases(published, model)?;
     for at in model.compacted.max(1)..=model.revision() {
@@ -32,11 +40,18 @@ pub(crate) fn all(published: &Published<Leases>, model: &Model) -> Checked {
             ..RangeRequest::default()
         };
         range(view, &everything, &model.range(&everything))?;
-        let count = RangeRequest { count_only: true, ..everything };
+        let count = RangeRequest {
+            count_only: true,
+            ..everything
+        };
         range(view, &count, &model.range(&count))?;
     }
     if model.compacted > 1 {
-        let below = RangeRequest { key: "a".into(), revision: model.compacted - 1, ..RangeRequest::default() };
+        let below = RangeRequest {
+            key: "a".into(),
+            revision: model.compacted - 1,
+            ..RangeRequest::default()
+        };
         range(view, &below, &Err(EtcdError::Compacted))?;
     }
     history(view, model)?;
@@ -46,68 +61,138 @@ pub(crate) fn all(published: &Published<Leases>, model: &Model) -> Checked {
 
 pub(crate) fn compacted(view: &View, model: &Model) -> Checked {
     let found = view.compacted().map_or(-1, Revision::get);
-    ensure!(found == model.compacted, "compacted at {found}, not {}", model.compacted);
+    ensure!(
+        found == model.compacted,
+        "compacted at {found}, not {}",
+        model.compacted
+    );
     Ok(())
 }
 
 pub(crate) fn leases(Published { view, extension }: &Published<Leases>, model: &Model) -> Checked {
-    ensure!(extension.0 == model.leases, "the leases are {extension:?}, not {:?}", model.leases);
+    ensure!(
+        extension.0 == model.leases,
+        "the leases are {extension:?}, not {:?}",
+        model.leases
+    );
     let mut attached = 0;
     for id in &model.leases {
-        let keys: Vec<_> = view.attachments().keys_of(LeaseId::new(*id).unwrap()).cloned().collect();
+        let keys: Vec<_> = view
+            .attachments()
+            .keys_of(LeaseId::new(*id).unwrap())
+            .cloned()
+            .collect();
         let expected = model.keys_of(*id);
-        ensure!(keys == expected, "lease {id} has the keys {keys:?}, not {expected:?}");
+        ensure!(
+            keys == expected,
+            "lease {id} has the keys {keys:?}, not {expected:?}"
+        );
         attached += keys.len();
     }
     let found = view.attachments().iter().count();
-    ensure!(found == attached, "{found} keys are attached, not {attached}");
+    ensure!(
+        found == attached,
+        "{found} keys are attached, not {attached}"
+    );
     Ok(())
 }
 
 /// Compares a range read.
-pub(crate) fn range(view: &View, request: &RangeRequest, expected: &Result<Found, EtcdError>) -> Checked {
-    let found = refusal(view.range(request))?.map(|r| (Found { kvs: r.kvs, more: r.more, count: r.count }, r.revision));
+pub(crate) fn range(
+    view: &View,
+    request: &RangeRequest,
+    expected: &Result<Found, EtcdError>,
+) -> Checked {
+    let found = refusal(view.range(request))?.map(|r| {
+        (
+            Found {
+                kvs: r.kvs,
+                more: r.more,
+                count: r.count,
+            },
+            r.revision,
+        )
+    });
     if let Ok((_, revision)) = &found {
-        ensure!(*revision == view.revision(), "a read tells revision {revision}");
+        ensure!(
+            *revision == view.revision(),
+            "a read tells revision {revision}"
+        );
     }
     let found = found.map(|(found, _)| found);
-    ensure!(found == *expected, "{request:#?} found {found:#?}, not {expected:#?}");
-    let encoded = refusal(Encoder::range(view, request, &ResponseHeader::default()).and_then(Encoder::into_vec))?;
+    ensure!(
+        found == *expected,
+        "{request:#?} found {found:#?}, not {expected:#?}"
+    );
+    let encoded = refusal(
+        Encoder::range(view, request, &ResponseHeader::default()).and_then(Encoder::into_vec),
+    )?;
     let decoded = match encoded {
         Ok(bytes) => Ok(RangeResponse::decode(&bytes[..]).map_err(|e| e.to_string())?),
         Err(error) => Err(error),
     };
-    let decoded = decoded.map(|r| Found { kvs: r.kvs, more: r.more, count: r.count });
-    ensure!(decoded == *expected, "{request:#?} is encoded as {decoded:#?}, not {expected:#?}");
+    let decoded = decoded.map(|r| Found {
+        kvs: r.kvs,
+        more: r.more,
+        count: r.count,
+    });
+    ensure!(
+        decoded == *expected,
+        "{request:#?} is encoded as {decoded:#?}, not {expected:#?}"
+    );
     Ok(())
 }
 
 /// Compares history from the compacted revision on, with the previous value of each event.
 fn history(view: &View, model: &Model) -> Checked {
     let from = model.compacted.max(0);
-    let records = view.history(revision(from), view.revision()).map_err(|e| e.to_string())?;
-    let records = records.collect::<Result<Vec<_>, _>>().map_err(|e| e.to_string())?;
+    let records = view
+        .history(revision(from), view.revision())
+        .map_err(|e| e.to_string())?;
+    let records = records
+        .collect::<Result<Vec<_>, _>>()
+        .map_err(|e| e.to_string())?;
     let expected: Vec<_> = model.history(from).cloned().collect();
     events(records.iter(), expected.iter())?;
     for from in [from, from.midpoint(model.revision())] {
-        for range in [KeyInterval::all(), KeyInterval::prefix("a"), KeyInterval::key("b")] {
-            let mut ids = view.index().changes_since(&range, revision(from), usize::MAX).ok_or("the search gave up")?;
+        for range in [
+            KeyInterval::all(),
+            KeyInterval::prefix("a"),
+            KeyInterval::key("b"),
+        ] {
+            let mut ids = view
+                .index()
+                .changes_since(&range, revision(from), usize::MAX)
+                .ok_or("the search gave up")?;
             ids.sort_unstable();
             let found = view.records(&ids, usize::MAX).map_err(|e| e.to_string())?;
-            let scanned = records.iter().filter(|r| r.id.revision.get() >= from && range.contains(r.key()));
-            ensure!(found.iter().eq(scanned), "the index finds {ids:?} in {range:?} from {from} on");
+            let scanned = records
+                .iter()
+                .filter(|r| r.id.revision.get() >= from && range.contains(r.key()));
+            ensure!(
+                found.iter().eq(scanned),
+                "the index finds {ids:?} in {range:?} from {from} on"
+            );
         }
     }
     for event in &expected {
         let key = &event.pair.key;
         let before = event.revision - 1;
         let owed = model.state(before).get(key);
-        let found = view.pair_at(key, revision(before)).map_err(|e| e.to_string())?;
-        ensure!(found.as_ref() == owed, "before {event:?} there was {found:?}, not {owed:?}");
+        let found = view
+            .pair_at(key, revision(before))
+            .map_err(|e| e.to_string())?;
+        ensure!(
+            found.as_ref() == owed,
+            "before {event:?} there was {found:?}, not {owed:?}"
+        );
     }
     if from > 0 {
         let below = view.history(revision(from - 1), view.revision()).map(drop);
-        ensure!(refusal(below)? == Err(EtcdError::Compacted), "history below the compacted revision is given out");
+        ensure!(
+            refusal(below)? == Err(EtcdError::Compacted),
+            "history below the compacted revision is given out"
+        );
     }
     Ok(())
 }
@@ -117,7 +202,12 @@ pub(crate) fn events<'a>(
     records: impl ExactSizeIterator<Item = &'a Record>,
     events: impl ExactSizeIterator<Item = &'a Rc<Event>>,
 ) -> Checked {
-    ensure!(records.len() == events.len(), "{} events instead of {}", records.len(), events.len());
+    ensure!(
+        records.len() == events.len(),
+        "{} events instead of {}",
+        records.len(),
+        events.len()
+    );
     for (record, event) in records.zip(events) {
         let same = record.id == id(event)
             && record.is_delete() == event.delete
@@ -129,7 +219,10 @@ pub(crate) fn events<'a>(
 }
 
 fn id(event: &Event) -> ChangeId {
-    ChangeId { revision: revision(event.revision), sub: event.sub }
+    ChangeId {
+        revision: revision(event.revision),
+        sub: event.sub,
+    }
 }
 
 /// Compares the hashes at a revision.
@@ -145,14 +238,24 @@ pub(crate) fn hash(view: &View, model: &Model, at: i64) -> Checked {
     let pairs = refusal(view.hash(Hashed::Pairs(Revision::new(at))))?;
     let history = refusal(view.hash(Hashed::History(Revision::new(at))))?;
     let found = pairs.and_then(|pairs| Ok((pairs.hash, history?.hash)));
-    ensure!(found == expected, "the hashes at {at} are {found:?}, not {expected:?}");
+    ensure!(
+        found == expected,
+        "the hashes at {at} are {found:?}, not {expected:?}"
+    );
     Ok(())
 }
 
 /// Compares the records on disk with the model's, after reclaiming space up to `finished`, or slightly more if the next
 /// compaction was started. Each record must name the change it replaced, and their sizes must match the total.
-pub(crate) fn on_disk(view: &View, engine: &dyn Engine, model: &Model, finished: Revision) -> Checked {
-    let scan = engine.scan(Family::History, &[], None).map_err(|e| e.to_string())?;
+pub(crate) fn on_disk(
+    view: &View,
+    engine: &dyn Engine,
+    model: &Model,
+    finished: Revision,
+) -> Checked {
+    let scan = engine
+        .scan(Family::History, &[], None)
+        .map_err(|e| e.to_string())?;
     let mut found: Vec<Record> = Vec::new();
     for entry in scan {
         let (key, value) = entry.map_err(|e| e.to_string())?;
@@ -160,19 +263,33 @@ pub(crate) fn on_disk(view: &View, engine: &dyn Engine, model: &Model, finished:
         found.push(Record::decode(id, value).map_err(|e| e.to_string())?);
     }
     let bytes: u64 = found.iter().map(Record::logical_bytes).sum();
-    ensure!(bytes == view.logical_bytes(), "records take {bytes} bytes, not {}", view.logical_bytes());
+    ensure!(
+        bytes == view.logical_bytes(),
+        "records take {bytes} bytes, not {}",
+        view.logical_bytes()
+    );
     let at_most: Vec<_> = model.kept(finished.get()).collect();
     let at_least: Vec<_> = model.kept(model.compacted).collect();
     let ids: Vec<ChangeId> = found.iter().map(|r| r.id).collect();
     let complete = |events: &[&Rc<Event>]| events.iter().all(|e| ids.contains(&id(e)));
-    ensure!(complete(&at_least), "of {at_least:?} only {ids:?} are on disk");
-    let needless: Vec<_> = ids.iter().filter(|i| !at_most.iter().any(|e| id(e) == **i)).collect();
+    ensure!(
+        complete(&at_least),
+        "of {at_least:?} only {ids:?} are on disk"
+    );
+    let needless: Vec<_> = ids
+        .iter()
+        .filter(|i| !at_most.iter().any(|e| id(e) == **i))
+        .collect();
     ensure!(needless.is_empty(), "{needless:?} are still on disk");
     found.iter().try_for_each(|record| previous(record, model))
 }
 
 fn previous(record: &Record, model: &Model) -> Checked {
-    let earlier = model.events.iter().rev().find(|e| e.pair.key == record.key() && id(e) < record.id);
+    let earlier = model
+        .events
+        .iter()
+        .rev()
+        .find(|e| e.pair.key == record.key() && id(e) < record.id);
     let right = match (record.previous, earlier) {
         (Some(previous), Some(earlier)) => previous == id(earlier),
         (Some(_), None) => false,
@@ -180,7 +297,10 @@ fn previous(record: &Record, model: &Model) -> Checked {
         // The tombstone may have been deleted.
         (None, Some(earlier)) => earlier.delete && earlier.revision < model.compacted,
     };
-    ensure!(right, "{record:?} names a wrong change before it; that was {earlier:?}");
+    ensure!(
+        right,
+        "{record:?} names a wrong change before it; that was {earlier:?}"
+    );
     Ok(())
 }
 
@@ -194,14 +314,27 @@ pub(crate) fn same_as_without_checkpoint(view: &View, engine: &dyn Engine) -> Ch
         }
     }
     let copy = MemoryEngine::default();
-    copy.write(batch, Durability::Synced).map_err(|e| e.to_string())?;
-    let copy = Store::open(copy, Options::default()).map_err(|e| e.to_string())?.view();
+    copy.write(batch, Durability::Synced)
+        .map_err(|e| e.to_string())?;
+    let copy = Store::open(copy, Options::default())
+        .map_err(|e| e.to_string())?
+        .view();
     let (ours, theirs) = (index(view), index(&copy));
-    ensure!(ours == theirs, "with its checkpoint the index is {ours:#?}, without {theirs:#?}");
-    let attached =
-        |view: &View| view.attachments().iter().map(|(key, id)| (key.clone(), id)).collect::<BTreeMap<_, _>>();
+    ensure!(
+        ours == theirs,
+        "with its checkpoint the index is {ours:#?}, without {theirs:#?}"
+    );
+    let attached = |view: &View| {
+        view.attachments()
+            .iter()
+            .map(|(key, id)| (key.clone(), id))
+            .collect::<BTreeMap<_, _>>()
+    };
     let (ours, theirs) = (attached(view), attached(&copy));
-    ensure!(ours == theirs, "with its checkpoint the leases have {ours:#?}, without {theirs:#?}");
+    ensure!(
+        ours == theirs,
+        "with its checkpoint the leases have {ours:#?}, without {theirs:#?}"
+    );
     Ok(())
 }
 

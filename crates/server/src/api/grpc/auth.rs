@@ -7,13 +7,15 @@ use stentor_node::{Accounts, Consistency, LocalState, LoginClient, Reads};
 use stentor_proto::EtcdError;
 use stentor_proto::etcdserverpb::auth_server::Auth;
 use stentor_proto::etcdserverpb::{
-    AuthDisableRequest, AuthDisableResponse, AuthEnableRequest, AuthEnableResponse, AuthRoleAddRequest,
-    AuthRoleAddResponse, AuthRoleDeleteRequest, AuthRoleDeleteResponse, AuthRoleGetRequest, AuthRoleGetResponse,
-    AuthRoleGrantPermissionRequest, AuthRoleGrantPermissionResponse, AuthRoleListRequest, AuthRoleListResponse,
-    AuthRoleRevokePermissionRequest, AuthRoleRevokePermissionResponse, AuthStatusRequest, AuthStatusResponse,
-    AuthUserAddRequest, AuthUserAddResponse, AuthUserChangePasswordRequest, AuthUserChangePasswordResponse,
-    AuthUserDeleteRequest, AuthUserDeleteResponse, AuthUserGetRequest, AuthUserGetResponse, AuthUserGrantRoleRequest,
-    AuthUserGrantRoleResponse, AuthUserListRequest, AuthUserListResponse, AuthUserRevokeRoleRequest,
+    AuthDisableRequest, AuthDisableResponse, AuthEnableRequest, AuthEnableResponse,
+    AuthRoleAddRequest, AuthRoleAddResponse, AuthRoleDeleteRequest, AuthRoleDeleteResponse,
+    AuthRoleGetRequest, AuthRoleGetResponse, AuthRoleGrantPermissionRequest,
+    AuthRoleGrantPermissionResponse, AuthRoleListRequest, AuthRoleListResponse,
+    AuthRoleRevokePermissionRequest, AuthRoleRevokePermissionResponse, AuthStatusRequest,
+    AuthStatusResponse, AuthUserAddRequest, AuthUserAddResponse, AuthUserChangePasswordRequest,
+    AuthUserChangePasswordResponse, AuthUserDeleteRequest, AuthUserDeleteResponse,
+    AuthUserGetRequest, AuthUserGetResponse, AuthUserGrantRoleRequest, AuthUserGrantRoleResponse,
+    AuthUserListRequest, AuthUserListResponse, AuthUserRevokeRoleRequest,
     AuthUserRevokeRoleResponse, AuthenticateRequest, AuthenticateResponse, ResponseHeader,
 };
 use stentor_proto::grpc::USER_METADATA;
@@ -34,7 +36,11 @@ pub(crate) struct AuthService {
 
 impl AuthService {
     /// Proposes a change on behalf of the caller, and returns the header of the response.
-    async fn change<T>(&self, request: Request<T>, change: fn(T) -> Change) -> Result<Option<ResponseHeader>, Status> {
+    async fn change<T>(
+        &self,
+        request: Request<T>,
+        change: fn(T) -> Change,
+    ) -> Result<Option<ResponseHeader>, Status> {
         let (caller, message) = split(request);
         let revision = self.accounts.change(&caller, change(message)).await?;
         Ok(Some(self.local.header(revision)))
@@ -44,11 +50,18 @@ impl AuthService {
 #[tonic::async_trait]
 impl Auth for AuthService {
     async fn auth_enable(&self, request: Request<AuthEnableRequest>) -> Reply<AuthEnableResponse> {
-        Ok(Response::new(AuthEnableResponse { header: self.change(request, Change::Enable).await? }))
+        Ok(Response::new(AuthEnableResponse {
+            header: self.change(request, Change::Enable).await?,
+        }))
     }
 
-    async fn auth_disable(&self, request: Request<AuthDisableRequest>) -> Reply<AuthDisableResponse> {
-        Ok(Response::new(AuthDisableResponse { header: self.change(request, Change::Disable).await? }))
+    async fn auth_disable(
+        &self,
+        request: Request<AuthDisableRequest>,
+    ) -> Reply<AuthDisableResponse> {
+        Ok(Response::new(AuthDisableResponse {
+            header: self.change(request, Change::Disable).await?,
+        }))
     }
 
     async fn auth_status(&self, request: Request<AuthStatusRequest>) -> Reply<AuthStatusResponse> {
@@ -61,13 +74,20 @@ impl Auth for AuthService {
         let header = Some(self.local.header(view.revision()));
         let enabled = view.auth().is_enabled();
         let auth_revision = view.auth().revision();
-        let mut response = Response::new(AuthStatusResponse { header, enabled, auth_revision });
+        let mut response = Response::new(AuthStatusResponse {
+            header,
+            enabled,
+            auth_revision,
+        });
         let user = MetadataValue::from_bytes(caller.user().unwrap_or_default().as_bytes());
         response.metadata_mut().insert_bin(USER_METADATA, user);
         Ok(response)
     }
 
-    async fn authenticate(&self, request: Request<AuthenticateRequest>) -> Reply<AuthenticateResponse> {
+    async fn authenticate(
+        &self,
+        request: Request<AuthenticateRequest>,
+    ) -> Reply<AuthenticateResponse> {
         let (metadata, extensions, AuthenticateRequest { name, password }) = request.into_parts();
         let client = LoginClient::of(&metadata.into_headers(), &extensions);
         let token = self.accounts.log_in(client, &name, &password).await?;
@@ -75,7 +95,10 @@ impl Auth for AuthService {
         Ok(Response::new(AuthenticateResponse { header, token }))
     }
 
-    async fn user_add(&self, mut request: Request<AuthUserAddRequest>) -> Reply<AuthUserAddResponse> {
+    async fn user_add(
+        &self,
+        mut request: Request<AuthUserAddRequest>,
+    ) -> Reply<AuthUserAddResponse> {
         let user = request.get_mut();
         // The log contains only the hash.
         let password = take(&mut user.password);
@@ -83,25 +106,43 @@ impl Auth for AuthService {
         if !user.options.is_some_and(|options| options.no_password) {
             user.hashed_password = self.accounts.hash_password(password, hashed).await?;
         }
-        Ok(Response::new(AuthUserAddResponse { header: self.change(request, Change::UserAdd).await? }))
+        Ok(Response::new(AuthUserAddResponse {
+            header: self.change(request, Change::UserAdd).await?,
+        }))
     }
 
     async fn user_get(&self, request: Request<AuthUserGetRequest>) -> Reply<AuthUserGetResponse> {
         let (caller, AuthUserGetRequest { name }) = split(request);
         let view = self.reads.read(Consistency::Linearizable).await?;
         view.authorize(&caller, &Access::ShowUser(&name))?;
-        let roles = view.auth().user(&name).ok_or(EtcdError::UserNotFound)?.roles().to_vec();
-        Ok(Response::new(AuthUserGetResponse { header: Some(self.local.header(view.revision())), roles }))
+        let roles = view
+            .auth()
+            .user(&name)
+            .ok_or(EtcdError::UserNotFound)?
+            .roles()
+            .to_vec();
+        Ok(Response::new(AuthUserGetResponse {
+            header: Some(self.local.header(view.revision())),
+            roles,
+        }))
     }
 
     async fn user_list(&self, _: Request<AuthUserListRequest>) -> Reply<AuthUserListResponse> {
         let view = self.reads.read(Consistency::Linearizable).await?;
         let users = view.auth().user_names();
-        Ok(Response::new(AuthUserListResponse { header: Some(self.local.header(view.revision())), users }))
+        Ok(Response::new(AuthUserListResponse {
+            header: Some(self.local.header(view.revision())),
+            users,
+        }))
     }
 
-    async fn user_delete(&self, request: Request<AuthUserDeleteRequest>) -> Reply<AuthUserDeleteResponse> {
-        Ok(Response::new(AuthUserDeleteResponse { header: self.change(request, Change::UserDelete).await? }))
+    async fn user_delete(
+        &self,
+        request: Request<AuthUserDeleteRequest>,
+    ) -> Reply<AuthUserDeleteResponse> {
+        Ok(Response::new(AuthUserDeleteResponse {
+            header: self.change(request, Change::UserDelete).await?,
+        }))
     }
 
     async fn user_change_password(
@@ -117,34 +158,60 @@ impl Auth for AuthService {
         }))
     }
 
-    async fn user_grant_role(&self, request: Request<AuthUserGrantRoleRequest>) -> Reply<AuthUserGrantRoleResponse> {
-        Ok(Response::new(AuthUserGrantRoleResponse { header: self.change(request, Change::UserGrantRole).await? }))
+    async fn user_grant_role(
+        &self,
+        request: Request<AuthUserGrantRoleRequest>,
+    ) -> Reply<AuthUserGrantRoleResponse> {
+        Ok(Response::new(AuthUserGrantRoleResponse {
+            header: self.change(request, Change::UserGrantRole).await?,
+        }))
     }
 
-    async fn user_revoke_role(&self, request: Request<AuthUserRevokeRoleRequest>) -> Reply<AuthUserRevokeRoleResponse> {
-        Ok(Response::new(AuthUserRevokeRoleResponse { header: self.change(request, Change::UserRevokeRole).await? }))
+    async fn user_revoke_role(
+        &self,
+        request: Request<AuthUserRevokeRoleRequest>,
+    ) -> Reply<AuthUserRevokeRoleResponse> {
+        Ok(Response::new(AuthUserRevokeRoleResponse {
+            header: self.change(request, Change::UserRevokeRole).await?,
+        }))
     }
 
     async fn role_add(&self, request: Request<AuthRoleAddRequest>) -> Reply<AuthRoleAddResponse> {
-        Ok(Response::new(AuthRoleAddResponse { header: self.change(request, Change::RoleAdd).await? }))
+        Ok(Response::new(AuthRoleAddResponse {
+            header: self.change(request, Change::RoleAdd).await?,
+        }))
     }
 
     async fn role_get(&self, request: Request<AuthRoleGetRequest>) -> Reply<AuthRoleGetResponse> {
         let (caller, AuthRoleGetRequest { role }) = split(request);
         let view = self.reads.read(Consistency::Linearizable).await?;
         view.authorize(&caller, &Access::ShowRole(&role))?;
-        let perm = view.auth().permissions_of_role(&role).ok_or(EtcdError::RoleNotFound)?;
-        Ok(Response::new(AuthRoleGetResponse { header: Some(self.local.header(view.revision())), perm }))
+        let perm = view
+            .auth()
+            .permissions_of_role(&role)
+            .ok_or(EtcdError::RoleNotFound)?;
+        Ok(Response::new(AuthRoleGetResponse {
+            header: Some(self.local.header(view.revision())),
+            perm,
+        }))
     }
 
     async fn role_list(&self, _: Request<AuthRoleListRequest>) -> Reply<AuthRoleListResponse> {
         let view = self.reads.read(Consistency::Linearizable).await?;
         let roles = view.auth().role_names().cloned().collect();
-        Ok(Response::new(AuthRoleListResponse { header: Some(self.local.header(view.revision())), roles }))
+        Ok(Response::new(AuthRoleListResponse {
+            header: Some(self.local.header(view.revision())),
+            roles,
+        }))
     }
 
-    async fn role_delete(&self, request: Request<AuthRoleDeleteRequest>) -> Reply<AuthRoleDeleteResponse> {
-        Ok(Response::new(AuthRoleDeleteResponse { header: self.change(request, Change::RoleDelete).await? }))
+    async fn role_delete(
+        &self,
+        request: Request<AuthRoleDeleteRequest>,
+    ) -> Reply<AuthRoleDeleteResponse> {
+        Ok(Response::new(AuthRoleDeleteResponse {
+            header: self.change(request, Change::RoleDelete).await?,
+        }))
     }
 
     async fn role_grant_permission(

@@ -6,8 +6,9 @@ use stentor_node::{Consistency, LocalState, Membership, Reads};
 use stentor_proto::EtcdError;
 use stentor_proto::etcdserverpb::cluster_server::Cluster;
 use stentor_proto::etcdserverpb::{
-    Member, MemberAddRequest, MemberAddResponse, MemberListRequest, MemberListResponse, MemberPromoteRequest,
-    MemberPromoteResponse, MemberRemoveRequest, MemberRemoveResponse, MemberUpdateRequest, MemberUpdateResponse,
+    Member, MemberAddRequest, MemberAddResponse, MemberListRequest, MemberListResponse,
+    MemberPromoteRequest, MemberPromoteResponse, MemberRemoveRequest, MemberRemoveResponse,
+    MemberUpdateRequest, MemberUpdateResponse,
 };
 use stentor_proto::storagepb::MemberRecord;
 use stentor_transport::Url;
@@ -24,8 +25,21 @@ pub(crate) struct ClusterService {
 
 /// Converts a member to the message of the protocol.
 fn to_wire(member: MemberRecord) -> Member {
-    let MemberRecord { id, name, peer_urls, client_urls, is_learner, .. } = member;
-    Member { id, name, peer_ur_ls: peer_urls, client_ur_ls: client_urls, is_learner }
+    let MemberRecord {
+        id,
+        name,
+        peer_urls,
+        client_urls,
+        is_learner,
+        ..
+    } = member;
+    Member {
+        id,
+        name,
+        peer_ur_ls: peer_urls,
+        client_ur_ls: client_urls,
+        is_learner,
+    }
 }
 
 fn all_to_wire(members: Vec<MemberRecord>) -> Vec<Member> {
@@ -37,41 +51,96 @@ fn all_to_wire(members: Vec<MemberRecord>) -> Vec<Member> {
 /// # Errors
 /// Returns `MemberBadURLs` if there is no URL, or if one is malformed.
 fn check_peer_urls(urls: Vec<String>) -> Result<Vec<String>, EtcdError> {
-    let parsed: Result<Vec<_>, _> = urls.iter().map(|url| Url::parse_peer(url).map(|url| url.to_string())).collect();
-    parsed.ok().filter(|urls| !urls.is_empty()).ok_or(EtcdError::MemberBadURLs)
+    let parsed: Result<Vec<_>, _> = urls
+        .iter()
+        .map(|url| Url::parse_peer(url).map(|url| url.to_string()))
+        .collect();
+    parsed
+        .ok()
+        .filter(|urls| !urls.is_empty())
+        .ok_or(EtcdError::MemberBadURLs)
 }
 
 #[tonic::async_trait]
 impl Cluster for ClusterService {
     async fn member_list(&self, request: Request<MemberListRequest>) -> Reply<MemberListResponse> {
-        let view = self.reads.read(Consistency::from_serializable(!request.into_inner().linearizable)).await?;
+        let view = self
+            .reads
+            .read(Consistency::from_serializable(
+                !request.into_inner().linearizable,
+            ))
+            .await?;
         let members = all_to_wire(view.members().iter().cloned().collect());
-        Ok(Response::new(MemberListResponse { header: Some(self.local.header_without_revision()), members }))
+        Ok(Response::new(MemberListResponse {
+            header: Some(self.local.header_without_revision()),
+            members,
+        }))
     }
 
     async fn member_add(&self, request: Request<MemberAddRequest>) -> Reply<MemberAddResponse> {
-        let (caller, MemberAddRequest { peer_ur_ls, is_learner }) = split(request);
-        let (member, members) = self.membership.add(&caller, check_peer_urls(peer_ur_ls)?, is_learner).await?;
+        let (
+            caller,
+            MemberAddRequest {
+                peer_ur_ls,
+                is_learner,
+            },
+        ) = split(request);
+        let (member, members) = self
+            .membership
+            .add(&caller, check_peer_urls(peer_ur_ls)?, is_learner)
+            .await?;
         let header = Some(self.local.header_without_revision());
-        Ok(Response::new(MemberAddResponse { header, member: Some(to_wire(member)), members: all_to_wire(members) }))
+        Ok(Response::new(MemberAddResponse {
+            header,
+            member: Some(to_wire(member)),
+            members: all_to_wire(members),
+        }))
     }
 
-    async fn member_remove(&self, request: Request<MemberRemoveRequest>) -> Reply<MemberRemoveResponse> {
-        let members =
-            all_to_wire(self.membership.remove(&caller(request.extensions()), request.into_inner().id).await?);
-        Ok(Response::new(MemberRemoveResponse { header: Some(self.local.header_without_revision()), members }))
+    async fn member_remove(
+        &self,
+        request: Request<MemberRemoveRequest>,
+    ) -> Reply<MemberRemoveResponse> {
+        let members = all_to_wire(
+            self.membership
+                .remove(&caller(request.extensions()), request.into_inner().id)
+                .await?,
+        );
+        Ok(Response::new(MemberRemoveResponse {
+            header: Some(self.local.header_without_revision()),
+            members,
+        }))
     }
 
-    async fn member_update(&self, request: Request<MemberUpdateRequest>) -> Reply<MemberUpdateResponse> {
+    async fn member_update(
+        &self,
+        request: Request<MemberUpdateRequest>,
+    ) -> Reply<MemberUpdateResponse> {
         let (caller, MemberUpdateRequest { id, peer_ur_ls }) = split(request);
-        let members = all_to_wire(self.membership.update(&caller, id, check_peer_urls(peer_ur_ls)?).await?);
-        Ok(Response::new(MemberUpdateResponse { header: Some(self.local.header_without_revision()), members }))
+        let members = all_to_wire(
+            self.membership
+                .update(&caller, id, check_peer_urls(peer_ur_ls)?)
+                .await?,
+        );
+        Ok(Response::new(MemberUpdateResponse {
+            header: Some(self.local.header_without_revision()),
+            members,
+        }))
     }
 
-    async fn member_promote(&self, request: Request<MemberPromoteRequest>) -> Reply<MemberPromoteResponse> {
-        let members =
-            all_to_wire(self.membership.promote(&caller(request.extensions()), request.into_inner().id).await?);
-        Ok(Response::new(MemberPromoteResponse { header: Some(self.local.header_without_revision()), members }))
+    async fn member_promote(
+        &self,
+        request: Request<MemberPromoteRequest>,
+    ) -> Reply<MemberPromoteResponse> {
+        let members = all_to_wire(
+            self.membership
+                .promote(&caller(request.extensions()), request.into_inner().id)
+                .await?,
+        );
+        Ok(Response::new(MemberPromoteResponse {
+            header: Some(self.local.header_without_revision()),
+            members,
+        }))
     }
 }
 
@@ -81,8 +150,12 @@ mod tests {
 
     #[test]
     fn members_need_at_least_one_peer_url() {
-        let checked = |urls: &[&str]| check_peer_urls(urls.iter().map(|url| (*url).to_owned()).collect());
-        assert_eq!(checked(&["http://a:1", "http://b:2/"]), Ok(vec!["http://a:1".to_owned(), "http://b:2".to_owned()]));
+        let checked =
+            |urls: &[&str]| check_peer_urls(urls.iter().map(|url| (*url).to_owned()).collect());
+        assert_eq!(
+            checked(&["http://a:1", "http://b:2/"]),
+            Ok(vec!["http://a:1".to_owned(), "http://b:2".to_owned()])
+        );
         for bad in [&[][..], &["http://a:1", "a:1"], &["http://a:1/path"]] {
             assert_eq!(checked(bad), Err(EtcdError::MemberBadURLs));
         }

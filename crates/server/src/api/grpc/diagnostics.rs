@@ -8,7 +8,9 @@ use std::time::Duration;
 use prometheus_client::metrics::gauge::Gauge;
 use stentor_journal::DatabaseError;
 use stentor_node::{AutoCompaction, Leadership, LocalState, Node, Writes};
-use stentor_proto::introspectionpb::{CertificateFile, DiagnosticsResponse, Listener, MemberDetails};
+use stentor_proto::introspectionpb::{
+    CertificateFile, DiagnosticsResponse, Listener, MemberDetails,
+};
 use stentor_transport::Url;
 use stentor_transport::tls_config::TlsConfig;
 
@@ -35,13 +37,26 @@ pub(crate) struct Diagnostics {
 
 impl Diagnostics {
     pub(crate) fn new(node: &Node, config: &Config, metrics: &Metrics) -> Diagnostics {
-        let clients = config.listen_client_urls.iter().chain(&config.listen_client_http_urls);
+        let clients = config
+            .listen_client_urls
+            .iter()
+            .chain(&config.listen_client_http_urls);
         let fixed = DiagnosticsResponse {
-            client_listeners: clients.map(|url| listener(url, config.client_tls.as_ref())).collect(),
-            peer_listeners: config.listen_peer_urls.iter().map(|url| listener(url, config.peer_tls.as_ref())).collect(),
+            client_listeners: clients
+                .map(|url| listener(url, config.client_tls.as_ref()))
+                .collect(),
+            peer_listeners: config
+                .listen_peer_urls
+                .iter()
+                .map(|url| listener(url, config.peer_tls.as_ref()))
+                .collect(),
             slow_log_sync_ms: SLOW_SYNC.as_millis() as u64,
             skips_syncs: config.node.unsafe_no_fsync,
-            journal: config.journal.as_ref().map(ToString::to_string).unwrap_or_default(),
+            journal: config
+                .journal
+                .as_ref()
+                .map(ToString::to_string)
+                .unwrap_or_default(),
             ..DiagnosticsResponse::default()
         };
         Diagnostics {
@@ -50,7 +65,12 @@ impl Diagnostics {
             leadership: node.leadership.clone(),
             snapshots: metrics.snapshots.clone(),
             snapshot_sent_unix_ms: Arc::default(),
-            tls: config.client_tls.iter().chain(&config.peer_tls).cloned().collect(),
+            tls: config
+                .client_tls
+                .iter()
+                .chain(&config.peer_tls)
+                .cloned()
+                .collect(),
             data_dir: config.data_dir.clone(),
             fixed,
         }
@@ -65,8 +85,12 @@ impl Diagnostics {
             revision: view.revision().get(),
             used_bytes: view.used_bytes(),
             quota_bytes: self.writes.quota_bytes(),
-            disk_bytes: disk.as_ref().map_or(0, |disk| disk.f_blocks.saturating_mul(disk.f_frsize)),
-            disk_free_bytes: disk.as_ref().map_or(0, |disk| disk.f_bavail.saturating_mul(disk.f_frsize)),
+            disk_bytes: disk
+                .as_ref()
+                .map_or(0, |disk| disk.f_blocks.saturating_mul(disk.f_frsize)),
+            disk_free_bytes: disk
+                .as_ref()
+                .map_or(0, |disk| disk.f_bavail.saturating_mul(disk.f_frsize)),
             write_error: self.write_error(|error| error.kind.to_string()),
         }
     }
@@ -74,13 +98,19 @@ impl Diagnostics {
     /// Returns why the member can't write, or an empty text. The cause of a database's error may name hosts and roles.
     fn write_error(&self, describe: fn(&DatabaseError) -> String) -> String {
         let blocker = self.writes.blocker().map(|blocker| blocker.to_string());
-        blocker.or_else(|| self.leadership.database_error().as_ref().map(describe)).unwrap_or_default()
+        blocker
+            .or_else(|| self.leadership.database_error().as_ref().map(describe))
+            .unwrap_or_default()
     }
 
     /// Returns the current facts. `certificate` is the common name of the caller's. Blocks while it reads files.
     pub(crate) fn collect(&self, certificate: Option<Arc<str>>) -> DiagnosticsResponse {
         let names_user = self.local.settings.certificates_name_users && !self.local.has_source();
-        let milliseconds = |seconds: &Gauge| u64::try_from(seconds.get()).unwrap_or(0).saturating_mul(1_000);
+        let milliseconds = |seconds: &Gauge| {
+            u64::try_from(seconds.get())
+                .unwrap_or(0)
+                .saturating_mul(1_000)
+        };
         let syncs = match self.fixed.journal.is_empty() {
             true => &self.local.metrics.disk.wal_fsync_duration,
             false => self.local.metrics.journal_append_duration(),
@@ -90,7 +120,11 @@ impl Diagnostics {
             certificates: certificates(&self.tls),
             now_unix_ms: (self.local.environment.wall_unix_ms)(),
             auth_enabled: self.local.view().auth().is_enabled(),
-            certificate_user: certificate.filter(|_| names_user).as_deref().unwrap_or_default().to_owned(),
+            certificate_user: certificate
+                .filter(|_| names_user)
+                .as_deref()
+                .unwrap_or_default()
+                .to_owned(),
             compacts_automatically: self.local.settings.auto_compaction != AutoCompaction::Off,
             compacted_unix_ms: self.local.compacted_unix_ms(),
             snapshot_interval_ms: milliseconds(&self.snapshots.interval),
@@ -110,7 +144,10 @@ impl Diagnostics {
 #[cfg(feature = "rocksdb")]
 fn lost_writes(data_dir: &std::path::Path) -> Vec<String> {
     let folders = crate::data_dir::lost_writes(data_dir).unwrap_or_default();
-    folders.iter().map(|folder| folder.display().to_string()).collect()
+    folders
+        .iter()
+        .map(|folder| folder.display().to_string())
+        .collect()
 }
 
 fn listener(url: &Url, tls: Option<&TlsConfig>) -> Listener {
@@ -130,7 +167,10 @@ fn certificates(configs: &[TlsConfig]) -> Vec<CertificateFile> {
             .and_then(|time| time.duration_since(std::time::UNIX_EPOCH).ok())
             .map_or(0, |since| since.as_millis() as u64),
     };
-    stentor_transport::tls::read_expiries(configs).into_iter().map(file).collect()
+    stentor_transport::tls::read_expiries(configs)
+        .into_iter()
+        .map(file)
+        .collect()
 }
 
 #[cfg(not(feature = "tls"))]

@@ -10,9 +10,10 @@ use stentor_proto::etcdserverpb::alarm_request::AlarmAction;
 use stentor_proto::etcdserverpb::downgrade_request::DowngradeAction;
 use stentor_proto::etcdserverpb::maintenance_server;
 use stentor_proto::etcdserverpb::{
-    AlarmMember, AlarmRequest, AlarmResponse, DefragmentRequest, DefragmentResponse, DowngradeInfo, DowngradeRequest,
-    DowngradeResponse, HashKvRequest, HashKvResponse, HashRequest, HashResponse, MoveLeaderRequest, MoveLeaderResponse,
-    SnapshotRequest, SnapshotResponse, StatusRequest, StatusResponse,
+    AlarmMember, AlarmRequest, AlarmResponse, DefragmentRequest, DefragmentResponse, DowngradeInfo,
+    DowngradeRequest, DowngradeResponse, HashKvRequest, HashKvResponse, HashRequest, HashResponse,
+    MoveLeaderRequest, MoveLeaderResponse, SnapshotRequest, SnapshotResponse, StatusRequest,
+    StatusResponse,
 };
 use stentor_proto::{EtcdError, Revision};
 use stentor_transport::{MemoryAccount, STALL_TIME};
@@ -45,12 +46,21 @@ const READ_BYTES: usize = 512 << 10;
 
 fn part(blob: Bytes, remaining_bytes: u64) -> SnapshotResponse {
     let version = version::ETCD_VERSION.to_owned();
-    SnapshotResponse { header: None, remaining_bytes, blob, version }
+    SnapshotResponse {
+        header: None,
+        remaining_bytes,
+        blob,
+        version,
+    }
 }
 
 /// Formats an alarm for the response of Status.
 fn alarm_text(alarm: &AlarmMember) -> String {
-    format!("memberID:{} alarm:{}", alarm.member_id, alarm.alarm().as_str_name())
+    format!(
+        "memberID:{} alarm:{}",
+        alarm.member_id,
+        alarm.alarm().as_str_name()
+    )
 }
 
 #[tonic::async_trait]
@@ -65,7 +75,10 @@ impl maintenance_server::Maintenance for MaintenanceService {
             (alarms, self.local.view().revision())
         };
         let alarms = alarms.into_iter().map(AlarmMember::from).collect();
-        Ok(Response::new(AlarmResponse { header: Some(self.local.header(revision)), alarms }))
+        Ok(Response::new(AlarmResponse {
+            header: Some(self.local.header(revision)),
+            alarms,
+        }))
     }
 
     async fn status(&self, _: Request<StatusRequest>) -> Reply<StatusResponse> {
@@ -73,12 +86,19 @@ impl maintenance_server::Maintenance for MaintenanceService {
         // Bytes that count towards the quota. All of them are in use, since defragmentation would free none. Never 0,
         // because etcdctl divides by it.
         let used_bytes = view.used_bytes().max(1) as i64;
-        let mut errors: Vec<_> = view.all_alarms().map(|alarm| alarm_text(&alarm.into())).collect();
+        let mut errors: Vec<_> = view
+            .all_alarms()
+            .map(|alarm| alarm_text(&alarm.into()))
+            .collect();
         let leader = self.leadership.leader();
         if leader.is_none() {
             errors.push(EtcdError::NoLeader.to_string());
         }
-        errors.extend(self.leadership.database_error().map(|error| error.kind.to_string()));
+        errors.extend(
+            self.leadership
+                .database_error()
+                .map(|error| error.kind.to_string()),
+        );
         errors.extend(self.local.source_error().map(str::to_owned));
         Ok(Response::new(StatusResponse {
             header: Some(self.local.header(view.revision())),
@@ -99,11 +119,18 @@ impl maintenance_server::Maintenance for MaintenanceService {
 
     async fn hash(&self, _: Request<HashRequest>) -> Reply<HashResponse> {
         let (revision, hash) = self.maintenance.hash_engine().await.map_err(store_status)?;
-        Ok(Response::new(HashResponse { header: Some(self.local.header(revision)), hash }))
+        Ok(Response::new(HashResponse {
+            header: Some(self.local.header(revision)),
+            hash,
+        }))
     }
 
     async fn hash_kv(&self, request: Request<HashKvRequest>) -> Reply<HashKvResponse> {
-        let hash = self.maintenance.hash_kv(request.into_inner().revision).await.map_err(store_status)?;
+        let hash = self
+            .maintenance
+            .hash_kv(request.into_inner().revision)
+            .await
+            .map_err(store_status)?;
         Ok(Response::new(HashKvResponse {
             // This is the hashed revision rather than a newer one, since clients compare members by it.
             header: Some(self.local.header(hash.revision)),
@@ -116,22 +143,45 @@ impl maintenance_server::Maintenance for MaintenanceService {
     type SnapshotStream = Replies<SnapshotResponse>;
 
     async fn snapshot(&self, request: Request<SnapshotRequest>) -> Reply<Self::SnapshotStream> {
-        let mut charge = request.extensions().get::<MemoryAccount>().cloned().unwrap_or_default().for_response();
-        let mut snapshot = self.maintenance.snapshot(version::STENTOR_VERSION).await.map_err(store_status)?;
-        info!(estimated_bytes = snapshot.remaining_bytes(), "sending a snapshot");
+        let mut charge = request
+            .extensions()
+            .get::<MemoryAccount>()
+            .cloned()
+            .unwrap_or_default()
+            .for_response();
+        let mut snapshot = self
+            .maintenance
+            .snapshot(version::STENTOR_VERSION)
+            .await
+            .map_err(store_status)?;
+        info!(
+            estimated_bytes = snapshot.remaining_bytes(),
+            "sending a snapshot"
+        );
         // Has room for a whole chunk, so that reading the next one overlaps with sending.
         let (parts, mut taken) = mpsc::channel(READ_BYTES / SEND_BYTES);
         let reading = async move {
             let sent = async {
                 loop {
-                    let (rest, chunk) = snapshot.next_chunk(READ_BYTES).await.map_err(store_status)?;
+                    let (rest, chunk) = snapshot
+                        .next_chunk(READ_BYTES)
+                        .await
+                        .map_err(store_status)?;
                     snapshot = rest;
                     let Some(mut chunk) = chunk else { break };
                     // Earlier chunks may still be in the channel.
-                    charge.set(charge.bytes().max(2 * chunk.len() + snapshot.buffered_bytes()));
+                    charge.set(
+                        charge
+                            .bytes()
+                            .max(2 * chunk.len() + snapshot.buffered_bytes()),
+                    );
                     while !chunk.is_empty() {
                         let blob = chunk.split_to(chunk.len().min(SEND_BYTES));
-                        send_part(&parts, part(blob, snapshot.remaining_bytes() + chunk.len() as u64)).await?;
+                        send_part(
+                            &parts,
+                            part(blob, snapshot.remaining_bytes() + chunk.len() as u64),
+                        )
+                        .await?;
                     }
                 }
                 snapshot.sent();
@@ -162,8 +212,12 @@ impl maintenance_server::Maintenance for MaintenanceService {
     }
 
     async fn move_leader(&self, request: Request<MoveLeaderRequest>) -> Reply<MoveLeaderResponse> {
-        self.leadership.move_leader(request.into_inner().target_id).await?;
-        Ok(Response::new(MoveLeaderResponse { header: Some(self.local.header_without_revision()) }))
+        self.leadership
+            .move_leader(request.into_inner().target_id)
+            .await?;
+        Ok(Response::new(MoveLeaderResponse {
+            header: Some(self.local.header_without_revision()),
+        }))
     }
 
     /// Refuses every version: no earlier release can read the data of this one.
@@ -171,22 +225,33 @@ impl maintenance_server::Maintenance for MaintenanceService {
         let request = request.into_inner();
         if request.action() == DowngradeAction::Cancel {
             let header = Some(self.local.current_header());
-            return Ok(Response::new(DowngradeResponse { header, version: version::CLUSTER_VERSION.to_owned() }));
+            return Ok(Response::new(DowngradeResponse {
+                header,
+                version: version::CLUSTER_VERSION.to_owned(),
+            }));
         }
         let numbers: Result<Vec<u32>, _> = request.version.split('.').map(str::parse).collect();
         let is_version = numbers.is_ok_and(|numbers| matches!(numbers.len(), 2 | 3));
-        let error =
-            if is_version { EtcdError::InvalidDowngradeTargetVersion } else { EtcdError::WrongDowngradeVersionFormat };
+        let error = if is_version {
+            EtcdError::InvalidDowngradeTargetVersion
+        } else {
+            EtcdError::WrongDowngradeVersionFormat
+        };
         Err(error.into())
     }
 }
 
 /// Waits until the client takes the message, up to a time limit.
-async fn send_part(parts: &mpsc::Sender<SnapshotResponse>, part: SnapshotResponse) -> Result<(), Status> {
+async fn send_part(
+    parts: &mpsc::Sender<SnapshotResponse>,
+    part: SnapshotResponse,
+) -> Result<(), Status> {
     let gone = |_| Status::cancelled("the client is gone");
     let place = timeout(STALL_TIME, parts.reserve()).await.map_err(|_| {
         warn!("aborted a snapshot, because its client stopped reading and this blocks compaction");
-        Status::resource_exhausted("stentor: the snapshot was aborted, because the client stopped reading it")
+        Status::resource_exhausted(
+            "stentor: the snapshot was aborted, because the client stopped reading it",
+        )
     })?;
     place.map_err(gone)?.send(part);
     Ok(())

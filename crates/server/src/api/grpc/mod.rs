@@ -73,7 +73,9 @@ pub(crate) fn routes(
     // The size of responses is unlimited.
     macro_rules! limited {
         ($server:ident, $service:expr) => {
-            $server::new($service).max_decoding_message_size(limit).max_encoding_message_size(usize::MAX)
+            $server::new($service)
+                .max_decoding_message_size(limit)
+                .max_encoding_message_size(usize::MAX)
         };
     }
     let local = || node.local.clone();
@@ -85,7 +87,13 @@ pub(crate) fn routes(
         progress_interval: config.watch_progress_notify_interval,
     };
     let history_reads = metrics.watch.history_reads.clone();
-    let watch = WatchService::new(node, hub.clone(), watch_settings, history_reads, stop.clone());
+    let watch = WatchService::new(
+        node,
+        hub.clone(),
+        watch_settings,
+        history_reads,
+        stop.clone(),
+    );
     let diagnostics = Diagnostics::new(node, config, metrics);
     let maintenance = MaintenanceService {
         local: local(),
@@ -95,11 +103,28 @@ pub(crate) fn routes(
         maintenance: node.maintenance.clone(),
         snapshot_sent_unix_ms: diagnostics.snapshot_sent_unix_ms.clone(),
     };
-    let history = HistoryService { local: local(), reads: reads(), history: node.history.clone() };
+    let history = HistoryService {
+        local: local(),
+        reads: reads(),
+        history: node.history.clone(),
+    };
     let introspection = IntrospectionService::new(node, hub, diagnostics);
-    let lease = LeaseService { local: local(), reads: reads(), leases: node.leases.clone(), stop: stop.clone() };
-    let cluster = ClusterService { local: local(), reads: reads(), membership: node.membership.clone() };
-    let auth = AuthService { local: local(), reads: reads(), accounts: node.accounts.clone() };
+    let lease = LeaseService {
+        local: local(),
+        reads: reads(),
+        leases: node.leases.clone(),
+        stop: stop.clone(),
+    };
+    let cluster = ClusterService {
+        local: local(),
+        reads: reads(),
+        membership: node.membership.clone(),
+    };
+    let auth = AuthService {
+        local: local(),
+        reads: reads(),
+        accounts: node.accounts.clone(),
+    };
     let with_generated_stubs = Routes::new(health)
         .add_service(limited!(IntrospectionServer, introspection))
         .add_service(limited!(HistoryServer, history))
@@ -111,6 +136,9 @@ pub(crate) fn routes(
         .add_service(limited!(ElectionServer, coordination))
         .add_service(v1)
         .add_service(v1alpha);
-    let router = with_generated_stubs.into_axum_router().merge(kv.routes()).merge(watch.routes());
+    let router = with_generated_stubs
+        .into_axum_router()
+        .merge(kv.routes())
+        .merge(watch.routes());
     (Routes::from(router), reporter)
 }

@@ -26,8 +26,12 @@ pub(super) enum Check {
 /// Checks of /livez.
 pub(super) const LIVE: &[Check] = &[Check::Alive];
 /// Checks of /readyz.
-pub(super) const READY: &[Check] =
-    &[Check::DataCorruption, Check::SerializableRead, Check::LinearizableRead, Check::NonLearner];
+pub(super) const READY: &[Check] = &[
+    Check::DataCorruption,
+    Check::SerializableRead,
+    Check::LinearizableRead,
+    Check::NonLearner,
+];
 
 impl Check {
     pub(super) fn name(self) -> &'static str {
@@ -72,15 +76,24 @@ pub(super) async fn run(probe: &dyn Probe, checks: &[Check]) -> (bool, String) {
 
 /// Runs the checks of /health: no active alarms except for the excluded ones, a known leader, and a read. A
 /// serializable read needs only this member, so no leader is required.
-pub(super) async fn health(probe: &dyn Probe, exclude: &[&str], consistency: Consistency) -> Result<(), String> {
-    let mut alarms = probe.alarms().into_iter().map(|alarm| alarm.to_wire().as_str_name());
+pub(super) async fn health(
+    probe: &dyn Probe,
+    exclude: &[&str],
+    consistency: Consistency,
+) -> Result<(), String> {
+    let mut alarms = probe
+        .alarms()
+        .into_iter()
+        .map(|alarm| alarm.to_wire().as_str_name());
     if let Some(alarm) = alarms.find(|alarm| !exclude.contains(alarm)) {
         return Err(format!("ALARM {alarm}"));
     }
     if consistency == Consistency::Linearizable && !probe.has_leader() {
         return Err("RAFT NO LEADER".into());
     }
-    read(probe, consistency).await.map_err(|why| format!("RANGE ERROR:{why}"))
+    read(probe, consistency)
+        .await
+        .map_err(|why| format!("RANGE ERROR:{why}"))
 }
 
 async fn read(probe: &dyn Probe, consistency: Consistency) -> Result<(), String> {

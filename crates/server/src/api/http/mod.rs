@@ -51,11 +51,16 @@ async fn health(State(context): State<Context>, method: Method, uri: Uri) -> Res
     if method != Method::GET {
         return not_allowed();
     }
-    let consistency = Consistency::from_serializable(parameter(&uri, "serializable").ends_with(&["true"]));
+    let consistency =
+        Consistency::from_serializable(parameter(&uri, "serializable").ends_with(&["true"]));
     match health::health(&*context.probe, &parameter(&uri, "exclude"), consistency).await {
         Ok(()) => {
             context.metrics.health_success.inc();
-            reply(StatusCode::OK, PLAIN, r#"{"health":"true","reason":""}"#.into())
+            reply(
+                StatusCode::OK,
+                PLAIN,
+                r#"{"health":"true","reason":""}"#.into(),
+            )
         }
         Err(reason) => {
             context.metrics.health_failures.inc();
@@ -68,7 +73,11 @@ async fn health(State(context): State<Context>, method: Method, uri: Uri) -> Res
 
 /// Serves /livez and /readyz, which may be followed by the name of one check.
 async fn checks(State(context): State<Context>, method: Method, uri: Uri) -> Response {
-    let all = if uri.path().starts_with("/livez") { health::LIVE } else { health::READY };
+    let all = if uri.path().starts_with("/livez") {
+        health::LIVE
+    } else {
+        health::READY
+    };
     let only = uri.path().split('/').nth(2);
     let is_wanted = |check: &&health::Check| match only {
         Some(name) => check.name() == name,
@@ -86,7 +95,11 @@ async fn checks(State(context): State<Context>, method: Method, uri: Uri) -> Res
         tracing::warn!(checks = lines.trim_end(), "readiness check failed");
         return reply(StatusCode::SERVICE_UNAVAILABLE, PLAIN, lines);
     }
-    let body = if parameter(&uri, "verbose").is_empty() { "ok\n".to_owned() } else { lines + "ok\n" };
+    let body = if parameter(&uri, "verbose").is_empty() {
+        "ok\n".to_owned()
+    } else {
+        lines + "ok\n"
+    };
     reply(StatusCode::OK, PLAIN, body)
 }
 
@@ -106,11 +119,20 @@ async fn version(method: Method) -> Response {
 
 async fn metrics_text(State(context): State<Context>) -> Response {
     context.probe.measure();
-    reply(StatusCode::OK, metrics::CONTENT_TYPE, context.metrics.text())
+    reply(
+        StatusCode::OK,
+        metrics::CONTENT_TYPE,
+        context.metrics.text(),
+    )
 }
 
 fn reply(status: StatusCode, kind: &'static str, body: String) -> Response {
-    (status, [(CONTENT_TYPE, kind), (X_CONTENT_TYPE_OPTIONS, "nosniff")], body).into_response()
+    (
+        status,
+        [(CONTENT_TYPE, kind), (X_CONTENT_TYPE_OPTIONS, "nosniff")],
+        body,
+    )
+        .into_response()
 }
 
 fn not_found() -> Response {
@@ -118,11 +140,26 @@ fn not_found() -> Response {
 }
 
 fn not_allowed() -> Response {
-    ([(ALLOW, "GET")], reply(StatusCode::METHOD_NOT_ALLOWED, PLAIN, "Method Not Allowed\n".into())).into_response()
+    (
+        [(ALLOW, "GET")],
+        reply(
+            StatusCode::METHOD_NOT_ALLOWED,
+            PLAIN,
+            "Method Not Allowed\n".into(),
+        ),
+    )
+        .into_response()
 }
 
 /// Returns all values of a query parameter. Names of checks and alarms contain no characters that need escaping.
 fn parameter<'u>(uri: &'u Uri, wanted: &str) -> Vec<&'u str> {
-    let pairs = uri.query().unwrap_or_default().split('&').map(|pair| pair.split_once('=').unwrap_or((pair, "")));
-    pairs.filter(|(name, _)| *name == wanted).map(|(_, value)| value).collect()
+    let pairs = uri
+        .query()
+        .unwrap_or_default()
+        .split('&')
+        .map(|pair| pair.split_once('=').unwrap_or((pair, "")));
+    pairs
+        .filter(|(name, _)| *name == wanted)
+        .map(|(_, value)| value)
+        .collect()
 }

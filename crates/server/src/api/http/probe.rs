@@ -58,7 +58,11 @@ impl MemberProbe {
             return Err(Integrity::DISPUTE.1.to_owned());
         }
         let is_current = self.node.leadership.watch().has_current_lineage();
-        if is_current { Ok(()) } else { Err("the member doesn't share a lineage with its cluster".to_owned()) }
+        if is_current {
+            Ok(())
+        } else {
+            Err("the member doesn't share a lineage with its cluster".to_owned())
+        }
     }
 }
 
@@ -70,15 +74,28 @@ impl Probe for MemberProbe {
         if self.is_stopping.load(Ordering::Relaxed) {
             return Err("stopping".to_owned());
         }
-        let is_given_up = self.node.writes.unable_to_write_for().is_some_and(|time| time >= UNABLE_TO_WRITE_TIME);
-        match self.node.writes.blocker().filter(|_| is_given_up && !self.stays_read_only) {
+        let is_given_up = self
+            .node
+            .writes
+            .unable_to_write_for()
+            .is_some_and(|time| time >= UNABLE_TO_WRITE_TIME);
+        match self
+            .node
+            .writes
+            .blocker()
+            .filter(|_| is_given_up && !self.stays_read_only)
+        {
             Some(cause) => Err(cause.to_string()),
             None => Ok(()),
         }
     }
 
     fn alarms(&self) -> Vec<AlarmKind> {
-        self.node.view().all_alarms().map(|alarm| alarm.kind).collect()
+        self.node
+            .view()
+            .all_alarms()
+            .map(|alarm| alarm.kind)
+            .collect()
     }
 
     fn has_leader(&self) -> bool {
@@ -104,9 +121,18 @@ impl Probe for MemberProbe {
                 return Err(EtcdError::NoLeader.to_string());
             }
         }
-        let view = self.node.reads.read(consistency).await.map_err(|e| e.to_string())?;
+        let view = self
+            .node
+            .reads
+            .read(consistency)
+            .await
+            .map_err(|e| e.to_string())?;
         // The key normally doesn't exist. Only the read itself must succeed.
-        let request = RangeRequest { key: "health".into(), limit: 1, ..RangeRequest::default() };
+        let request = RangeRequest {
+            key: "health".into(),
+            limit: 1,
+            ..RangeRequest::default()
+        };
         view.range(&request).map(drop).map_err(|e| e.to_string())
     }
 
@@ -116,6 +142,9 @@ impl Probe for MemberProbe {
         self.metrics.set_watchers(&watch);
         self.metrics.measure_memory(&self.node, &watch);
         self.metrics.count_watching(&self.hub);
-        self.metrics.watch.delete_summary_bytes.set(self.node.view().delete_summary_bytes() as i64);
+        self.metrics
+            .watch
+            .delete_summary_bytes
+            .set(self.node.view().delete_summary_bytes() as i64);
     }
 }

@@ -28,7 +28,12 @@ These are all flags of `stentor` and `stentor relay`, apart from `--help`, `--ve
 ";
 
 fn row(flag: &Flag) -> String {
-    let Flag { name, default, help, .. } = flag;
+    let Flag {
+        name,
+        default,
+        help,
+        ..
+    } = flag;
     let variable = variable(name, ETCD);
     let value = match flag.kind {
         Kind::Bool => "boolean",
@@ -38,7 +43,11 @@ fn row(flag: &Flag) -> String {
         Kind::Urls => "URLs",
         Kind::Text => "text",
     };
-    let default = if default.is_empty() { String::new() } else { format!("`{default}`") };
+    let default = if default.is_empty() {
+        String::new()
+    } else {
+        format!("`{default}`")
+    };
     let mark = match flag.effect {
         Effect::Acts => "",
         Effect::Ignored => "**No effect.** ",
@@ -49,7 +58,11 @@ fn row(flag: &Flag) -> String {
 }
 
 fn list<'a>(names: impl IntoIterator<Item = &'a &'a str>) -> String {
-    names.into_iter().map(|name| format!("`{name}`")).collect::<Vec<_>>().join(", ")
+    names
+        .into_iter()
+        .map(|name| format!("`{name}`"))
+        .collect::<Vec<_>>()
+        .join(", ")
 }
 
 #[test]

@@ -7,12 +7,14 @@ use stentor_proto::etcdserverpb::alarm_request::AlarmAction;
 use stentor_proto::etcdserverpb::downgrade_request::DowngradeAction;
 use stentor_proto::etcdserverpb::request_op::Request;
 use stentor_proto::etcdserverpb::{
-    AlarmRequest, AuthRoleAddRequest, AuthRoleDeleteRequest, AuthRoleGetRequest, AuthRoleGrantPermissionRequest,
-    AuthRoleRevokePermissionRequest, AuthUserAddRequest, AuthUserChangePasswordRequest, AuthUserDeleteRequest,
-    AuthUserGetRequest, AuthUserGrantRoleRequest, AuthUserRevokeRoleRequest, AuthenticateRequest, CompactionRequest,
-    DeleteRangeRequest, DowngradeRequest, HashKvRequest, LeaseGrantRequest, LeaseKeepAliveRequest, LeaseRevokeRequest,
-    LeaseTimeToLiveRequest, MemberAddRequest, MemberPromoteRequest, MemberRemoveRequest, MemberUpdateRequest,
-    MoveLeaderRequest, PutRequest, RangeRequest, TxnRequest,
+    AlarmRequest, AuthRoleAddRequest, AuthRoleDeleteRequest, AuthRoleGetRequest,
+    AuthRoleGrantPermissionRequest, AuthRoleRevokePermissionRequest, AuthUserAddRequest,
+    AuthUserChangePasswordRequest, AuthUserDeleteRequest, AuthUserGetRequest,
+    AuthUserGrantRoleRequest, AuthUserRevokeRoleRequest, AuthenticateRequest, CompactionRequest,
+    DeleteRangeRequest, DowngradeRequest, HashKvRequest, LeaseGrantRequest, LeaseKeepAliveRequest,
+    LeaseRevokeRequest, LeaseTimeToLiveRequest, MemberAddRequest, MemberPromoteRequest,
+    MemberRemoveRequest, MemberUpdateRequest, MoveLeaderRequest, PutRequest, RangeRequest,
+    TxnRequest,
 };
 use stentor_proto::grpc::{Audit, Method, framing};
 use stentor_proto::historypb::{
@@ -35,7 +37,15 @@ pub(super) struct Selection {
 
 impl Selection {
     pub(super) fn new(config: &AuditConfig) -> Selection {
-        Selection { reads: config.reads, prefixes: config.prefixes.iter().cloned().map(KeyInterval::prefix).collect() }
+        Selection {
+            reads: config.reads,
+            prefixes: config
+                .prefixes
+                .iter()
+                .cloned()
+                .map(KeyInterval::prefix)
+                .collect(),
+        }
     }
 
     /// Returns whether calls of a method may be recorded although they are not refused.
@@ -45,17 +55,26 @@ impl Selection {
 
     /// Returns the details of a call that should be recorded.
     pub(super) fn details(&self, entry: &Entry) -> Option<Details> {
-        let response = if let Outcome::Succeeded(response) = &entry.outcome { Some(response) } else { None };
+        let response = if let Outcome::Succeeded(response) = &entry.outcome {
+            Some(response)
+        } else {
+            None
+        };
         let mut details = Details::of(entry.method.name, entry.request.clone(), response);
         if entry.is_refused() {
             return Some(details);
         }
         let has_keys = !details.operations.is_empty();
         details.operations.retain(|(access, range)| {
-            let has_prefix = self.prefixes.is_empty() || self.prefixes.iter().any(|prefix| prefix.overlaps(range));
+            let has_prefix = self.prefixes.is_empty()
+                || self.prefixes.iter().any(|prefix| prefix.overlaps(range));
             has_prefix && (self.reads || access.is_write())
         });
-        let is_selected = if has_keys { !details.operations.is_empty() } else { self.reads || !details.only_reads };
+        let is_selected = if has_keys {
+            !details.operations.is_empty()
+        } else {
+            self.reads || !details.only_reads
+        };
         is_selected.then_some(details)
     }
 }
@@ -100,7 +119,12 @@ impl Details {
         details
     }
 
-    fn read(&mut self, method: &str, mut request: Bytes, response: Option<&ResponseStart>) -> Option<()> {
+    fn read(
+        &mut self,
+        method: &str,
+        mut request: Bytes,
+        response: Option<&ResponseStart>,
+    ) -> Option<()> {
         let message = framing::unframe(framing::split_first(&mut request)?);
         macro_rules! decode {
             ($message:ident) => {
@@ -115,7 +139,12 @@ impl Details {
                 self.range(Access::Watch, key, range_end);
             }
             "Range" | "RangeStream" => {
-                let RangeRequest { key, range_end, revision, .. } = decode!(RangeRequest);
+                let RangeRequest {
+                    key,
+                    range_end,
+                    revision,
+                    ..
+                } = decode!(RangeRequest);
                 self.range(Access::Read, key, range_end);
                 if revision > 0 {
                     self.revision(revision);
@@ -130,7 +159,8 @@ impl Details {
                 let DeleteRangeRequest { key, range_end, .. } = decode!(DeleteRangeRequest);
                 self.range(Access::Delete, key, range_end);
                 if let Some(response) = response {
-                    self.facts.number("deleted", response.message().number(2).unwrap_or(0) as i64);
+                    self.facts
+                        .number("deleted", response.message().number(2).unwrap_or(0) as i64);
                 }
             }
             "Txn" => {
@@ -183,10 +213,18 @@ impl Details {
                 let SearchRequest { key, range_end, .. } = decode!(SearchRequest);
                 self.range(Access::Read, key, range_end);
             }
-            "Browse" => self.operations.push((Access::Read, KeyInterval::prefix(decode!(BrowseRequest).prefix))),
+            "Browse" => self.operations.push((
+                Access::Read,
+                KeyInterval::prefix(decode!(BrowseRequest).prefix),
+            )),
             "MemberAdd" => {
-                let MemberAddRequest { peer_ur_ls, is_learner } = decode!(MemberAddRequest);
-                if let Some(id) = response.and_then(|response| response.message().nested(2)?.number(1)) {
+                let MemberAddRequest {
+                    peer_ur_ls,
+                    is_learner,
+                } = decode!(MemberAddRequest);
+                if let Some(id) =
+                    response.and_then(|response| response.message().nested(2)?.number(1))
+                {
                     self.facts.id("member", id);
                 }
                 self.facts.texts("peer_urls", peer_ur_ls);
@@ -199,18 +237,27 @@ impl Details {
             }
             "MemberRemove" => self.facts.id("member", decode!(MemberRemoveRequest).id),
             "MemberPromote" => self.facts.id("member", decode!(MemberPromoteRequest).id),
-            "MoveLeader" => self.facts.id("member", decode!(MoveLeaderRequest).target_id),
+            "MoveLeader" => self
+                .facts
+                .id("member", decode!(MoveLeaderRequest).target_id),
             "Alarm" => {
                 let request = decode!(AlarmRequest);
                 self.only_reads = request.action() == AlarmAction::Get;
-                self.facts.text("action", request.action().as_str_name().to_ascii_lowercase());
-                self.facts.text("alarm", request.alarm().as_str_name().to_ascii_lowercase());
+                self.facts.text(
+                    "action",
+                    request.action().as_str_name().to_ascii_lowercase(),
+                );
+                self.facts
+                    .text("alarm", request.alarm().as_str_name().to_ascii_lowercase());
                 self.facts.id("member", request.member_id);
             }
             "Downgrade" => {
                 let request = decode!(DowngradeRequest);
                 self.only_reads = request.action() == DowngradeAction::Validate;
-                self.facts.text("action", request.action().as_str_name().to_ascii_lowercase());
+                self.facts.text(
+                    "action",
+                    request.action().as_str_name().to_ascii_lowercase(),
+                );
                 self.facts.text("version", request.version);
             }
             "Authenticate" => self.account(decode!(AuthenticateRequest).name),
@@ -232,17 +279,24 @@ impl Details {
             "RoleGet" => self.facts.text("role", decode!(AuthRoleGetRequest).role),
             "RoleDelete" => self.facts.text("role", decode!(AuthRoleDeleteRequest).role),
             "RoleGrantPermission" => {
-                let AuthRoleGrantPermissionRequest { name, perm } = decode!(AuthRoleGrantPermissionRequest);
+                let AuthRoleGrantPermissionRequest { name, perm } =
+                    decode!(AuthRoleGrantPermissionRequest);
                 let permission = perm?;
                 self.facts.text("role", name);
                 let kind = permission.perm_type().as_str_name().to_ascii_lowercase();
                 self.facts.text("permission", kind);
-                self.facts.keys("keys", &[KeyInterval::from_wire(permission.key, permission.range_end)]);
+                self.facts.keys(
+                    "keys",
+                    &[KeyInterval::from_wire(permission.key, permission.range_end)],
+                );
             }
             "RoleRevokePermission" => {
                 let request = decode!(AuthRoleRevokePermissionRequest);
                 self.facts.text("role", request.role);
-                self.facts.keys("keys", &[KeyInterval::from_wire(request.key, request.range_end)]);
+                self.facts.keys(
+                    "keys",
+                    &[KeyInterval::from_wire(request.key, request.range_end)],
+                );
             }
             // The requests of all other methods have nothing to record.
             _ => {}
@@ -252,9 +306,12 @@ impl Details {
 
     /// Adds the details to a line.
     pub(super) fn describe(self, line: &mut Line<'_>) {
-        for (name, access) in
-            [("put", Access::Put), ("delete", Access::Delete), ("read", Access::Read), ("watch", Access::Watch)]
-        {
+        for (name, access) in [
+            ("put", Access::Put),
+            ("delete", Access::Delete),
+            ("read", Access::Read),
+            ("watch", Access::Watch),
+        ] {
             let ranges = self.operations.iter().filter(|(found, _)| *found == access);
             line.keys(name, ranges.map(|(_, range)| range));
         }
@@ -266,12 +323,14 @@ impl Details {
     }
 
     fn range(&mut self, access: Access, key: Bytes, range_end: Bytes) {
-        self.operations.push((access, KeyInterval::from_wire(key, range_end)));
+        self.operations
+            .push((access, KeyInterval::from_wire(key, range_end)));
     }
 
     /// Adds the keys of all clients that wait for a lock or an election.
     fn queue(&mut self, access: Access, name: &[u8]) {
-        self.operations.push((access, KeyInterval::prefix([name, b"/"].concat())));
+        self.operations
+            .push((access, KeyInterval::prefix([name, b"/"].concat())));
     }
 
     /// Adds the operations of a transaction. If `succeeded` is known, only the executed branch is added.
@@ -279,13 +338,26 @@ impl Details {
         for compare in request.compare {
             self.range(Access::Read, compare.key, compare.range_end);
         }
-        let success = request.success.into_iter().filter(|_| succeeded != Some(false));
-        let failure = request.failure.into_iter().filter(|_| succeeded != Some(true));
-        for request in success.chain(failure).filter_map(|operation| operation.request) {
+        let success = request
+            .success
+            .into_iter()
+            .filter(|_| succeeded != Some(false));
+        let failure = request
+            .failure
+            .into_iter()
+            .filter(|_| succeeded != Some(true));
+        for request in success
+            .chain(failure)
+            .filter_map(|operation| operation.request)
+        {
             match request {
-                Request::RequestRange(range) => self.range(Access::Read, range.key, range.range_end),
+                Request::RequestRange(range) => {
+                    self.range(Access::Read, range.key, range.range_end)
+                }
                 Request::RequestPut(put) => self.key(Access::Put, put.key),
-                Request::RequestDeleteRange(delete) => self.range(Access::Delete, delete.key, delete.range_end),
+                Request::RequestDeleteRange(delete) => {
+                    self.range(Access::Delete, delete.key, delete.range_end)
+                }
                 Request::RequestTxn(nested) => self.txn(nested, None),
             }
         }
@@ -339,35 +411,85 @@ mod tests {
     }
 
     fn put(key: &'static str) -> RequestOp {
-        let put = PutRequest { key: key.into(), value: "secret".into(), ..PutRequest::default() };
-        RequestOp { request: Some(request_op::Request::RequestPut(put)) }
+        let put = PutRequest {
+            key: key.into(),
+            value: "secret".into(),
+            ..PutRequest::default()
+        };
+        RequestOp {
+            request: Some(request_op::Request::RequestPut(put)),
+        }
     }
 
     #[test]
     fn a_transaction_has_the_operations_of_its_branch() {
-        let nested = TxnRequest { success: vec![put("c")], failure: vec![put("d")], ..TxnRequest::default() };
-        let nested = RequestOp { request: Some(request_op::Request::RequestTxn(nested)) };
-        let compare = vec![Compare { key: "x".into(), ..Compare::default() }];
-        let request = TxnRequest { compare, success: vec![put("a")], failure: vec![put("b"), nested] };
-        let puts = |response: Option<&ResponseStart>| described("Txn", &request, response)["put"].clone();
-        let of = |succeeded| start_of(&TxnResponse { header: Some(Default::default()), succeeded, responses: vec![] });
+        let nested = TxnRequest {
+            success: vec![put("c")],
+            failure: vec![put("d")],
+            ..TxnRequest::default()
+        };
+        let nested = RequestOp {
+            request: Some(request_op::Request::RequestTxn(nested)),
+        };
+        let compare = vec![Compare {
+            key: "x".into(),
+            ..Compare::default()
+        }];
+        let request = TxnRequest {
+            compare,
+            success: vec![put("a")],
+            failure: vec![put("b"), nested],
+        };
+        let puts =
+            |response: Option<&ResponseStart>| described("Txn", &request, response)["put"].clone();
+        let of = |succeeded| {
+            start_of(&TxnResponse {
+                header: Some(Default::default()),
+                succeeded,
+                responses: vec![],
+            })
+        };
         assert_eq!(puts(Some(&of(true))), json!([{"key": "a"}]));
         // The result of a nested transaction is unknown.
-        assert_eq!(puts(Some(&of(false))), json!([{"key": "b"}, {"key": "c"}, {"key": "d"}]));
-        assert_eq!(puts(None), json!([{"key": "a"}, {"key": "b"}, {"key": "c"}, {"key": "d"}]));
+        assert_eq!(
+            puts(Some(&of(false))),
+            json!([{"key": "b"}, {"key": "c"}, {"key": "d"}])
+        );
+        assert_eq!(
+            puts(None),
+            json!([{"key": "a"}, {"key": "b"}, {"key": "c"}, {"key": "d"}])
+        );
         let read = described("Txn", &request, None)["read"].clone();
         assert_eq!(read, json!([{"key": "x"}]));
     }
 
     #[test]
     fn ids_chosen_by_the_server_come_from_the_response() {
-        let granted = start_of(&LeaseGrantResponse { header: None, id: 0xab, ttl: 9, error: String::new() });
+        let granted = start_of(&LeaseGrantResponse {
+            header: None,
+            id: 0xab,
+            ttl: 9,
+            error: String::new(),
+        });
         let request = LeaseGrantRequest { ttl: 5, id: 0 };
-        assert_eq!(described("LeaseGrant", &request, Some(&granted)), json!({"lease": "ab", "ttl": 5}));
+        assert_eq!(
+            described("LeaseGrant", &request, Some(&granted)),
+            json!({"lease": "ab", "ttl": 5})
+        );
         assert_eq!(described("LeaseGrant", &request, None), json!({"ttl": 5}));
-        let member = Some(Member { id: 0xcd, ..Member::default() });
-        let added = start_of(&MemberAddResponse { header: None, member, members: Vec::new() });
-        let request = MemberAddRequest { peer_ur_ls: vec!["http://a:1".to_owned()], is_learner: true };
+        let member = Some(Member {
+            id: 0xcd,
+            ..Member::default()
+        });
+        let added = start_of(&MemberAddResponse {
+            header: None,
+            member,
+            members: Vec::new(),
+        });
+        let request = MemberAddRequest {
+            peer_ur_ls: vec!["http://a:1".to_owned()],
+            is_learner: true,
+        };
         let want = json!({"member": "cd", "peer_urls": ["http://a:1"], "learner": true});
         assert_eq!(described("MemberAdd", &request, Some(&added)), want);
     }
@@ -376,28 +498,82 @@ mod tests {
     fn changes_of_accounts_name_the_account_but_not_its_password() {
         let name = "alice".to_owned();
         let password = "secret".to_owned();
-        let add = AuthUserAddRequest { name: name.clone(), password: password.clone(), ..Default::default() };
-        assert_eq!(described("UserAdd", &add, None), json!({"account": "alice"}));
-        let login = AuthenticateRequest { name: name.clone(), password: password.clone() };
-        assert_eq!(described("Authenticate", &login, None), json!({"account": "alice"}));
-        let change = AuthUserChangePasswordRequest { name, password, ..Default::default() };
-        assert_eq!(described("UserChangePassword", &change, None), json!({"account": "alice"}));
-        let perm = Permission { perm_type: permission::Type::Write.into(), key: "a".into(), range_end: "b".into() };
-        let grant = AuthRoleGrantPermissionRequest { name: "app".to_owned(), perm: Some(perm) };
+        let add = AuthUserAddRequest {
+            name: name.clone(),
+            password: password.clone(),
+            ..Default::default()
+        };
+        assert_eq!(
+            described("UserAdd", &add, None),
+            json!({"account": "alice"})
+        );
+        let login = AuthenticateRequest {
+            name: name.clone(),
+            password: password.clone(),
+        };
+        assert_eq!(
+            described("Authenticate", &login, None),
+            json!({"account": "alice"})
+        );
+        let change = AuthUserChangePasswordRequest {
+            name,
+            password,
+            ..Default::default()
+        };
+        assert_eq!(
+            described("UserChangePassword", &change, None),
+            json!({"account": "alice"})
+        );
+        let perm = Permission {
+            perm_type: permission::Type::Write.into(),
+            key: "a".into(),
+            range_end: "b".into(),
+        };
+        let grant = AuthRoleGrantPermissionRequest {
+            name: "app".to_owned(),
+            perm: Some(perm),
+        };
         let want = json!({"role": "app", "permission": "write", "keys": [{"prefix": "a"}]});
         assert_eq!(described("RoleGrantPermission", &grant, None), want);
     }
 
     #[test]
     fn locks_and_elections_are_operations_on_keys() {
-        let lock = LockRequest { name: "jobs".into(), lease: 7 };
-        assert_eq!(described("Lock", &lock, None), json!({"put": [{"prefix": "jobs/"}], "lease": "7"}));
-        let campaign = CampaignRequest { name: "jobs".into(), lease: 7, value: "secret".into() };
-        assert_eq!(described("Campaign", &campaign, None), json!({"put": [{"prefix": "jobs/"}], "lease": "7"}));
-        let leader = Some(LeaderKey { name: "jobs".into(), key: "jobs/7".into(), rev: 3, lease: 7 });
-        let proclaim = ProclaimRequest { leader: leader.clone(), value: "secret".into() };
-        assert_eq!(described("Proclaim", &proclaim, None), json!({"put": [{"key": "jobs/7"}]}));
-        assert_eq!(described("Resign", &ResignRequest { leader }, None), json!({"delete": [{"key": "jobs/7"}]}));
+        let lock = LockRequest {
+            name: "jobs".into(),
+            lease: 7,
+        };
+        assert_eq!(
+            described("Lock", &lock, None),
+            json!({"put": [{"prefix": "jobs/"}], "lease": "7"})
+        );
+        let campaign = CampaignRequest {
+            name: "jobs".into(),
+            lease: 7,
+            value: "secret".into(),
+        };
+        assert_eq!(
+            described("Campaign", &campaign, None),
+            json!({"put": [{"prefix": "jobs/"}], "lease": "7"})
+        );
+        let leader = Some(LeaderKey {
+            name: "jobs".into(),
+            key: "jobs/7".into(),
+            rev: 3,
+            lease: 7,
+        });
+        let proclaim = ProclaimRequest {
+            leader: leader.clone(),
+            value: "secret".into(),
+        };
+        assert_eq!(
+            described("Proclaim", &proclaim, None),
+            json!({"put": [{"key": "jobs/7"}]})
+        );
+        assert_eq!(
+            described("Resign", &ResignRequest { leader }, None),
+            json!({"delete": [{"key": "jobs/7"}]})
+        );
     }
 
     #[test]

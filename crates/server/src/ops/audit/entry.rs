@@ -55,7 +55,10 @@ pub(super) enum Outcome {
 
 impl Outcome {
     pub(super) fn failed(status: &Status) -> Outcome {
-        Outcome::Failed(status.code(), status.message().chars().take(ERROR_CHARS).collect())
+        Outcome::Failed(
+            status.code(),
+            status.message().chars().take(ERROR_CHARS).collect(),
+        )
     }
 
     pub(super) fn code(&self) -> Code {
@@ -69,13 +72,24 @@ impl Outcome {
 
 impl Entry {
     /// Creates an entry for a call that begins now. There is a `caller` only if the call needs authentication.
-    pub(super) fn new(method: &'static Method, extensions: &Extensions, caller: Option<&Caller>) -> Entry {
+    pub(super) fn new(
+        method: &'static Method,
+        extensions: &Extensions,
+        caller: Option<&Caller>,
+    ) -> Entry {
         Entry {
             time: Timestamp::now(),
             method,
-            user: if let Some(Caller::User(identity)) = caller { Some(identity.name.clone()) } else { None },
+            user: if let Some(Caller::User(identity)) = caller {
+                Some(identity.name.clone())
+            } else {
+                None
+            },
             is_unauthenticated: matches!(caller, Some(Caller::Anonymous | Caller::Unidentified(_))),
-            certificate: extensions.get().map(|CertificateName(name)| name.clone()).filter(|name| !name.is_empty()),
+            certificate: extensions
+                .get()
+                .map(|CertificateName(name)| name.clone())
+                .filter(|name| !name.is_empty()),
             client: extensions.get().copied().unwrap_or_default(),
             request: Bytes::new(),
             was_served: false,
@@ -91,7 +105,8 @@ impl Entry {
 
     /// Returns whether the call may take any time until it is recorded.
     pub(super) fn is_open_ended(&self) -> bool {
-        self.method.waits() || matches!(self.method.relay, Handling::Watch | Handling::ForwardStream)
+        self.method.waits()
+            || matches!(self.method.relay, Handling::Watch | Handling::ForwardStream)
     }
 
     /// Returns whether it is certain that the call has changed nothing, and has shown nothing that needs a permission.
@@ -99,16 +114,22 @@ impl Entry {
         let Method { name, audit, .. } = *self.method;
         let code = self.outcome.code();
         if code == Code::Ok {
-            return self.is_unauthenticated && matches!(name, "AuthStatus" | "Status" | "RelayStatus");
+            return self.is_unauthenticated
+                && matches!(name, "AuthStatus" | "Status" | "RelayStatus");
         }
-        let can_write = self.was_served && !self.is_unauthenticated && audit == Audit::Always && name != "Authenticate";
+        let can_write = self.was_served
+            && !self.is_unauthenticated
+            && audit == Audit::Always
+            && name != "Authenticate";
         // A call that waits can be refused after it has put its key.
         !can_write || (!self.method.waits() && (code == Code::InvalidArgument || self.is_refused()))
     }
 
     /// Returns whether the call failed because the client couldn't be authenticated or lacked a permission.
     pub(super) fn is_refused(&self) -> bool {
-        let Outcome::Failed(_, error) = &self.outcome else { return false };
+        let Outcome::Failed(_, error) = &self.outcome else {
+            return false;
+        };
         matches!(
             EtcdError::from_text(error),
             Some(
@@ -132,7 +153,10 @@ pub(super) struct ResponseStart {
 
 impl Default for ResponseStart {
     fn default() -> ResponseStart {
-        ResponseStart { bytes: [0; START_BYTES], length: 0 }
+        ResponseStart {
+            bytes: [0; START_BYTES],
+            length: 0,
+        }
     }
 }
 
@@ -151,7 +175,11 @@ impl ResponseStart {
 
     /// Returns the first message, or its beginning.
     pub(super) fn message(&self) -> Fields<'_> {
-        Fields(self.bytes.get(PREFIX_BYTES..self.length).unwrap_or_default())
+        Fields(
+            self.bytes
+                .get(PREFIX_BYTES..self.length)
+                .unwrap_or_default(),
+        )
     }
 }
 
@@ -207,7 +235,11 @@ mod tests {
             let client = ClientId::new(([10, 0, 0, address], 1).into(), connection);
             Entry {
                 client,
-                ..Entry::new(crate::ops::audit::audited("/etcdserverpb.KV/Put").unwrap(), &Extensions::new(), None)
+                ..Entry::new(
+                    crate::ops::audit::audited("/etcdserverpb.KV/Put").unwrap(),
+                    &Extensions::new(),
+                    None,
+                )
             }
         }
     }
@@ -215,9 +247,22 @@ mod tests {
     #[test]
     fn the_beginning_of_a_response_has_its_revision_and_id() {
         let most = u64::MAX;
-        let header = ResponseHeader { cluster_id: most, member_id: most, revision: i64::MAX, raft_term: most };
-        let member = Member { id: most, name: "m".repeat(200), ..Member::default() };
-        let response = MemberAddResponse { header: Some(header), member: Some(member), members: Vec::new() };
+        let header = ResponseHeader {
+            cluster_id: most,
+            member_id: most,
+            revision: i64::MAX,
+            raft_term: most,
+        };
+        let member = Member {
+            id: most,
+            name: "m".repeat(200),
+            ..Member::default()
+        };
+        let response = MemberAddResponse {
+            header: Some(header),
+            member: Some(member),
+            members: Vec::new(),
+        };
         let bytes = framed(&response.encode_to_vec());
         for piece in [1, PREFIX_BYTES, bytes.len()] {
             let mut start = ResponseStart::default();
@@ -226,7 +271,10 @@ mod tests {
                 start.push(data);
             }
             assert!(start.is_complete());
-            assert_eq!(start.message().nested(1).unwrap().number(3), Some(i64::MAX as u64));
+            assert_eq!(
+                start.message().nested(1).unwrap().number(3),
+                Some(i64::MAX as u64)
+            );
             assert_eq!(start.message().nested(2).unwrap().number(1), Some(most));
             assert_eq!(start.message().number(4), None);
         }

@@ -37,13 +37,26 @@ pub(super) async fn record(
     request: Request<Body>,
     next: Next,
 ) -> Response<Body> {
-    let Some(method) = audited(request.uri().path()) else { return next.run(request).await };
+    let Some(method) = audited(request.uri().path()) else {
+        return next.run(request).await;
+    };
     let (mut parts, mut body) = request.into_parts();
-    let at_source = if let Some(relay) = &relay { relay.caller(&parts.headers).await } else { None };
-    let entry = Entry::new(method, &parts.extensions, at_source.as_ref().or(parts.extensions.get()));
+    let at_source = if let Some(relay) = &relay {
+        relay.caller(&parts.headers).await
+    } else {
+        None
+    };
+    let entry = Entry::new(
+        method,
+        &parts.extensions,
+        at_source.as_ref().or(parts.extensions.get()),
+    );
     let is_selected = recorder.selection.has_method(method);
     if method.relay == Handling::Watch {
-        let watchers = Arc::new(Watchers { recorder, call: entry });
+        let watchers = Arc::new(Watchers {
+            recorder,
+            call: entry,
+        });
         if is_selected {
             body = watchers.clone().pace(body);
         }
@@ -75,12 +88,19 @@ pub(super) async fn record(
     while call.entry.is_some()
         && let Some(frame) = rest.next().await
     {
-        start.push(frame.map(|frame| call.observe(frame)).inspect_err(|_| call.finish(Outcome::Interrupted)));
+        start.push(
+            frame
+                .map(|frame| call.observe(frame))
+                .inspect_err(|_| call.finish(Outcome::Interrupted)),
+        );
     }
     if let Err(status) = call.recorder.sync(call.sync).await {
         return status.into_http();
     }
-    Response::from_parts(parts, Body::new(StreamBody::new(stream::iter(start).chain(rest))))
+    Response::from_parts(
+        parts,
+        Body::new(StreamBody::new(stream::iter(start).chain(rest))),
+    )
 }
 
 /// A call that has not been recorded yet. If it is dropped, for example because the client has left, it is recorded as
@@ -99,19 +119,33 @@ struct Call {
 impl Call {
     /// Keeps the request for the log, and returns it when the call may be served.
     async fn receive(&mut self, body: Body) -> Result<Body, Status> {
-        let Some(entry) = &mut self.entry else { return Ok(body) };
+        let Some(entry) = &mut self.entry else {
+            return Ok(body);
+        };
         if entry.method.kind.client_streams() {
             let newest = self.renewals.insert(Arc::default()).clone();
             return Ok(Body::new(body.map_frame(move |frame| {
                 if let Some(data) = frame.data_ref() {
-                    *newest.lock() = Bytes::copy_from_slice(if data.len() <= RENEWAL_BYTES { &data[..] } else { &[] });
+                    *newest.lock() = Bytes::copy_from_slice(if data.len() <= RENEWAL_BYTES {
+                        &data[..]
+                    } else {
+                        &[]
+                    });
                 }
                 frame
             })));
         }
         // Room is reserved only for a complete request, so that a slow client can't keep it.
-        let request = body.collect().await.map_err(|error| interrupted(error.into()))?.to_bytes();
-        entry.request = if request.len() <= COPIED_BYTES { Bytes::copy_from_slice(&request) } else { request.clone() };
+        let request = body
+            .collect()
+            .await
+            .map_err(|error| interrupted(error.into()))?
+            .to_bytes();
+        entry.request = if request.len() <= COPIED_BYTES {
+            Bytes::copy_from_slice(&request)
+        } else {
+            request.clone()
+        };
         if self.recorder.selection.has_method(entry.method) {
             self.recorder.admit(entry).await?;
         }
@@ -123,7 +157,10 @@ impl Call {
     fn observe(&mut self, frame: Frame<Bytes>) -> Frame<Bytes> {
         if let Some(status) = frame.trailers_ref().and_then(Status::from_header_map) {
             self.end(&status);
-        } else if let Some(data) = frame.data_ref().filter(|_| self.entry.is_some() && self.renewals.is_none()) {
+        } else if let Some(data) = frame
+            .data_ref()
+            .filter(|_| self.entry.is_some() && self.renewals.is_none())
+        {
             self.response.push(data);
             if self.response.is_complete() {
                 self.finish(Outcome::Succeeded(self.response));
@@ -187,7 +224,9 @@ impl Watchers {
 impl WatchAudit for Watchers {
     fn checked(&self, range: &KeyInterval, result: &Result<(), EtcdError>) {
         let outcome = match result {
-            Ok(()) if range.is_empty() || !self.recorder.selection.has_method(self.call.method) => return,
+            Ok(()) if range.is_empty() || !self.recorder.selection.has_method(self.call.method) => {
+                return;
+            }
             Ok(()) => Outcome::Succeeded(ResponseStart::default()),
             Err(refusal) => Outcome::failed(&(*refusal).into()),
         };
@@ -195,9 +234,22 @@ impl WatchAudit for Watchers {
         let (key, range_end) = range.to_wire();
         let mut request = Vec::new();
         // A vector takes all data.
-        let _ = framing::append(&mut request, |to| RangeRequest { key, range_end, ..Default::default() }.encode(to));
+        let _ = framing::append(&mut request, |to| {
+            RangeRequest {
+                key,
+                range_end,
+                ..Default::default()
+            }
+            .encode(to)
+        });
         let time = jiff::Timestamp::now();
         let request = request.into();
-        self.recorder.record(Box::new(Entry { time, request, was_served: true, outcome, ..self.call.clone() }));
+        self.recorder.record(Box::new(Entry {
+            time,
+            request,
+            was_served: true,
+            outcome,
+            ..self.call.clone()
+        }));
     }
 }

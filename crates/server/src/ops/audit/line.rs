@@ -49,7 +49,10 @@ enum Keys {
 impl<'a> Line<'a> {
     /// Creates a line for something that happened at `time`.
     pub(super) fn new(time: Timestamp) -> Line<'a> {
-        let mut line = Line { fields: Vec::with_capacity(12), is_truncated: false };
+        let mut line = Line {
+            fields: Vec::with_capacity(12),
+            is_truncated: false,
+        };
         line.time("ts", time);
         line
     }
@@ -91,14 +94,25 @@ impl<'a> Line<'a> {
     }
 
     pub(super) fn texts(&mut self, name: &'static str, texts: Vec<String>) {
-        let texts = texts.into_iter().map(|text| self.shorten(text.into()).into_owned()).collect();
+        let texts = texts
+            .into_iter()
+            .map(|text| self.shorten(text.into()).into_owned())
+            .collect();
         self.fields.push((name, Value::Texts(texts)));
     }
 
     /// Adds each of these ranges once, unless there are none.
-    pub(super) fn keys<'k>(&mut self, name: &'static str, ranges: impl IntoIterator<Item = &'k KeyInterval>) {
+    pub(super) fn keys<'k>(
+        &mut self,
+        name: &'static str,
+        ranges: impl IntoIterator<Item = &'k KeyInterval>,
+    ) {
         let mut seen = HashSet::new();
-        let keys: Vec<_> = ranges.into_iter().filter(|range| seen.insert(*range)).map(|new| self.range(new)).collect();
+        let keys: Vec<_> = ranges
+            .into_iter()
+            .filter(|range| seen.insert(*range))
+            .map(|new| self.range(new))
+            .collect();
         if !keys.is_empty() {
             self.fields.push((name, Value::Keys(keys)));
         }
@@ -124,7 +138,10 @@ impl<'a> Line<'a> {
             return Keys::Prefix(self.key(&start));
         }
         let is_open = end[..] == *b"\0";
-        Keys::Interval { from: self.key(&start), to: (!is_open).then(|| self.key(&end)) }
+        Keys::Interval {
+            from: self.key(&start),
+            to: (!is_open).then(|| self.key(&end)),
+        }
     }
 
     fn key(&mut self, key: &[u8]) -> String {
@@ -140,7 +157,10 @@ impl<'a> Line<'a> {
             return text;
         }
         self.is_truncated = true;
-        let end = (0..=TEXT_BYTES).rev().find(|end| text.is_char_boundary(*end)).unwrap_or(0);
+        let end = (0..=TEXT_BYTES)
+            .rev()
+            .find(|end| text.is_char_boundary(*end))
+            .unwrap_or(0);
         (text.get(..end).unwrap_or_default().to_owned() + &hash(text.as_bytes())).into()
     }
 }
@@ -148,7 +168,9 @@ impl<'a> Line<'a> {
 impl Serialize for Line<'_> {
     fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
         let mut map = serializer.serialize_map(None)?;
-        self.fields.iter().try_for_each(|(name, value)| map.serialize_entry(name, value))?;
+        self.fields
+            .iter()
+            .try_for_each(|(name, value)| map.serialize_entry(name, value))?;
         if self.is_truncated {
             map.serialize_entry("truncated", &true)?;
         }
@@ -230,7 +252,10 @@ mod tests {
         line.keys("read", &ranges);
         line.keys("put", []);
         let want = json!([{"key": "a"}, {"prefix": "a/"}, {"prefix": ""}, {"from": "a", "to": "c"}, {"from": "a"}]);
-        assert_eq!(written(&line), json!({"ts": "1970-01-01T00:00:00.000000Z", "read": want}));
+        assert_eq!(
+            written(&line),
+            json!({"ts": "1970-01-01T00:00:00.000000Z", "read": want})
+        );
     }
 
     #[test]

@@ -44,7 +44,14 @@ use writer::Writer;
 const CLOSE_TIME: Duration = Duration::from_secs(1);
 
 /// Methods that are recorded like writes, but that an operator needs to deal with a full disk.
-const FOR_REPAIRS: [&str; 6] = ["Authenticate", "Alarm", "Compact", "Defragment", "MoveLeader", "Snapshot"];
+const FOR_REPAIRS: [&str; 6] = [
+    "Authenticate",
+    "Alarm",
+    "Compact",
+    "Defragment",
+    "MoveLeader",
+    "Snapshot",
+];
 
 /// An open audit log. It is closed when dropped, which waits for its last lines unless the disk hangs.
 #[derive(Debug)]
@@ -60,11 +67,23 @@ impl AuditLog {
     /// Returns an error if the file can't be opened or the thread can't be started.
     pub fn open(config: &AuditConfig, metrics: &AuditMetrics) -> io::Result<AuditLog> {
         let file = LogFile::open(&config.path, config.rotation, 0o600)?;
-        let queue = Queue::new(config.is_required, config.stuck_time, metrics.dropped.clone());
-        let recorder = Arc::new(Recorder { queue, selection: Selection::new(config) });
+        let queue = Queue::new(
+            config.is_required,
+            config.stuck_time,
+            metrics.dropped.clone(),
+        );
+        let recorder = Arc::new(Recorder {
+            queue,
+            selection: Selection::new(config),
+        });
         let writer = Writer::open(recorder.clone(), file, metrics.clone());
-        let thread = thread::Builder::new().name("audit-log".to_owned()).spawn(move || writer.run())?;
-        Ok(AuditLog { recorder, thread: Some(thread) })
+        let thread = thread::Builder::new()
+            .name("audit-log".to_owned())
+            .spawn(move || writer.run())?;
+        Ok(AuditLog {
+            recorder,
+            thread: Some(thread),
+        })
     }
 
     /// Returns a function that opens the file again, after another program has moved it.
@@ -86,7 +105,11 @@ impl AuditLog {
             if let Some(method) = audited(call.path) {
                 let user = stentor_kv_watch::user(&accounts, call);
                 let outcome = Outcome::failed(status);
-                recorder.record(Box::new(Entry { user, outcome, ..Entry::new(method, call.extensions, None) }));
+                recorder.record(Box::new(Entry {
+                    user,
+                    outcome,
+                    ..Entry::new(method, call.extensions, None)
+                }));
             }
         })
     }
@@ -95,12 +118,16 @@ impl AuditLog {
 impl Drop for AuditLog {
     fn drop(&mut self) {
         self.recorder.queue.close();
-        let Some(thread) = self.thread.take() else { return };
+        let Some(thread) = self.thread.take() else {
+            return;
+        };
         let begun = Instant::now();
         // Only the disk has a time limit. Otherwise, a client could cause a gap by filling the queue.
         while !thread.is_finished() {
             if begun.elapsed() > CLOSE_TIME && self.recorder.queue.disk().is_busy_for(CLOSE_TIME) {
-                tracing::warn!("the last records of the audit log may be lost, because the disk doesn't respond");
+                tracing::warn!(
+                    "the last records of the audit log may be lost, because the disk doesn't respond"
+                );
                 return;
             }
             thread::sleep(Duration::from_millis(1));
@@ -130,7 +157,11 @@ impl LineSync {
     /// Decides for a call that has a line in a required log.
     fn of(method: &Method, details: &Details) -> LineSync {
         let is_write = method.audit == Audit::Always && !details.only_reads;
-        if is_write && !FOR_REPAIRS.contains(&method.name) { LineSync::Required } else { LineSync::Awaited }
+        if is_write && !FOR_REPAIRS.contains(&method.name) {
+            LineSync::Required
+        } else {
+            LineSync::Awaited
+        }
     }
 }
 
@@ -166,7 +197,11 @@ impl Recorder {
         if !self.queue.is_required || !has_succeeded || !self.selection.has_method(entry.method) {
             return LineSync::Skipped;
         }
-        self.selection.details(entry).map_or(LineSync::Skipped, |details| LineSync::of(entry.method, &details))
+        self.selection
+            .details(entry)
+            .map_or(LineSync::Skipped, |details| {
+                LineSync::of(entry.method, &details)
+            })
     }
 
     /// Waits until the response to a recorded call may be sent. Cancel safe.

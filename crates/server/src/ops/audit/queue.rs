@@ -61,7 +61,10 @@ struct Backlog {
 /// Next step of the thread.
 #[derive(Debug, Default)]
 pub(super) struct Batch {
-    #[expect(clippy::vec_box, reason = "a growing vector moves its items while the queue is locked")]
+    #[expect(
+        clippy::vec_box,
+        reason = "a growing vector moves its items while the queue is locked"
+    )]
     pub(super) entries: Vec<Box<Entry>>,
     pub(super) dropped: Option<Count>,
     /// True if the file should be opened again.
@@ -91,9 +94,14 @@ impl Backlog {
     fn has_room(&self, entry: &Entry) -> bool {
         let address = self.held.of_address(entry.client.address());
         // A request must fit even if the limit for requests was raised.
-        let connection = self.held.of_connection(entry.client) + entry.memory_bytes().min(SPARE_BYTES);
+        let connection =
+            self.held.of_connection(entry.client) + entry.memory_bytes().min(SPARE_BYTES);
         connection + address + self.held.total()
-            <= if connection <= LIGHT_BYTES { ROOM_BYTES } else { ROOM_BYTES - SPARE_BYTES }
+            <= if connection <= LIGHT_BYTES {
+                ROOM_BYTES
+            } else {
+                ROOM_BYTES - SPARE_BYTES
+            }
     }
 
     fn hold(&mut self, entry: &mut Entry) {
@@ -115,7 +123,12 @@ impl Backlog {
 impl Queue {
     /// Creates an empty queue. `dropped` counts the entries that are lost.
     pub(super) fn new(is_required: bool, stuck_time: Duration, dropped: Counter) -> Queue {
-        Queue { is_required, stuck_time, dropped, ..Queue::default() }
+        Queue {
+            is_required,
+            stuck_time,
+            dropped,
+            ..Queue::default()
+        }
     }
 
     /// Waits for room, and reserves it until the entry is [pushed](Queue::push) and written. Returns false if there is
@@ -151,7 +164,11 @@ impl Queue {
             return self.summary.lock().count(&entry);
         }
         if state.is_closed || (!has_room && !self.is_required && state.is_stuck(self.stuck_time)) {
-            state.waiting.dropped.get_or_insert_default().add(entry.time);
+            state
+                .waiting
+                .dropped
+                .get_or_insert_default()
+                .add(entry.time);
             self.dropped.inc();
         } else {
             if entry.room == 0 {
@@ -185,7 +202,10 @@ impl Queue {
     /// Releases the room of entries that were taken.
     pub(super) fn release(&self, batch: Batch) {
         for entry in batch.entries {
-            self.state.lock().held.update(entry.client, |held, ()| held - entry.room);
+            self.state
+                .lock()
+                .held
+                .update(entry.client, |held, ()| held - entry.room);
         }
         self.released.notify_waiters();
     }
@@ -231,7 +251,11 @@ impl Queue {
     /// Waits until the file should be tried again. Returns whether to open it again, or `None` if the queue is closed.
     pub(super) fn wait_to_retry(&self) -> Option<bool> {
         let mut state = self.state.lock();
-        self.changed.wait_while_for(&mut state, |state| !state.is_closed && !state.waiting.reopen, RETRY_TIME);
+        self.changed.wait_while_for(
+            &mut state,
+            |state| !state.is_closed && !state.waiting.reopen,
+            RETRY_TIME,
+        );
         (!state.is_closed).then(|| std::mem::take(&mut state.waiting.reopen))
     }
 }
@@ -245,7 +269,11 @@ mod tests {
     /// Queues a put if it needn't wait. Returns whether it had room.
     fn put(queue: &Queue, address: u8, connection: u64, bytes: usize) -> Option<bool> {
         let request = vec![0; bytes].into();
-        let mut entry = Entry { request, was_served: true, ..Entry::of_put(address, connection) };
+        let mut entry = Entry {
+            request,
+            was_served: true,
+            ..Entry::of_put(address, connection)
+        };
         let has_room = queue.reserve(&mut entry).now_or_never()?;
         queue.push(Box::new(entry));
         Some(has_room)
@@ -258,7 +286,10 @@ mod tests {
         fill(0, 1 << 20);
         assert_eq!(put(&queue, 1, 1, 1 << 20), Some(true));
         (1..100).for_each(|connection| fill(connection, 1 << 20));
-        assert_eq!((put(&queue, 1, 100, 1_000), put(&queue, 2, 101, 1 << 20)), (Some(true), Some(true)));
+        assert_eq!(
+            (put(&queue, 1, 100, 1_000), put(&queue, 2, 101, 1 << 20)),
+            (Some(true), Some(true))
+        );
         queue.release(queue.take().0);
         assert_eq!(queue.state.lock().held.total(), 0);
     }
@@ -268,9 +299,18 @@ mod tests {
         for is_required in [false, true] {
             let queue = Queue::new(is_required, Duration::ZERO, Counter::default());
             while put(&queue, 1, 1, 1 << 20).is_some() {}
-            queue.set_disk(Disk { busy_since: Some(Instant::now()), has_failed: false });
-            assert_eq!((put(&queue, 1, 1, 1 << 20), put(&queue, 1, 2, 1)), (Some(false), Some(true)));
-            assert_eq!(queue.take().0.dropped.map(|dropped| dropped.calls), (!is_required).then_some(1));
+            queue.set_disk(Disk {
+                busy_since: Some(Instant::now()),
+                has_failed: false,
+            });
+            assert_eq!(
+                (put(&queue, 1, 1, 1 << 20), put(&queue, 1, 2, 1)),
+                (Some(false), Some(true))
+            );
+            assert_eq!(
+                queue.take().0.dropped.map(|dropped| dropped.calls),
+                (!is_required).then_some(1)
+            );
         }
     }
 }

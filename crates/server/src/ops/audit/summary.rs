@@ -39,14 +39,22 @@ impl Summary {
     pub(super) fn allowance(&self, entry: &Entry) -> usize {
         let of_user = USER_BYTES - self.by_user.get(&entry.user).unwrap_or(&0);
         let of_address = ADDRESS_BYTES - self.by_address.get(&entry.client.address()).unwrap_or(&0);
-        if entry.user.is_some() { of_user } else { of_user.min(of_address) }
+        if entry.user.is_some() {
+            of_user
+        } else {
+            of_user.min(of_address)
+        }
     }
 
     /// Returns whether a line of this length may be written. If not, the call is counted.
     pub(super) fn admit(&mut self, entry: &Entry, length: usize) -> bool {
         let allowance = self.allowance(entry);
         // A line that doesn't fit costs a little, so that a flood of them uses the allowance up.
-        let cost = if length <= allowance { length } else { allowance.min(256) };
+        let cost = if length <= allowance {
+            length
+        } else {
+            allowance.min(256)
+        };
         *self.by_user.entry(entry.user.clone()).or_default() += cost;
         if entry.user.is_none() && cost > 0 {
             *self.by_address.entry(entry.client.address()).or_default() += cost;
@@ -59,7 +67,14 @@ impl Summary {
 
     /// Counts a call that gets no line.
     pub(super) fn count(&mut self, entry: &Entry) {
-        let mut key = (entry.user.clone(), Some((entry.client.address(), entry.method.path, entry.outcome.code())));
+        let mut key = (
+            entry.user.clone(),
+            Some((
+                entry.client.address(),
+                entry.method.path,
+                entry.outcome.code(),
+            )),
+        );
         if self.counts.len() >= KINDS && !self.counts.contains_key(&key) {
             key.1 = None;
         }
@@ -75,7 +90,8 @@ impl Summary {
     pub(super) fn take(&mut self) -> Vec<Line<'static>> {
         let describe = |((user, kind), count): ((User, Option<Kind>), Count)| {
             let mut line = count.line("summary");
-            user.into_iter().for_each(|user| line.text("user", user.to_string()));
+            user.into_iter()
+                .for_each(|user| line.text("user", user.to_string()));
             if let Some((address, method, code)) = kind {
                 line.text("remote", address.to_string());
                 line.text("method", method);
@@ -97,8 +113,16 @@ pub(super) struct Count {
 
 impl Count {
     pub(super) fn add(&mut self, time: Timestamp) {
-        let first = if self.calls == 0 { time } else { self.first.min(time) };
-        *self = Count { calls: self.calls + 1, first, last: self.last.max(time) };
+        let first = if self.calls == 0 {
+            time
+        } else {
+            self.first.min(time)
+        };
+        *self = Count {
+            calls: self.calls + 1,
+            first,
+            last: self.last.max(time),
+        };
     }
 
     pub(super) fn line(self, event: &'static str) -> Line<'static> {
@@ -117,10 +141,18 @@ mod tests {
     #[test]
     fn many_addresses_share_one_allowance_and_few_lines() {
         let mut summary = Summary::default();
-        let calls = (0..=u8::MAX).flat_map(|address| std::iter::repeat_n(Entry::of_put(address, 0), 100));
+        let calls =
+            (0..=u8::MAX).flat_map(|address| std::iter::repeat_n(Entry::of_put(address, 0), 100));
         let written = calls.filter(|entry| summary.admit(entry, 1 << 10)).count();
         assert_eq!(written, USER_BYTES >> 10);
-        assert_eq!(summary.counts.values().map(|count| count.calls as usize).sum::<usize>(), 25_600 - written);
+        assert_eq!(
+            summary
+                .counts
+                .values()
+                .map(|count| count.calls as usize)
+                .sum::<usize>(),
+            25_600 - written
+        );
         assert_eq!(summary.take().len(), KINDS + 1);
         summary.renew();
         assert!(summary.admit(&Entry::of_put(0, 0), 1 << 10));

@@ -39,7 +39,14 @@ pub(super) struct Writer {
 impl Writer {
     /// Writes the first line, so that a full disk is known before the first call.
     pub(super) fn open(recorder: Arc<Recorder>, file: LogFile, metrics: AuditMetrics) -> Writer {
-        let mut writer = Writer { recorder, file, metrics, chunks: VecDeque::new(), bytes: 0, retry_at: None };
+        let mut writer = Writer {
+            recorder,
+            file,
+            metrics,
+            chunks: VecDeque::new(),
+            bytes: 0,
+            retry_at: None,
+        };
         // Between `opened` and `closed`, the log has all calls. A reader notices if the server ran without the log.
         writer.add(&Line::event("opened").encode(), 0);
         writer.write();
@@ -59,7 +66,9 @@ impl Writer {
                 self.reopen();
             }
             for entry in &batch.entries {
-                let Some(details) = selection.details(entry) else { continue };
+                let Some(details) = selection.details(entry) else {
+                    continue;
+                };
                 let line = describe(entry, details).encode();
                 if !entry.has_no_effect() || queue.summary.lock().admit(entry, line.len()) {
                     self.add(&line, 1);
@@ -99,9 +108,16 @@ impl Writer {
 
     /// Adds a line that stands for one call, or for none.
     fn add(&mut self, line: &[u8], calls: u64) {
-        if self.chunks.back().is_none_or(|(lines, _)| lines.len() >= CHUNK_BYTES) {
+        if self
+            .chunks
+            .back()
+            .is_none_or(|(lines, _)| lines.len() >= CHUNK_BYTES)
+        {
             self.write();
-            self.chunks.back_mut().into_iter().for_each(|(lines, _)| lines.shrink_to_fit());
+            self.chunks
+                .back_mut()
+                .into_iter()
+                .for_each(|(lines, _)| lines.shrink_to_fit());
             self.chunks.push_back(Default::default());
         }
         if let Some((lines, count)) = self.chunks.back_mut() {
@@ -118,9 +134,15 @@ impl Writer {
         let queue = &recorder.queue;
         let mut busy_since = Instant::now();
         while !self.chunks.is_empty() {
-            queue.set_disk(Disk { busy_since: Some(busy_since), has_failed: self.retry_at.is_some() });
+            queue.set_disk(Disk {
+                busy_since: Some(busy_since),
+                has_failed: self.retry_at.is_some(),
+            });
             if self.retry_at.is_some_and(|time| Instant::now() < time) {
-                let Some(reopen) = (self.bytes >= BACKLOG_BYTES).then(|| queue.wait_to_retry()).flatten() else {
+                let Some(reopen) = (self.bytes >= BACKLOG_BYTES)
+                    .then(|| queue.wait_to_retry())
+                    .flatten()
+                else {
                     break;
                 };
                 if reopen {
@@ -131,12 +153,17 @@ impl Writer {
                 busy_since = Instant::now();
             }
         }
-        queue.set_disk(Disk { busy_since: None, has_failed: self.retry_at.is_some() });
+        queue.set_disk(Disk {
+            busy_since: None,
+            has_failed: self.retry_at.is_some(),
+        });
     }
 
     /// Writes the oldest chunk. Returns whether that has worked.
     fn write_chunk(&mut self) -> bool {
-        let Some((lines, calls)) = self.chunks.front() else { return true };
+        let Some((lines, calls)) = self.chunks.front() else {
+            return true;
+        };
         if let Err(error) = self.file.make_room(lines.len()) {
             tracing::warn!(%error, "can't rotate the audit log");
         }

@@ -50,7 +50,13 @@ struct Saved {
 
 impl Series {
     pub(super) fn new(directory: &Path, name: &str, member_id: u64, lineage: u64) -> Series {
-        let plain = |c: char| if c.is_ascii_alphanumeric() || "-.".contains(c) { c } else { '_' };
+        let plain = |c: char| {
+            if c.is_ascii_alphanumeric() || "-.".contains(c) {
+                c
+            } else {
+                '_'
+            }
+        };
         let name: String = name.chars().take(MAX_NAME).map(plain).collect();
         Series {
             directory: directory.to_owned(),
@@ -62,25 +68,48 @@ impl Series {
 
     fn name(&self, time: Duration, revision: i64) -> String {
         let time = Timestamp::from_second(time.as_secs() as i64).unwrap_or(Timestamp::MAX);
-        format!("{}{}-r{revision}{}", self.prefix, time.strftime(TIME), self.suffix)
+        format!(
+            "{}{}-r{revision}{}",
+            self.prefix,
+            time.strftime(TIME),
+            self.suffix
+        )
     }
 
     fn parse(&self, name: &str) -> Option<Saved> {
-        let (time, revision) = name.strip_prefix(&self.prefix)?.strip_suffix(&self.suffix)?.split_once("-r")?;
-        let time = DateTime::strptime(TIME, time).ok()?.to_zoned_datetime(TimeZone::UTC).ok()?.timestamp();
+        let (time, revision) = name
+            .strip_prefix(&self.prefix)?
+            .strip_suffix(&self.suffix)?
+            .split_once("-r")?;
+        let time = DateTime::strptime(TIME, time)
+            .ok()?
+            .to_zoned_datetime(TimeZone::UTC)
+            .ok()?
+            .timestamp();
         let time = Duration::from_secs(time.as_second().try_into().ok()?);
         let revision = revision.parse().ok()?;
         // The parsers also accept other spellings.
-        (self.name(time, revision) == name).then(|| Saved { revision, time, path: self.directory.join(name) })
+        (self.name(time, revision) == name).then(|| Saved {
+            revision,
+            time,
+            path: self.directory.join(name),
+        })
     }
 
     fn list(&self) -> Result<Vec<Saved>, Error> {
         let names = names(&self.directory).map_err(failed("list", &self.directory))?;
         // A link or a truncated file must not count as a backup.
         let is_whole = |saved: &Saved| {
-            saved.path.symlink_metadata().is_ok_and(|file| file.is_file() && file.len() % BLOCK == HASH)
+            saved
+                .path
+                .symlink_metadata()
+                .is_ok_and(|file| file.is_file() && file.len() % BLOCK == HASH)
         };
-        Ok(names.iter().filter_map(|name| self.parse(name)).filter(is_whole).collect())
+        Ok(names
+            .iter()
+            .filter_map(|name| self.parse(name))
+            .filter(is_whole)
+            .collect())
     }
 
     /// Returns the times of all snapshots, since 1970.
@@ -107,7 +136,11 @@ impl Series {
         others.retain(|saved| saved.path != verified);
         others.sort_by_key(|saved| Reverse((saved.revision, saved.time)));
         // A file that can't be deleted must not protect the others.
-        others.iter().skip(retention.get() - 1).map(|saved| remove(&saved.path)).fold(Ok(()), Result::and)
+        others
+            .iter()
+            .skip(retention.get() - 1)
+            .map(|saved| remove(&saved.path))
+            .fold(Ok(()), Result::and)
     }
 }
 
@@ -133,22 +166,46 @@ impl Partial {
     /// Creates the file and its directory, which only the owner can read. `data` has the directories of the member's
     /// data.
     pub(super) fn create(series: &Series, data: &[PathBuf]) -> Result<Partial, Error> {
-        let Series { directory, partial: path, .. } = series;
-        DirBuilder::new().mode(0o700).recursive(true).create(directory).map_err(failed("create", directory))?;
+        let Series {
+            directory,
+            partial: path,
+            ..
+        } = series;
+        DirBuilder::new()
+            .mode(0o700)
+            .recursive(true)
+            .create(directory)
+            .map_err(failed("create", directory))?;
         series.remove_partial()?;
-        let file = File::options().read(true).write(true).create_new(true).mode(0o600).open(path);
+        let file = File::options()
+            .read(true)
+            .write(true)
+            .create_new(true)
+            .mode(0o600)
+            .open(path);
         let file = file.map_err(failed("create", path))?;
         let device = |path: &Path| fs::metadata(path).ok().map(|found| found.dev());
         let is_beside_data = data.iter().any(|data| device(data) == device(directory));
-        Ok(Partial { file, path: path.clone(), is_beside_data })
+        Ok(Partial {
+            file,
+            path: path.clone(),
+            is_beside_data,
+        })
     }
 
     /// Appends a chunk of a snapshot, if there is also room for the `remaining` bytes.
     pub(super) fn append(&mut self, chunk: &[u8], remaining: u64) -> Result<(), Error> {
         // This is checked for each chunk, because others use the disk too.
-        ensure_room(free_bytes(&self.file), chunk.len() as u64 + remaining, self.is_beside_data)?;
+        ensure_room(
+            free_bytes(&self.file),
+            chunk.len() as u64 + remaining,
+            self.is_beside_data,
+        )?;
         // Sync each chunk, because one large sync at the end could stall writes to the log.
-        self.file.write_all(chunk).and_then(|()| self.file.sync_data()).map_err(failed("write", &self.path))?;
+        self.file
+            .write_all(chunk)
+            .and_then(|()| self.file.sync_data())
+            .map_err(failed("write", &self.path))?;
         evict(&self.file);
         Ok(())
     }
@@ -159,7 +216,8 @@ impl Partial {
         file.sync_all().map_err(failed("write", &path))?;
         evict(&file);
         file.rewind().map_err(failed("read", &path))?;
-        let header = verify(&mut BufReader::new(Uncached::new(&file))).map_err(Error::Unverified)?;
+        let header =
+            verify(&mut BufReader::new(Uncached::new(&file))).map_err(Error::Unverified)?;
         evict(&file);
         Ok(header.revision)
     }
@@ -176,7 +234,9 @@ fn ensure_room(free: Option<u64>, needed: u64, is_beside_data: bool) -> Result<(
 
 /// Returns the free space of a file's disk, if it is known. Some network file systems report a size of 0.
 fn free_bytes(file: &File) -> Option<u64> {
-    let disk = rustix::fs::fstatvfs(file).ok().filter(|disk| disk.f_blocks > 0)?;
+    let disk = rustix::fs::fstatvfs(file)
+        .ok()
+        .filter(|disk| disk.f_blocks > 0)?;
     Some(disk.f_bavail.saturating_mul(disk.f_frsize))
 }
 
@@ -191,17 +251,30 @@ fn evict(file: &File) {
 fn sync(directory: &Path) -> Result<(), Error> {
     match durable::sync(directory) {
         // Some network file systems can't sync directories.
-        Err(error) if matches!(error.kind(), ErrorKind::InvalidInput | ErrorKind::Unsupported) => Ok(()),
+        Err(error)
+            if matches!(
+                error.kind(),
+                ErrorKind::InvalidInput | ErrorKind::Unsupported
+            ) =>
+        {
+            Ok(())
+        }
         synced => synced.map_err(failed("sync", directory)),
     }
 }
 
 fn remove(path: &Path) -> Result<(), Error> {
-    unless_missing(fs::remove_file(path)).map(drop).map_err(failed("delete", path))
+    unless_missing(fs::remove_file(path))
+        .map(drop)
+        .map_err(failed("delete", path))
 }
 
 fn failed(action: &'static str, path: &Path) -> impl FnOnce(io::Error) -> Error {
-    move |cause| Error::File { action, path: path.to_owned(), cause }
+    move |cause| Error::File {
+        action,
+        path: path.to_owned(),
+        cause,
+    }
 }
 
 #[cfg(test)]
@@ -218,10 +291,16 @@ mod tests {
     fn a_file_that_changes_on_disk_is_refused() {
         let directory = tempfile::tempdir().unwrap();
         let series = Series::new(directory.path(), "m", 1, 2);
-        let store = Store::open(MemoryEngine::open(&Disk::new()).unwrap(), Default::default()).unwrap();
+        let store = Store::open(
+            MemoryEngine::open(&Disk::new()).unwrap(),
+            Default::default(),
+        )
+        .unwrap();
         let mut snapshot = store.snapshot("test").unwrap();
         let mut trailer = Trailer::default();
-        let mut data: Vec<u8> = std::iter::from_fn(|| snapshot.next_chunk(1 << 20).unwrap()).flatten().collect();
+        let mut data: Vec<u8> = std::iter::from_fn(|| snapshot.next_chunk(1 << 20).unwrap())
+            .flatten()
+            .collect();
         trailer.update(&data);
         data.extend(trailer.finish());
         for changed in [None, Some(0), Some(60), Some(data.len() - 1)] {
@@ -230,7 +309,11 @@ mod tests {
             if let Some(at) = changed {
                 partial.file.write_all_at(&[!data[at]], at as u64).unwrap();
             }
-            assert_eq!(partial.finish().ok(), changed.is_none().then_some(1), "{changed:?}");
+            assert_eq!(
+                partial.finish().ok(),
+                changed.is_none().then_some(1),
+                "{changed:?}"
+            );
         }
     }
 
@@ -238,7 +321,8 @@ mod tests {
     fn retention_deletes_only_the_lowest_revisions_of_its_own_series() {
         let directory = tempfile::tempdir().unwrap();
         let name = |member, lineage, seconds, revision| {
-            Series::new(directory.path(), member, 1, lineage).name(Duration::from_secs(seconds), revision)
+            Series::new(directory.path(), member, 1, lineage)
+                .name(Duration::from_secs(seconds), revision)
         };
         let verified = name("m", 2, 0, 4);
         assert_eq!(verified, "m-1970-01-01T00-00-00Z-r4-0000000000000002.snap");
@@ -259,19 +343,37 @@ mod tests {
         // This one must not take the place of a complete snapshot.
         fs::write(directory.path().join(name("m", 2, 30, 7)), "").unwrap();
 
-        assert_eq!(["m-2", "n"].map(|member| exist(directory.path(), member).unwrap()), [true, false]);
+        assert_eq!(
+            ["m-2", "n"].map(|member| exist(directory.path(), member).unwrap()),
+            [true, false]
+        );
 
         let series = Series::new(directory.path(), "m", 1, 2);
-        series.prune(NonZeroUsize::new(2).unwrap(), &directory.path().join(verified)).unwrap();
+        series
+            .prune(
+                NonZeroUsize::new(2).unwrap(),
+                &directory.path().join(verified),
+            )
+            .unwrap();
         for name in kept.iter().chain(&deleted) {
-            assert_eq!(directory.path().join(name).exists(), kept.contains(name), "{name}");
+            assert_eq!(
+                directory.path().join(name).exists(),
+                kept.contains(name),
+                "{name}"
+            );
         }
     }
 
     #[test]
     fn room_is_left_for_the_data_of_the_member() {
         assert!(ensure_room(Some(100), 100, false).is_ok() && ensure_room(None, 100, true).is_ok());
-        assert!(matches!(ensure_room(Some(99), 100, false), Err(Error::NoSpace { missing: 1 })));
-        assert!(matches!(ensure_room(Some(RESERVED_BYTES), 100, true), Err(Error::NoSpaceBesideData { missing: 100 })));
+        assert!(matches!(
+            ensure_room(Some(99), 100, false),
+            Err(Error::NoSpace { missing: 1 })
+        ));
+        assert!(matches!(
+            ensure_room(Some(RESERVED_BYTES), 100, true),
+            Err(Error::NoSpaceBesideData { missing: 100 })
+        ));
     }
 }

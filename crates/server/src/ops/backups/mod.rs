@@ -37,7 +37,9 @@ const MAX_RETRY_PAUSE: Duration = Duration::from_secs(15 * 60);
 /// Reason why an attempt has failed.
 #[derive(Debug, thiserror::Error)]
 enum Error {
-    #[error("this member can't confirm that its data is current: check that it reaches a majority of its cluster")]
+    #[error(
+        "this member can't confirm that its data is current: check that it reaches a majority of its cluster"
+    )]
     NotCurrent,
     #[error("the members have different data, and no majority shows which is right")]
     Disputed,
@@ -85,7 +87,11 @@ pub(crate) struct Scheduler {
 
 impl Scheduler {
     /// Returns `None` if the configuration asks for no snapshots.
-    pub(crate) fn new(node: &Arc<Node>, config: &Config, metrics: &SnapshotMetrics) -> Option<Scheduler> {
+    pub(crate) fn new(
+        node: &Arc<Node>,
+        config: &Config,
+        metrics: &SnapshotMetrics,
+    ) -> Option<Scheduler> {
         Some(Scheduler {
             settings: config.snapshots.clone()?,
             node: node.clone(),
@@ -97,7 +103,9 @@ impl Scheduler {
 
     /// Never returns. Cancel safe: the next snapshot replaces an incomplete file.
     pub(crate) async fn run(mut self) {
-        self.metrics.interval.set(self.settings.interval.as_secs() as i64);
+        self.metrics
+            .interval
+            .set(self.settings.interval.as_secs() as i64);
         // The metric must not wait for the cluster. If this fails, so does the first attempt, which reports it.
         let _ = self.find_newest(self.now()).await;
         let mut retry_pause = MIN_RETRY_PAUSE;
@@ -168,7 +176,10 @@ impl Scheduler {
         if view.is_relay() {
             return Err(Error::Copy);
         }
-        if view.all_alarms().any(|alarm| alarm.kind == AlarmKind::Corrupt) {
+        if view
+            .all_alarms()
+            .any(|alarm| alarm.kind == AlarmKind::Corrupt)
+        {
             return Err(Error::Alarm);
         }
         Ok(())
@@ -179,8 +190,13 @@ impl Scheduler {
     async fn find_newest(&self, now: Duration) -> Result<Option<Duration>, Error> {
         let series = self.series();
         let times = self.blocking(move || series.times()).await?;
-        let newest = times.into_iter().filter(|time| self.period(*time) <= self.period(now)).max();
-        self.metrics.last_success.set(newest.map_or(0, |time| time.as_secs() as i64));
+        let newest = times
+            .into_iter()
+            .filter(|time| self.period(*time) <= self.period(now))
+            .max();
+        self.metrics
+            .last_success
+            .set(newest.map_or(0, |time| time.as_secs() as i64));
         Ok(newest)
     }
 
@@ -188,7 +204,9 @@ impl Scheduler {
     async fn save(&self, series: &Series, now: Duration) -> Result<PathBuf, Error> {
         let creating = series.clone();
         let data = self.data.clone();
-        let file = self.blocking(move || Partial::create(&creating, &data)).await?;
+        let file = self
+            .blocking(move || Partial::create(&creating, &data))
+            .await?;
         let file = self.fill(file).await?;
         let revision = self.blocking(move || file.finish()).await?;
         // Damage may have been found in the meantime.
@@ -198,12 +216,17 @@ impl Scheduler {
     }
 
     async fn fill(&self, mut file: Partial) -> Result<Partial, Error> {
-        let mut snapshot = self.node.maintenance.snapshot(version::STENTOR_VERSION).await?;
+        let mut snapshot = self
+            .node
+            .maintenance
+            .snapshot(version::STENTOR_VERSION)
+            .await?;
         loop {
             let (rest, chunk) = snapshot.next_chunk(CHUNK_BYTES).await?;
             let Some(chunk) = chunk else { return Ok(file) };
             let remaining = rest.remaining_bytes();
-            let mut writing = pin!(self.blocking(move || file.append(&chunk, remaining).map(|()| file)));
+            let mut writing =
+                pin!(self.blocking(move || file.append(&chunk, remaining).map(|()| file)));
             let Ok(written) = timeout(STALL_TIME, &mut writing).await else {
                 // Compaction waits for the snapshot. We wait for the write, so that blocked threads don't pile up.
                 drop(rest);
@@ -226,7 +249,12 @@ impl Scheduler {
     fn series(&self) -> Series {
         let local = &self.node.local;
         let lineage = self.node.view().lineage().id;
-        Series::new(&self.settings.directory, &local.settings.name, local.identity.member_id, lineage)
+        Series::new(
+            &self.settings.directory,
+            &local.settings.name,
+            local.identity.member_id,
+            lineage,
+        )
     }
 
     /// Returns the cluster time since 1970.

@@ -32,10 +32,22 @@ pub(crate) struct LogFile {
 impl LogFile {
     /// Opens the file, and creates it with the permissions `mode` if it doesn't exist. If these give others no access,
     /// they also lose it to an existing file.
-    pub(crate) fn open(path: &Path, rotation: Option<LogRotation>, mode: u32) -> io::Result<LogFile> {
+    pub(crate) fn open(
+        path: &Path,
+        rotation: Option<LogRotation>,
+        mode: u32,
+    ) -> io::Result<LogFile> {
         let (file, size) = open(path, mode)?;
         let rotated = rotation.map(|rotation| RotatedFiles::new(path, rotation));
-        Ok(LogFile { path: path.to_owned(), mode, rotated, file, size, is_name_synced: false, cleaning: None })
+        Ok(LogFile {
+            path: path.to_owned(),
+            mode,
+            rotated,
+            file,
+            size,
+            is_name_synced: false,
+            cleaning: None,
+        })
     }
 
     /// Appends a line. Starts a new file first if the line would exceed the maximum size.
@@ -55,7 +67,9 @@ impl LogFile {
     /// Returns an error if the file can't be rotated. It then continues to grow, as described for [`LogFile::write`].
     pub(crate) fn make_room(&mut self, bytes: usize) -> io::Result<()> {
         match &self.rotated {
-            Some(rotated) if self.size > 0 && self.size + bytes as u64 > rotated.rotation.max_size => {
+            Some(rotated)
+                if self.size > 0 && self.size + bytes as u64 > rotated.rotation.max_size =>
+            {
                 self.size = 0;
                 self.rotate(rotated.clone())
             }
@@ -78,7 +92,9 @@ impl LogFile {
                         && let Ok(metadata) = self.file.metadata()
                     {
                         // Pipes and devices can't be truncated.
-                        let _ = self.file.set_len(metadata.len().saturating_sub(written as u64));
+                        let _ = self
+                            .file
+                            .set_len(metadata.len().saturating_sub(written as u64));
                     }
                     return failed.and(Err(ErrorKind::WriteZero.into()));
                 }
@@ -111,7 +127,11 @@ impl LogFile {
         let is_new = !self.path.exists();
         (self.file, self.size) = open(&self.path, self.mode)?;
         self.is_name_synced = false;
-        if is_new { self.file.set_permissions(permissions) } else { Ok(()) }
+        if is_new {
+            self.file.set_permissions(permissions)
+        } else {
+            Ok(())
+        }
     }
 
     fn rotate(&mut self, rotated: RotatedFiles) -> io::Result<()> {
@@ -136,7 +156,11 @@ impl LogFile {
                     tracing::warn!(%error, "can't remove or compress old log files");
                 }
             };
-            self.cleaning = Some(thread::Builder::new().name("log-rotation".to_owned()).spawn(clean)?);
+            self.cleaning = Some(
+                thread::Builder::new()
+                    .name("log-rotation".to_owned())
+                    .spawn(clean)?,
+            );
         }
         Ok(())
     }
@@ -151,9 +175,16 @@ impl Drop for LogFile {
 
 /// Opens a file for appending, and returns it with its size.
 fn open(path: &Path, mode: u32) -> io::Result<(File, u64)> {
-    let opened = OpenOptions::new().create(true).append(true).mode(mode).open(path);
+    let opened = OpenOptions::new()
+        .create(true)
+        .append(true)
+        .mode(mode)
+        .open(path);
     let file = opened.map_err(|error| {
-        io::Error::new(error.kind(), format!("can't open the log file {}: {error}", path.display()))
+        io::Error::new(
+            error.kind(),
+            format!("can't open the log file {}: {error}", path.display()),
+        )
     })?;
     let found = file.metadata()?;
     // The group keeps its access, which is how an operator lets a collector read the file.
@@ -173,14 +204,26 @@ mod tests {
     use super::*;
 
     fn rotation(max_size: u64) -> Option<LogRotation> {
-        Some(LogRotation { max_size, max_age: None, max_backups: None, local_time: false, compress: false })
+        Some(LogRotation {
+            max_size,
+            max_age: None,
+            max_backups: None,
+            local_time: false,
+            compress: false,
+        })
     }
 
     /// Returns the contents of all files in a directory, the current log last.
     fn contents(directory: &Path) -> Vec<String> {
-        let mut paths: Vec<_> = fs::read_dir(directory).unwrap().map(|entry| entry.unwrap().path()).collect();
+        let mut paths: Vec<_> = fs::read_dir(directory)
+            .unwrap()
+            .map(|entry| entry.unwrap().path())
+            .collect();
         paths.sort_by_key(|path| (path.ends_with("test.log"), path.clone()));
-        paths.iter().map(|path| fs::read_to_string(path).unwrap()).collect()
+        paths
+            .iter()
+            .map(|path| fs::read_to_string(path).unwrap())
+            .collect()
     }
 
     #[test]
@@ -190,11 +233,28 @@ mod tests {
         fs::write(&path, "before\n").unwrap();
         fs::set_permissions(&path, fs::Permissions::from_mode(0o600)).unwrap();
         let mut log = LogFile::open(&path, rotation(12), 0o666).unwrap();
-        for line in ["one\n", "two\n", "three\n", "longer than a file\n", "four\n"] {
+        for line in [
+            "one\n",
+            "two\n",
+            "three\n",
+            "longer than a file\n",
+            "four\n",
+        ] {
             log.write(line.as_bytes()).unwrap();
         }
-        assert_eq!(contents(directory.path()), ["before\none\n", "two\nthree\n", "longer than a file\n", "four\n"]);
-        assert_eq!(fs::metadata(&path).unwrap().permissions().mode() & 0o777, 0o600);
+        assert_eq!(
+            contents(directory.path()),
+            [
+                "before\none\n",
+                "two\nthree\n",
+                "longer than a file\n",
+                "four\n"
+            ]
+        );
+        assert_eq!(
+            fs::metadata(&path).unwrap().permissions().mode() & 0o777,
+            0o600
+        );
     }
 
     #[test]

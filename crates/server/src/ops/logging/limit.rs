@@ -45,7 +45,10 @@ struct Count {
 
 impl Limiter {
     pub(super) fn new(now: Instant) -> Limiter {
-        Limiter { ends: now + WINDOW, places: HashMap::new() }
+        Limiter {
+            ends: now + WINDOW,
+            places: HashMap::new(),
+        }
     }
 
     /// Returns whether to log this line.
@@ -56,7 +59,11 @@ impl Limiter {
             ..Place::default()
         });
         let has_room = place.logged < SAME_PLACE && place.bytes < PLACE_BYTES;
-        let message = if has_room || place.messages.contains_key(&line.msg) { &line.msg } else { OTHERS };
+        let message = if has_room || place.messages.contains_key(&line.msg) {
+            &line.msg
+        } else {
+            OTHERS
+        };
         let count = place.messages.entry(message.to_owned()).or_default();
         let is_admitted = has_room && count.logged < SAME_MESSAGE;
         if is_admitted {
@@ -76,10 +83,25 @@ impl Limiter {
         }
         self.ends = now + WINDOW;
         let mut lines = Vec::new();
-        for (_, Place { level, caller, messages, .. }) in self.places.drain() {
-            for (message, Count { suppressed, .. }) in messages.into_iter().filter(|(_, count)| count.suppressed > 0) {
+        for (
+            _,
+            Place {
+                level,
+                caller,
+                messages,
+                ..
+            },
+        ) in self.places.drain()
+        {
+            for (message, Count { suppressed, .. }) in messages
+                .into_iter()
+                .filter(|(_, count)| count.suppressed > 0)
+            {
                 let line = Record::new(level, caller.clone(), "repeated lines were suppressed");
-                lines.push(line.with("line", message.into()).with("count", suppressed.into()));
+                lines.push(
+                    line.with("line", message.into())
+                        .with("count", suppressed.into()),
+                );
             }
         }
         lines
@@ -95,7 +117,8 @@ mod tests {
     /// Returns two places in the code.
     fn places() -> [Identifier; 2] {
         let one = tracing::callsite!(name: "one", kind: tracing::metadata::Kind::EVENT, fields: );
-        let other = tracing::callsite!(name: "other", kind: tracing::metadata::Kind::EVENT, fields: );
+        let other =
+            tracing::callsite!(name: "other", kind: tracing::metadata::Kind::EVENT, fields: );
         [one.metadata().callsite(), other.metadata().callsite()]
     }
 
@@ -104,8 +127,15 @@ mod tests {
     }
 
     /// Returns how many of these lines are logged.
-    fn admitted(limiter: &mut Limiter, place: &Identifier, lines: impl IntoIterator<Item = String>) -> usize {
-        lines.into_iter().filter(|message| limiter.admit(place.clone(), &line(message))).count()
+    fn admitted(
+        limiter: &mut Limiter,
+        place: &Identifier,
+        lines: impl IntoIterator<Item = String>,
+    ) -> usize {
+        lines
+            .into_iter()
+            .filter(|message| limiter.admit(place.clone(), &line(message)))
+            .count()
     }
 
     fn same(count: usize) -> Vec<String> {
@@ -118,16 +148,31 @@ mod tests {
         let [place, other] = places();
         let mut limiter = Limiter::new(now);
         assert_eq!(admitted(&mut limiter, &place, same(500)), 10);
-        assert_eq!(admitted(&mut limiter, &place, ["another message".to_owned()]), 1);
+        assert_eq!(
+            admitted(&mut limiter, &place, ["another message".to_owned()]),
+            1
+        );
         assert_eq!(admitted(&mut limiter, &other, same(7)), 7, "another place");
         assert!(limiter.next_window(now + WINDOW / 2).is_empty());
         let reports = limiter.next_window(now + WINDOW);
-        let [report] = &reports[..] else { panic!("{reports:?}") };
+        let [report] = &reports[..] else {
+            panic!("{reports:?}")
+        };
         let report: serde_json::Value = serde_json::from_str(&report.json()).unwrap();
-        assert_eq!((&report["level"], &report["caller"]), (&"warn".into(), &"tls/listener.rs:7".into()));
-        assert_eq!((&report["line"], &report["count"]), (&"refused".into(), &490.into()));
+        assert_eq!(
+            (&report["level"], &report["caller"]),
+            (&"warn".into(), &"tls/listener.rs:7".into())
+        );
+        assert_eq!(
+            (&report["line"], &report["count"]),
+            (&"refused".into(), &490.into())
+        );
         assert!(limiter.next_window(now + WINDOW * 2).is_empty());
-        assert_eq!(admitted(&mut limiter, &place, same(500)), 10, "in the next window");
+        assert_eq!(
+            admitted(&mut limiter, &place, same(500)),
+            10,
+            "in the next window"
+        );
     }
 
     #[test]
@@ -136,9 +181,16 @@ mod tests {
         let [place, _] = places();
         let mut limiter = Limiter::new(now);
         let messages = (0..10_000).map(|n| format!("no such key: {n}"));
-        assert_eq!(admitted(&mut limiter, &place, messages), SAME_PLACE as usize);
+        assert_eq!(
+            admitted(&mut limiter, &place, messages),
+            SAME_PLACE as usize
+        );
         let reports = limiter.next_window(now + WINDOW);
         assert_eq!(reports.len(), 1);
-        assert!(reports[0].json().contains("\"count\":9900"), "{}", reports[0].json());
+        assert!(
+            reports[0].json().contains("\"count\":9900"),
+            "{}",
+            reports[0].json()
+        );
     }
 }

@@ -48,7 +48,10 @@ const OWN: &str = "stentor";
 pub fn init(config: &LogConfig) -> io::Result<Logger> {
     let logger = Logger::open(config)?;
     install_panic_hook(logger.clone());
-    tracing_subscriber::registry().with(logger.clone()).try_init().map_err(io::Error::other)?;
+    tracing_subscriber::registry()
+        .with(logger.clone())
+        .try_init()
+        .map_err(io::Error::other)?;
     Ok(logger)
 }
 
@@ -57,10 +60,19 @@ pub fn init(config: &LogConfig) -> io::Result<Logger> {
 fn install_panic_hook(logger: Logger) {
     std::panic::set_hook(Box::new(move |info| {
         let payload = info.payload();
-        let why =
-            payload.downcast_ref::<&str>().copied().or(payload.downcast_ref().map(String::as_str)).unwrap_or("unknown");
-        let thread = std::thread::current().name().unwrap_or("unnamed").to_owned();
-        let caller = info.location().map(|at| record::caller(at.file(), at.line())).unwrap_or_default();
+        let why = payload
+            .downcast_ref::<&str>()
+            .copied()
+            .or(payload.downcast_ref().map(String::as_str))
+            .unwrap_or("unknown");
+        let thread = std::thread::current()
+            .name()
+            .unwrap_or("unnamed")
+            .to_owned();
+        let caller = info
+            .location()
+            .map(|at| record::caller(at.file(), at.line()))
+            .unwrap_or_default();
         // Never "fatal": some start scripts for etcd delete the data directory when they read that level.
         let mut record = Record::new("panic", caller, "panic: the process ends")
             .with("error", why.into())
@@ -89,10 +101,18 @@ struct Inner {
 
 impl Logger {
     fn open(config: &LogConfig) -> io::Result<Logger> {
-        let outputs =
-            config.outputs.iter().map(|output| Output::open(output, config)).collect::<io::Result<Vec<_>>>()?;
+        let outputs = config
+            .outputs
+            .iter()
+            .map(|output| Output::open(output, config))
+            .collect::<io::Result<Vec<_>>>()?;
         let limiter = Mutex::new(Limiter::new(Instant::now()));
-        Ok(Logger(Arc::new(Inner { level: config.level, format: config.format, outputs, limiter })))
+        Ok(Logger(Arc::new(Inner {
+            level: config.level,
+            format: config.format,
+            outputs,
+            limiter,
+        })))
     }
 
     /// Reopens all log files, after another program has moved them. If one can't be opened, logs the error and keeps
@@ -108,7 +128,10 @@ impl Logger {
     }
 
     fn flush_until(&self, deadline: Instant) {
-        self.0.outputs.iter().for_each(|output| output.flush(deadline));
+        self.0
+            .outputs
+            .iter()
+            .for_each(|output| output.flush(deadline));
     }
 
     /// Logs how many repeated lines were suppressed, if the current counting period is over. New log lines also trigger
@@ -120,13 +143,20 @@ impl Logger {
 
     fn write(&self, record: &Record) {
         let line: Arc<str> = record.format(self.0.format).into();
-        self.0.outputs.iter().for_each(|output| output.push(line.clone()));
+        self.0
+            .outputs
+            .iter()
+            .for_each(|output| output.push(line.clone()));
     }
 }
 
 impl<S: Subscriber> Layer<S> for Logger {
     fn enabled(&self, metadata: &tracing::Metadata<'_>, _: Context<'_, S>) -> bool {
-        let least = if metadata.target().starts_with(OWN) { self.0.level } else { self.0.level.min(LevelFilter::WARN) };
+        let least = if metadata.target().starts_with(OWN) {
+            self.0.level
+        } else {
+            self.0.level.min(LevelFilter::WARN)
+        };
         *metadata.level() <= least
     }
 
@@ -139,7 +169,12 @@ impl<S: Subscriber> Layer<S> for Logger {
         // Debug logging is never rate-limited.
         if *event.metadata().level() <= Level::INFO {
             self.report_suppressed();
-            if !self.0.limiter.lock().admit(event.metadata().callsite(), &record) {
+            if !self
+                .0
+                .limiter
+                .lock()
+                .admit(event.metadata().callsite(), &record)
+            {
                 return;
             }
         }

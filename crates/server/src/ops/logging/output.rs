@@ -55,12 +55,16 @@ impl Output {
         let sink = match output {
             LogOutput::Stderr => Sink::Stderr,
             LogOutput::Stdout => Sink::Stdout,
-            LogOutput::File(path) => Sink::File(Box::new(LogFile::open(path, config.rotation, 0o666)?)),
+            LogOutput::File(path) => {
+                Sink::File(Box::new(LogFile::open(path, config.rotation, 0o666)?))
+            }
         };
         let output = Output(Arc::default());
         let queue = output.0.clone();
         let format = config.format;
-        thread::Builder::new().name("log-output".to_owned()).spawn(move || sink.drain(&queue, format))?;
+        thread::Builder::new()
+            .name("log-output".to_owned())
+            .spawn(move || sink.drain(&queue, format))?;
         Ok(output)
     }
 
@@ -86,7 +90,11 @@ impl Output {
 
     /// Blocks until all lines are written, or until the deadline.
     pub(super) fn flush(&self, deadline: Instant) {
-        self.0.changed.wait_while_until(&mut self.0.backlog.lock(), |backlog| backlog.bytes > 0, deadline);
+        self.0.changed.wait_while_until(
+            &mut self.0.backlog.lock(),
+            |backlog| backlog.bytes > 0,
+            deadline,
+        );
     }
 
     fn update(&self, change: impl FnOnce(&mut Backlog)) {
@@ -105,8 +113,12 @@ impl Sink {
     fn drain(mut self, queue: &Queue, format: LogFormat) {
         let mut backlog = queue.backlog.lock();
         loop {
-            queue.changed.wait_while(&mut backlog, |backlog| backlog.lines.is_empty() && !backlog.is_closed);
-            let Some(line) = backlog.lines.pop_front() else { return };
+            queue.changed.wait_while(&mut backlog, |backlog| {
+                backlog.lines.is_empty() && !backlog.is_closed
+            });
+            let Some(line) = backlog.lines.pop_front() else {
+                return;
+            };
             let dropped = take(&mut backlog.dropped);
             let should_reopen = take(&mut backlog.should_reopen);
             MutexGuard::unlocked(&mut backlog, || {
@@ -118,7 +130,11 @@ impl Sink {
                 }
                 if dropped > 0 {
                     let caller = record::caller(file!(), line!());
-                    let gap = Record::new("warn", caller, "lines were dropped, because the log output was blocked");
+                    let gap = Record::new(
+                        "warn",
+                        caller,
+                        "lines were dropped, because the log output was blocked",
+                    );
                     self.write(&gap.with("count", dropped.into()).format(format));
                 }
                 self.write(&line);

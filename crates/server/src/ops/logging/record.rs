@@ -29,8 +29,16 @@ pub(super) struct Record {
 
 impl Record {
     pub(super) fn new(level: &'static str, caller: String, msg: &str) -> Record {
-        let ts = Timestamp::now().strftime("%Y-%m-%dT%H:%M:%S%.6fZ").to_string();
-        Record { level, ts, caller, msg: msg.to_owned(), fields: Vec::new() }
+        let ts = Timestamp::now()
+            .strftime("%Y-%m-%dT%H:%M:%S%.6fZ")
+            .to_string();
+        Record {
+            level,
+            ts,
+            caller,
+            msg: msg.to_owned(),
+            fields: Vec::new(),
+        }
     }
 
     pub(super) fn of(event: &Event<'_>) -> Record {
@@ -41,7 +49,10 @@ impl Record {
             Level::INFO => "info",
             Level::DEBUG | Level::TRACE => "debug",
         };
-        let caller = caller(metadata.file().unwrap_or("unknown"), metadata.line().unwrap_or(0));
+        let caller = caller(
+            metadata.file().unwrap_or("unknown"),
+            metadata.line().unwrap_or(0),
+        );
         let mut record = Record::new(level, caller, "");
         event.record(&mut record);
         record
@@ -53,7 +64,11 @@ impl Record {
     }
 
     fn add(&mut self, name: &str, value: Value) {
-        let name = if RESERVED.contains(&name) { format!("{name}_") } else { name.to_owned() };
+        let name = if RESERVED.contains(&name) {
+            format!("{name}_")
+        } else {
+            name.to_owned()
+        };
         self.fields.push((name, value));
     }
 
@@ -147,7 +162,10 @@ fn bounded(text: fmt::Arguments<'_>) -> String {
         }
     }
 
-    let mut out = Bounded { text: String::new(), room: FIELD_BYTES - TRUNCATED.len() };
+    let mut out = Bounded {
+        text: String::new(),
+        room: FIELD_BYTES - TRUNCATED.len(),
+    };
     if out.write_fmt(text).is_err() {
         out.text.push_str(TRUNCATED);
     }
@@ -171,8 +189,14 @@ mod tests {
 
     #[test]
     fn log_callers_are_abbreviated() {
-        assert_eq!(caller("crates/server/src/member.rs", 7), "server/member.rs:7");
-        assert_eq!(caller("crates/internal/transport/src/tls/listener.rs", 7), "tls/listener.rs:7");
+        assert_eq!(
+            caller("crates/server/src/member.rs", 7),
+            "server/member.rs:7"
+        );
+        assert_eq!(
+            caller("crates/internal/transport/src/tls/listener.rs", 7),
+            "tls/listener.rs:7"
+        );
         assert_eq!(caller("build.rs", 7), "build.rs:7");
     }
 }

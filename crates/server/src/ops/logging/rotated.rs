@@ -40,12 +40,22 @@ struct RotatedFile {
 impl RotatedFiles {
     /// Creates the set of rotated files for the log file at `path`.
     pub(super) fn new(path: &Path, rotation: LogRotation) -> RotatedFiles {
-        let extension = path.extension().map(|extension| format!(".{}", extension.display())).unwrap_or_default();
+        let extension = path
+            .extension()
+            .map(|extension| format!(".{}", extension.display()))
+            .unwrap_or_default();
         RotatedFiles {
             directory: stentor_proto::durable::parent(path).to_owned(),
-            affixes: (format!("{}-", path.file_stem().unwrap_or_default().display()), extension),
+            affixes: (
+                format!("{}-", path.file_stem().unwrap_or_default().display()),
+                extension,
+            ),
             rotation,
-            time_zone: if rotation.local_time { TimeZone::system() } else { TimeZone::UTC },
+            time_zone: if rotation.local_time {
+                TimeZone::system()
+            } else {
+                TimeZone::UTC
+            },
         }
     }
 
@@ -53,7 +63,10 @@ impl RotatedFiles {
     pub(super) fn next(&self, mut now: Timestamp) -> PathBuf {
         let (before, behind) = &self.affixes;
         loop {
-            let time = now.to_zoned_datetime(self.time_zone.clone()).strftime(TIME).to_string();
+            let time = now
+                .to_zoned_datetime(self.time_zone.clone())
+                .strftime(TIME)
+                .to_string();
             let path = self.directory.join(format!("{before}{time}{behind}"));
             if !path.exists() && !compressed(&path).exists() {
                 return path;
@@ -64,12 +77,21 @@ impl RotatedFiles {
 
     /// Deletes files that are too old or too many, and compresses the others if enabled.
     pub(super) fn clean(&self, now: Timestamp) -> io::Result<()> {
-        let mut backups: Vec<_> = files::names(&self.directory)?.iter().filter_map(|name| self.read(name)).collect();
+        let mut backups: Vec<_> = files::names(&self.directory)?
+            .iter()
+            .filter_map(|name| self.read(name))
+            .collect();
         backups.sort_by_key(|backup| std::cmp::Reverse(backup.rotated_at));
         for (newer, backup) in backups.iter().enumerate() {
             let age = now.duration_since(backup.rotated_at).unsigned_abs();
-            let is_too_old = now > backup.rotated_at && self.rotation.max_age.is_some_and(|max_age| age > max_age);
-            if is_too_old || self.rotation.max_backups.is_some_and(|count| newer >= count) {
+            let is_too_old = now > backup.rotated_at
+                && self.rotation.max_age.is_some_and(|max_age| age > max_age);
+            if is_too_old
+                || self
+                    .rotation
+                    .max_backups
+                    .is_some_and(|count| newer >= count)
+            {
                 fs::remove_file(&backup.path)?;
             } else if self.rotation.compress && !backup.is_compressed {
                 compress(&backup.path)?;
@@ -82,8 +104,14 @@ impl RotatedFiles {
     fn read(&self, name: &str) -> Option<RotatedFile> {
         let (before, behind) = &self.affixes;
         let plain = name.strip_suffix(GZIP);
-        let time = plain.unwrap_or(name).strip_prefix(before.as_str())?.strip_suffix(behind.as_str())?;
-        let time = DateTime::strptime(TIME, time).ok()?.to_zoned_datetime(self.time_zone.clone()).ok()?;
+        let time = plain
+            .unwrap_or(name)
+            .strip_prefix(before.as_str())?
+            .strip_suffix(behind.as_str())?;
+        let time = DateTime::strptime(TIME, time)
+            .ok()?
+            .to_zoned_datetime(self.time_zone.clone())
+            .ok()?;
         Some(RotatedFile {
             rotated_at: time.timestamp(),
             is_compressed: plain.is_some(),
@@ -121,8 +149,13 @@ mod tests {
     use super::*;
 
     const DAY: i64 = 24 * 60 * 60;
-    const KEEP_ALL: LogRotation =
-        LogRotation { max_size: 1, max_age: None, max_backups: None, local_time: false, compress: false };
+    const KEEP_ALL: LogRotation = LogRotation {
+        max_size: 1,
+        max_age: None,
+        max_backups: None,
+        local_time: false,
+        compress: false,
+    };
 
     /// Creates rotated files for the first five days of 2026 and a few other files. Returns what a cleanup on the sixth
     /// day leaves.
@@ -131,17 +164,30 @@ mod tests {
         let backups = RotatedFiles::new(&directory.path().join("a.log"), rotation);
         let first: Timestamp = "2026-01-01T00:00:00Z".parse().unwrap();
         for day in 0..5 {
-            fs::write(backups.next(first + SignedDuration::from_secs(day * DAY)), format!("day {day}")).unwrap();
+            fs::write(
+                backups.next(first + SignedDuration::from_secs(day * DAY)),
+                format!("day {day}"),
+            )
+            .unwrap();
         }
-        for other in ["a.log", "a-2026.log", "b-2026-01-01T00-00-00.000.log", "a-2026-01-01T00-00-00.000.txt"] {
+        for other in [
+            "a.log",
+            "a-2026.log",
+            "b-2026-01-01T00-00-00.000.log",
+            "a-2026-01-01T00-00-00.000.txt",
+        ] {
             fs::write(directory.path().join(other), "other").unwrap();
         }
-        backups.clean(first + SignedDuration::from_secs(5 * DAY + 1)).unwrap();
+        backups
+            .clean(first + SignedDuration::from_secs(5 * DAY + 1))
+            .unwrap();
         let mut names = Vec::new();
         for entry in fs::read_dir(directory.path()).unwrap() {
             let path = entry.unwrap().path();
             let is_other = fs::read(&path).unwrap() == b"other";
-            names.extend((!is_other).then(|| path.file_name().unwrap().to_str().unwrap().to_owned()));
+            names.extend(
+                (!is_other).then(|| path.file_name().unwrap().to_str().unwrap().to_owned()),
+            );
         }
         assert_eq!(
             fs::read_dir(directory.path()).unwrap().count(),
@@ -156,20 +202,48 @@ mod tests {
     fn old_files_are_removed_by_age_and_number() {
         let names = |rotation| left(rotation).1;
         assert_eq!(names(KEEP_ALL).len(), 5);
-        let newest = ["a-2026-01-04T00-00-00.000.log", "a-2026-01-05T00-00-00.000.log"];
-        assert_eq!(names(LogRotation { max_backups: Some(2), ..KEEP_ALL }), newest);
+        let newest = [
+            "a-2026-01-04T00-00-00.000.log",
+            "a-2026-01-05T00-00-00.000.log",
+        ];
+        assert_eq!(
+            names(LogRotation {
+                max_backups: Some(2),
+                ..KEEP_ALL
+            }),
+            newest
+        );
         let days = |days| Some(Duration::from_secs(days * DAY as u64));
-        assert_eq!(names(LogRotation { max_age: days(3), ..KEEP_ALL }), newest);
-        assert_eq!(names(LogRotation { max_age: days(3), max_backups: Some(1), ..KEEP_ALL }), newest[1..]);
+        assert_eq!(
+            names(LogRotation {
+                max_age: days(3),
+                ..KEEP_ALL
+            }),
+            newest
+        );
+        assert_eq!(
+            names(LogRotation {
+                max_age: days(3),
+                max_backups: Some(1),
+                ..KEEP_ALL
+            }),
+            newest[1..]
+        );
     }
 
     #[test]
     fn old_files_are_compressed() {
-        let (directory, names) = left(LogRotation { max_backups: Some(1), compress: true, ..KEEP_ALL });
+        let (directory, names) = left(LogRotation {
+            max_backups: Some(1),
+            compress: true,
+            ..KEEP_ALL
+        });
         assert_eq!(names, ["a-2026-01-05T00-00-00.000.log.gz"]);
         let mut text = String::new();
         let file = File::open(directory.path().join(&names[0])).unwrap();
-        flate2::read::GzDecoder::new(file).read_to_string(&mut text).unwrap();
+        flate2::read::GzDecoder::new(file)
+            .read_to_string(&mut text)
+            .unwrap();
         assert_eq!(text, "day 4");
     }
 
@@ -178,11 +252,23 @@ mod tests {
         let directory = tempfile::tempdir().unwrap();
         let backups = RotatedFiles::new(&directory.path().join("log"), KEEP_ALL);
         let now: Timestamp = "2026-01-02T15:04:05.999Z".parse().unwrap();
-        let names = ["log-2026-01-02T15-04-05.999", "log-2026-01-02T15-04-06.000", "log-2026-01-02T15-04-06.001"];
+        let names = [
+            "log-2026-01-02T15-04-05.999",
+            "log-2026-01-02T15-04-06.000",
+            "log-2026-01-02T15-04-06.001",
+        ];
         for name in names {
             let next = backups.next(now);
             assert_eq!(next, directory.path().join(name));
-            fs::write(if name == names[1] { compressed(&next) } else { next }, "").unwrap();
+            fs::write(
+                if name == names[1] {
+                    compressed(&next)
+                } else {
+                    next
+                },
+                "",
+            )
+            .unwrap();
         }
     }
 }

@@ -18,13 +18,18 @@ pub struct AuditMetrics {
 impl AuditMetrics {
     pub(super) fn new(registry: &mut Registry) -> AuditMetrics {
         AuditMetrics {
-            records: registry.add("stentor_audit_records", "Number of records written to the audit log"),
+            records: registry.add(
+                "stentor_audit_records",
+                "Number of records written to the audit log",
+            ),
             dropped: registry.add(
                 "stentor_audit_dropped_records",
                 "Number of records lost because the audit log could not be written in time",
             ),
-            write_errors: registry
-                .add("stentor_audit_write_errors", "Number of failed attempts to write the audit log"),
+            write_errors: registry.add(
+                "stentor_audit_write_errors",
+                "Number of failed attempts to write the audit log",
+            ),
         }
     }
 }

@@ -35,7 +35,9 @@ impl MemoryMetrics {
 impl Metrics {
     /// Measures the part `index`. This visits each of its nodes.
     pub(crate) fn measure_index(&self, view: &stentor_state::View) {
-        self.memory.part("index").set((view.index().memory_bytes() + view.delete_summary_bytes()) as i64);
+        self.memory
+            .part("index")
+            .set((view.index().memory_bytes() + view.delete_summary_bytes()) as i64);
     }
 
     /// Measures the other parts of the memory.
@@ -43,12 +45,21 @@ impl Metrics {
         let parts = [
             ("index", self.memory.part("index").get() as u64),
             ("cache", node.store().cache_bytes()),
-            ("engine", node.store().sizes().map_or(0, |sizes| sizes.memory)),
+            (
+                "engine",
+                node.store().sizes().map_or(0, |sizes| sizes.memory),
+            ),
             ("events", watch.bytes),
             ("reads", node.reads.admission().in_flight_bytes()),
             ("buffers", self.transport.buffer_bytes()),
-            ("connections", self.transport.connections() * CONNECTION_BYTES),
-            ("watchers", watch.streams * STREAM_BYTES + watch.watchers() * WATCHER_BYTES),
+            (
+                "connections",
+                self.transport.connections() * CONNECTION_BYTES,
+            ),
+            (
+                "watchers",
+                watch.streams * STREAM_BYTES + watch.watchers() * WATCHER_BYTES,
+            ),
         ];
         let mut other = process::memory_bytes("RssAnon:").unwrap_or_default() as u64;
         for (part, bytes) in parts {

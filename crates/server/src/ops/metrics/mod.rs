@@ -80,11 +80,18 @@ impl Metrics {
             "Number of log lines dropped because an output was blocked",
             logging::DROPPED_LINES.clone(),
         );
-        let methods: Vec<_> = METHODS.iter().map(|method| (method.service, method.name, method.kind)).collect();
+        let methods: Vec<_> = METHODS
+            .iter()
+            .map(|method| (method.service, method.name, method.kind))
+            .collect();
         let measures_streams = level == MetricsLevel::Extensive;
         Metrics(Arc::new(Handles {
             node: stentor_node::Metrics::new(&mut registry),
-            transport: Arc::new(stentor_transport::Metrics::new(&mut registry, &methods, measures_streams)),
+            transport: Arc::new(stentor_transport::Metrics::new(
+                &mut registry,
+                &methods,
+                measures_streams,
+            )),
             watch: WatchMetrics::new(&mut registry),
             clients: Arc::new(ClientMetrics::new(&mut registry)),
             memory: memory::MemoryMetrics::new(&mut registry),
@@ -92,8 +99,14 @@ impl Metrics {
             audit: AuditMetrics::new(&mut registry),
             prefixes: PrefixMetrics::new(&mut registry),
             snapshots: SnapshotMetrics::new(&mut registry),
-            health_success: registry.add("etcd_server_health_success", "Number of successful requests to /health"),
-            health_failures: registry.add("etcd_server_health_failures", "Number of failed requests to /health"),
+            health_success: registry.add(
+                "etcd_server_health_success",
+                "Number of successful requests to /health",
+            ),
+            health_failures: registry.add(
+                "etcd_server_health_failures",
+                "Number of failed requests to /health",
+            ),
             registry,
         }))
     }
@@ -112,8 +125,18 @@ fn versions(registry: &mut Registry) {
             "server_version",
             version::ETCD_VERSION,
         ),
-        ("etcd_cluster_version", "etcd version of the cluster", "cluster_version", version::CLUSTER_VERSION),
-        ("stentor_version", "Version of Stentor", "version", version::STENTOR_VERSION),
+        (
+            "etcd_cluster_version",
+            "etcd version of the cluster",
+            "cluster_version",
+            version::CLUSTER_VERSION,
+        ),
+        (
+            "stentor_version",
+            "Version of Stentor",
+            "version",
+            version::STENTOR_VERSION,
+        ),
     ] {
         let family: Family<_, Gauge> = registry.add(name, help);
         family.get_or_create(&[(label, text)]).set(1);
@@ -129,7 +152,9 @@ mod tests {
 
     /// Returns the lines of one metric, with their labels.
     fn lines<'t>(text: &'t str, name: &str) -> Vec<&'t str> {
-        text.lines().filter(|line| line.split(['{', ' ']).next() == Some(name)).collect()
+        text.lines()
+            .filter(|line| line.split(['{', ' ']).next() == Some(name))
+            .collect()
     }
 
     #[test]
@@ -189,13 +214,24 @@ mod tests {
             "process_start_time_seconds",
             "process_virtual_memory_bytes",
         ] {
-            assert!(!lines(&text, name).is_empty(), "{name} is missing in\n{text}");
+            assert!(
+                !lines(&text, name).is_empty(),
+                "{name} is missing in\n{text}"
+            );
         }
-        assert_eq!(lines(&text, "etcd_server_version"), ["etcd_server_version{server_version=\"3.7.5\"} 1"]);
-        assert_eq!(lines(&text, "etcd_cluster_version"), ["etcd_cluster_version{cluster_version=\"3.7\"} 1"]);
+        assert_eq!(
+            lines(&text, "etcd_server_version"),
+            ["etcd_server_version{server_version=\"3.7.5\"} 1"]
+        );
+        assert_eq!(
+            lines(&text, "etcd_cluster_version"),
+            ["etcd_cluster_version{cluster_version=\"3.7\"} 1"]
+        );
         let measured = |text| {
             let of_watch = |line: &&str| line.contains("grpc_service=\"etcdserverpb.Watch\"");
-            lines(text, "grpc_server_handling_seconds_count").into_iter().partition::<Vec<_>, _>(of_watch)
+            lines(text, "grpc_server_handling_seconds_count")
+                .into_iter()
+                .partition::<Vec<_>, _>(of_watch)
         };
         let (streams, unary) = measured(&text);
         assert!(streams.is_empty() && !unary.is_empty());
@@ -203,7 +239,9 @@ mod tests {
         let (streams, unary) = measured(&text);
         assert!(streams.len() == 1 && !unary.is_empty());
         for method in ["Put", "Unlock", "Lock", "Campaign"] {
-            let is_measured = unary.iter().any(|line| line.contains(&format!("grpc_method=\"{method}\"")));
+            let is_measured = unary
+                .iter()
+                .any(|line| line.contains(&format!("grpc_method=\"{method}\"")));
             assert_eq!(is_measured, ["Put", "Unlock"].contains(&method), "{method}");
         }
     }
@@ -211,12 +249,27 @@ mod tests {
     #[test]
     fn peer_metrics_are_separate_and_absent_without_peers() {
         let metrics = Metrics::new(MetricsLevel::Basic);
-        assert!(!metrics.text().contains("etcd_network_peer_"), "as with etcd's cluster of one");
+        assert!(
+            !metrics.text().contains("etcd_network_peer_"),
+            "as with etcd's cluster of one"
+        );
         let network = &metrics.node.network;
-        network.peer_sent_bytes.get_or_create(&[("To", "ab".to_owned())]).inc_by(2);
-        network.peer_received_bytes.get_or_create(&[("From", "ab".to_owned())]).inc_by(3);
-        network.peer_sent_failures.get_or_create(&[("To", "ab".to_owned())]).inc();
-        network.peer_round_trip_time.get_or_create(&[("To", "ab".to_owned())]).observe(0.01);
+        network
+            .peer_sent_bytes
+            .get_or_create(&[("To", "ab".to_owned())])
+            .inc_by(2);
+        network
+            .peer_received_bytes
+            .get_or_create(&[("From", "ab".to_owned())])
+            .inc_by(3);
+        network
+            .peer_sent_failures
+            .get_or_create(&[("To", "ab".to_owned())])
+            .inc();
+        network
+            .peer_round_trip_time
+            .get_or_create(&[("To", "ab".to_owned())])
+            .observe(0.01);
         let text = metrics.text();
         for line in [
             "etcd_network_peer_sent_bytes_total{To=\"ab\"} 2",
@@ -224,7 +277,10 @@ mod tests {
             "etcd_network_peer_sent_failures_total{To=\"ab\"} 1",
             "etcd_network_peer_round_trip_time_seconds_count{To=\"ab\"} 1",
         ] {
-            assert!(text.lines().any(|found| found == line), "{line} is missing in\n{text}");
+            assert!(
+                text.lines().any(|found| found == line),
+                "{line} is missing in\n{text}"
+            );
         }
     }
 
@@ -235,23 +291,44 @@ mod tests {
         metrics.node.mvcc.keys.set(2);
         metrics.node.server.set_id(0xab);
         let text = metrics.text();
-        assert_eq!(lines(&text, "etcd_mvcc_put_total"), ["etcd_mvcc_put_total 3"]);
-        assert_eq!(lines(&text, "etcd_debugging_mvcc_keys_total"), ["etcd_debugging_mvcc_keys_total 2"]);
+        assert_eq!(
+            lines(&text, "etcd_mvcc_put_total"),
+            ["etcd_mvcc_put_total 3"]
+        );
+        assert_eq!(
+            lines(&text, "etcd_debugging_mvcc_keys_total"),
+            ["etcd_debugging_mvcc_keys_total 2"]
+        );
         metrics.watch.events.inc_by(5);
         metrics.watch.canceled_by_compaction.inc();
         let text = metrics.text();
-        assert_eq!(lines(&text, "etcd_debugging_mvcc_events_total"), ["etcd_debugging_mvcc_events_total 5"]);
-        assert_eq!(lines(&text, "stentor_watch_events_total"), ["stentor_watch_events_total 5"]);
         assert_eq!(
-            lines(&text, "stentor_watch_canceled_total").into_iter().collect::<std::collections::BTreeSet<_>>(),
+            lines(&text, "etcd_debugging_mvcc_events_total"),
+            ["etcd_debugging_mvcc_events_total 5"]
+        );
+        assert_eq!(
+            lines(&text, "stentor_watch_events_total"),
+            ["stentor_watch_events_total 5"]
+        );
+        assert_eq!(
+            lines(&text, "stentor_watch_canceled_total")
+                .into_iter()
+                .collect::<std::collections::BTreeSet<_>>(),
             [
                 "stentor_watch_canceled_total{reason=\"client\"} 0",
                 "stentor_watch_canceled_total{reason=\"compaction\"} 1"
             ]
             .into()
         );
-        assert_eq!(lines(&text, "stentor_watch_watchers").len(), 3, "one a state");
-        assert_eq!(lines(&text, "etcd_server_id"), ["etcd_server_id{server_id=\"ab\"} 1"]);
+        assert_eq!(
+            lines(&text, "stentor_watch_watchers").len(),
+            3,
+            "one a state"
+        );
+        assert_eq!(
+            lines(&text, "etcd_server_id"),
+            ["etcd_server_id{server_id=\"ab\"} 1"]
+        );
     }
 
     #[test]
@@ -268,7 +345,9 @@ mod tests {
                 let (series, value) = line.rsplit_once(' ').unwrap();
                 value.parse::<f64>().unwrap();
                 let name = series.split('{').next().unwrap();
-                let base = ["_bucket", "_sum", "_count"].iter().find_map(|suffix| name.strip_suffix(suffix));
+                let base = ["_bucket", "_sum", "_count"]
+                    .iter()
+                    .find_map(|suffix| name.strip_suffix(suffix));
                 let known = families.contains_key(name)
                     || base.is_some_and(|base| families.get(base).copied() == Some("histogram"));
                 assert!(known, "no TYPE for {line}");

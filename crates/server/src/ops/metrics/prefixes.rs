@@ -18,22 +18,36 @@ const LABEL_BYTES: usize = 256;
 type Gauge = (&'static str, &'static str, fn(&Usage) -> f64);
 
 const GAUGES: [Gauge; 6] = [
-    ("stentor_prefix_keys", "Number of keys with the prefix", |usage| usage.keys as f64),
-    ("stentor_prefix_bytes", "Size of the keys with the prefix and their values; may be estimated", |usage| {
-        usage.bytes.value as f64
-    }),
+    (
+        "stentor_prefix_keys",
+        "Number of keys with the prefix",
+        |usage| usage.keys as f64,
+    ),
+    (
+        "stentor_prefix_bytes",
+        "Size of the keys with the prefix and their values; may be estimated",
+        |usage| usage.bytes.value as f64,
+    ),
     (
         "stentor_prefix_history_bytes",
         "Size of the replaced and deleted versions of the prefix, which count towards the quota; may be estimated",
         |usage| usage.history_bytes.value as f64,
     ),
-    ("stentor_prefix_versions", "Number of changes of the prefix in history", |usage| usage.versions as f64),
-    ("stentor_prefix_writes_per_second", "Changes per second over the last 10 seconds; may be estimated", |usage| {
-        usage.writes_per_minute.value as f64 / 60.0
-    }),
-    ("stentor_prefix_watchers", "Number of this member's watchers within the prefix; may be estimated", |usage| {
-        usage.watchers.value as f64
-    }),
+    (
+        "stentor_prefix_versions",
+        "Number of changes of the prefix in history",
+        |usage| usage.versions as f64,
+    ),
+    (
+        "stentor_prefix_writes_per_second",
+        "Changes per second over the last 10 seconds; may be estimated",
+        |usage| usage.writes_per_minute.value as f64 / 60.0,
+    ),
+    (
+        "stentor_prefix_watchers",
+        "Number of this member's watchers within the prefix; may be estimated",
+        |usage| usage.watchers.value as f64,
+    ),
 ];
 
 /// Metrics of prefixes, which are missing unless `--prefix-metrics` is set. Clones share them.
@@ -60,7 +74,8 @@ impl Collector for PrefixMetrics {
         for (name, help, value) in GAUGES.into_iter().filter(|_| !prefixes.is_empty()) {
             let mut family = encoder.encode_descriptor(name, help, None, MetricType::Gauge)?;
             for usage in prefixes.iter() {
-                ConstGauge::new(value(usage)).encode(family.encode_family(&[("prefix", label(&usage.key))])?)?;
+                ConstGauge::new(value(usage))
+                    .encode(family.encode_family(&[("prefix", label(&usage.key))])?)?;
             }
         }
         Ok(())
@@ -72,6 +87,12 @@ fn label(prefix: &[u8]) -> String {
     let is_plain = |byte: u8| byte.is_ascii_graphic() && !br##""\%{}#"##.contains(&byte);
     prefix
         .iter()
-        .map(|&byte| if is_plain(byte) { char::from(byte).to_string() } else { format!("%{byte:02X}") })
+        .map(|&byte| {
+            if is_plain(byte) {
+                char::from(byte).to_string()
+            } else {
+                format!("%{byte:02X}")
+            }
+        })
         .collect()
 }

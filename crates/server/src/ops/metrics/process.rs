@@ -35,17 +35,46 @@ impl Collector for ProcessCollector {
         )?;
         // Metrics are served on the runtime of their member.
         let tasks = Handle::try_current().map_or(0, |runtime| runtime.metrics().num_alive_tasks());
-        encode(&mut encoder, "stentor_tasks", "Number of asynchronous tasks", ConstGauge::new(tasks as i64))?;
+        encode(
+            &mut encoder,
+            "stentor_tasks",
+            "Number of asynchronous tasks",
+            ConstGauge::new(tasks as i64),
+        )?;
         let open = open_files();
         let most = number("/proc/self/limits", "Max open files");
         for (name, help, value) in [
-            ("process_resident_memory_bytes", "Resident memory size in bytes", memory_bytes("VmRSS:")),
-            ("process_virtual_memory_bytes", "Virtual memory size in bytes", memory_bytes("VmSize:")),
+            (
+                "process_resident_memory_bytes",
+                "Resident memory size in bytes",
+                memory_bytes("VmRSS:"),
+            ),
+            (
+                "process_virtual_memory_bytes",
+                "Virtual memory size in bytes",
+                memory_bytes("VmSize:"),
+            ),
             ("process_open_fds", "Number of open file descriptors", open),
-            ("process_max_fds", "Maximum number of open file descriptors", most),
-            ("os_fd_used", "Same as process_open_fds, under etcd's name", open),
-            ("os_fd_limit", "Same as process_max_fds, under etcd's name", most),
-            ("process_start_time_seconds", "Start time of the process in Unix seconds", start_seconds()),
+            (
+                "process_max_fds",
+                "Maximum number of open file descriptors",
+                most,
+            ),
+            (
+                "os_fd_used",
+                "Same as process_open_fds, under etcd's name",
+                open,
+            ),
+            (
+                "os_fd_limit",
+                "Same as process_max_fds, under etcd's name",
+                most,
+            ),
+            (
+                "process_start_time_seconds",
+                "Start time of the process in Unix seconds",
+                start_seconds(),
+            ),
         ] {
             if let Some(value) = value {
                 encode(&mut encoder, name, help, ConstGauge::new(value))?;
@@ -55,7 +84,12 @@ impl Collector for ProcessCollector {
     }
 }
 
-fn encode(encoder: &mut DescriptorEncoder<'_>, name: &str, help: &str, metric: impl EncodeMetric) -> fmt::Result {
+fn encode(
+    encoder: &mut DescriptorEncoder<'_>,
+    name: &str,
+    help: &str,
+    metric: impl EncodeMetric,
+) -> fmt::Result {
     metric.encode(encoder.encode_descriptor(name, help, None, metric.metric_type())?)
 }
 
@@ -64,7 +98,11 @@ fn encode(encoder: &mut DescriptorEncoder<'_>, name: &str, help: &str, metric: i
 fn stat_field(number: usize) -> Option<f64> {
     let stat = fs::read_to_string("/proc/self/stat").ok()?;
     let (_, behind_name) = stat.rsplit_once(')')?;
-    behind_name.split_whitespace().nth(number.checked_sub(3)?)?.parse().ok()
+    behind_name
+        .split_whitespace()
+        .nth(number.checked_sub(3)?)?
+        .parse()
+        .ok()
 }
 
 /// Returns a size in /proc/self/status.
@@ -94,5 +132,10 @@ fn number(file: &str, name: &str) -> Option<f64> {
 
 fn open_files() -> Option<f64> {
     // Reading the directory opens one descriptor, which is not counted.
-    Some(fs::read_dir("/proc/self/fd").ok()?.count().saturating_sub(1) as f64)
+    Some(
+        fs::read_dir("/proc/self/fd")
+            .ok()?
+            .count()
+            .saturating_sub(1) as f64,
+    )
 }

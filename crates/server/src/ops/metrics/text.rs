@@ -10,8 +10,11 @@ use prometheus_client::registry::Registry;
 pub(crate) const CONTENT_TYPE: &str = "text/plain; version=0.0.4; charset=utf-8";
 
 /// Counters that have no suffix `_total` in etcd.
-const BARE_COUNTERS: &[&str] =
-    &["etcd_server_health_success", "etcd_server_health_failures", "etcd_server_learner_promote_successes"];
+const BARE_COUNTERS: &[&str] = &[
+    "etcd_server_health_success",
+    "etcd_server_health_failures",
+    "etcd_server_learner_promote_successes",
+];
 
 /// Renders all metrics of the registry.
 pub(crate) fn render(registry: &Registry) -> String {
@@ -30,8 +33,15 @@ fn classic(open: &str) -> String {
     for line in open.lines() {
         if let Some(rest) = line.strip_prefix("# HELP ") {
             help = rest.split_once(' ').map(|(_, text)| text);
-        } else if let Some((name, kind)) = line.strip_prefix("# TYPE ").and_then(|rest| rest.split_once(' ')) {
-            let suffix = if kind == "counter" && !BARE_COUNTERS.contains(&name) { "_total" } else { "" };
+        } else if let Some((name, kind)) = line
+            .strip_prefix("# TYPE ")
+            .and_then(|rest| rest.split_once(' '))
+        {
+            let suffix = if kind == "counter" && !BARE_COUNTERS.contains(&name) {
+                "_total"
+            } else {
+                ""
+            };
             if let Some(help) = help.take() {
                 out.extend(["# HELP ", name, suffix, " ", help, "\n"]);
             }
@@ -39,7 +49,9 @@ fn classic(open: &str) -> String {
             out.extend(["# TYPE ", name, suffix, " ", kind, "\n"]);
         } else if !line.starts_with('#') {
             match line.split_once("_total") {
-                Some((name, rest)) if BARE_COUNTERS.contains(&name) => out.extend([name, rest, "\n"]),
+                Some((name, rest)) if BARE_COUNTERS.contains(&name) => {
+                    out.extend([name, rest, "\n"])
+                }
                 _ => out.extend([line, "\n"]),
             }
         }

@@ -13,7 +13,9 @@ use stentor_watch::engine::{Gauges, Hub};
 use super::Metrics;
 
 /// Buckets of the lag in seconds, from normal delivery to a stalled client.
-const LAG_BUCKETS: [f64; 12] = [0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1.0, 2.5, 5.0, 10.0, 60.0, 600.0];
+const LAG_BUCKETS: [f64; 12] = [
+    0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1.0, 2.5, 5.0, 10.0, 60.0, 600.0,
+];
 
 /// Metrics `stentor_watch_`. Fields are named like the metrics, without prefix and `_total`.
 #[derive(Debug)]
@@ -53,10 +55,14 @@ pub struct WatchMetrics {
 
 impl WatchMetrics {
     pub(super) fn new(registry: &mut Registry) -> WatchMetrics {
-        let watchers: Family<_, _> =
-            registry.add("stentor_watch_watchers", "Number of watchers by state: synced, unsynced or blocked");
-        let canceled: Family<_, _> =
-            registry.add("stentor_watch_canceled", "Number of watchers ended by a cancel request or by compaction");
+        let watchers: Family<_, _> = registry.add(
+            "stentor_watch_watchers",
+            "Number of watchers by state: synced, unsynced or blocked",
+        );
+        let canceled: Family<_, _> = registry.add(
+            "stentor_watch_canceled",
+            "Number of watchers ended by a cancel request or by compaction",
+        );
         let changes: Family<_, _> = registry.add(
             "stentor_watch_history_changes",
             "Number of changes that watchers have read to catch up, by way: lookup or scan",
@@ -153,7 +159,10 @@ impl Metrics {
             (&metrics.events, hub.sent().events),
             (&metrics.sent_bytes, hub.sent().bytes),
             (&metrics.canceled_by_client, hub.canceled().by_client),
-            (&metrics.canceled_by_compaction, hub.canceled().by_compaction),
+            (
+                &metrics.canceled_by_compaction,
+                hub.canceled().by_compaction,
+            ),
             (&metrics.survived_compaction, hub.survived_compaction()),
             (&metrics.looked_up, hub.changes_read().looked_up),
             (&metrics.scanned, hub.changes_read().scanned),

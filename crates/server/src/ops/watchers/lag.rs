@@ -16,7 +16,10 @@ impl Lag {
     /// Returns the larger value for each field.
     #[must_use]
     pub(crate) fn max(self, other: Lag) -> Lag {
-        Lag { revisions: self.revisions.max(other.revisions), ms: self.ms.max(other.ms) }
+        Lag {
+            revisions: self.revisions.max(other.revisions),
+            ms: self.ms.max(other.ms),
+        }
     }
 }
 
@@ -31,7 +34,10 @@ pub(super) struct Now {
 
 impl Now {
     pub(super) fn at(tip: StoreRevisions, unix_ms: u64) -> Now {
-        Now { revision: tip.revision, unix_ms }
+        Now {
+            revision: tip.revision,
+            unix_ms,
+        }
     }
 
     fn lag(self, cursor: Revision, behind_since_unix_ms: Option<u64>) -> Lag {
@@ -44,7 +50,11 @@ impl Now {
 
     /// Returns the lag of the stream's slowest watcher.
     pub(super) fn of_stream(self, report: &StreamReport) -> Lag {
-        if report.watchers == 0 { Lag::default() } else { self.lag(report.cursor, report.behind_since_unix_ms) }
+        if report.watchers == 0 {
+            Lag::default()
+        } else {
+            self.lag(report.cursor, report.behind_since_unix_ms)
+        }
     }
 
     pub(super) fn of_watcher(self, report: &WatcherReport) -> Lag {

@@ -15,7 +15,12 @@ pub(super) fn state(state: WatcherState) -> pb::WatcherState {
     }
 }
 
-pub(super) fn watcher(report: &WatcherReport, lag: Lag, stream_id: u64, member_id: u64) -> pb::Watcher {
+pub(super) fn watcher(
+    report: &WatcherReport,
+    lag: Lag,
+    stream_id: u64,
+    member_id: u64,
+) -> pb::Watcher {
     let (key, range_end) = report.range.to_wire();
     pb::Watcher {
         stream_id,
@@ -38,7 +43,11 @@ pub(super) fn watcher(report: &WatcherReport, lag: Lag, stream_id: u64, member_i
 
 /// `matching` is the number of its watchers that match the filters, if they were counted.
 pub(super) fn stream(report: &StreamReport, lag: Lag, matching: u64, member_id: u64) -> pb::Stream {
-    let label = report.label.as_deref().map(StreamLabel::parse).unwrap_or_default();
+    let label = report
+        .label
+        .as_deref()
+        .map(StreamLabel::parse)
+        .unwrap_or_default();
     pb::Stream {
         id: report.id,
         peer: label.peer_text(),
@@ -48,7 +57,11 @@ pub(super) fn stream(report: &StreamReport, lag: Lag, matching: u64, member_id: 
         synced: report.synced,
         unsynced: report.unsynced,
         blocked: report.victims,
-        next_revision: if report.watchers == 0 { 0 } else { report.cursor.get() },
+        next_revision: if report.watchers == 0 {
+            0
+        } else {
+            report.cursor.get()
+        },
         lag_revisions: lag.revisions,
         lag_ms: lag.ms,
         behind_since_unix_ms: report.behind_since_unix_ms.unwrap_or(0),

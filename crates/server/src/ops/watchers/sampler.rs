@@ -34,9 +34,20 @@ pub(crate) struct Sampler<S> {
 
 impl<S: Streams> Sampler<S> {
     /// Creates a sampler that reports watchers with a lag of more than `slow_after`. 0 disables these reports.
-    pub(crate) fn new(streams: Arc<S>, slow_after: Duration, metrics: Metrics, environment: Environment) -> Self {
+    pub(crate) fn new(
+        streams: Arc<S>,
+        slow_after: Duration,
+        metrics: Metrics,
+        environment: Environment,
+    ) -> Self {
         let slow = (!slow_after.is_zero()).then(|| SlowWatchers::new(slow_after));
-        Sampler { streams, metrics, environment, begun: Instant::now(), slow }
+        Sampler {
+            streams,
+            metrics,
+            environment,
+            begun: Instant::now(),
+            slow,
+        }
     }
 
     /// Takes samples. Never returns.
@@ -55,7 +66,10 @@ impl<S: Streams> Sampler<S> {
         let now_ms = u64::try_from(self.begun.elapsed().as_millis()).unwrap_or(u64::MAX);
         let mut slow = self.slow.as_mut().map(|slow| slow.sample(now, now_ms));
         let mut slowest = Lag::default();
-        let mut gauges = Gauges { bytes: self.streams.held_bytes(), ..Gauges::default() };
+        let mut gauges = Gauges {
+            bytes: self.streams.held_bytes(),
+            ..Gauges::default()
+        };
         let metrics = &self.metrics.watch;
         for stream in self.streams.streams() {
             let report = stream.report();
@@ -70,7 +84,9 @@ impl<S: Streams> Sampler<S> {
             }
         }
         let (count, changes) = slow.map_or_else(Default::default, super::slow::Sample::end);
-        metrics.slow_watchers.set(i64::try_from(count).unwrap_or(i64::MAX));
+        metrics
+            .slow_watchers
+            .set(i64::try_from(count).unwrap_or(i64::MAX));
         metrics.set_slowest(slowest.revisions, slowest.ms);
         self.metrics.set_watchers(&gauges);
         self.streams.count(&self.metrics);
@@ -83,14 +99,25 @@ fn log_changes(changes: Vec<Change>) {
     let mut slow = 0;
     let mut over = 0;
     for change in changes {
-        let count_of_kind = if matches!(change, Change::Slow { .. }) { &mut slow } else { &mut over };
+        let count_of_kind = if matches!(change, Change::Slow { .. }) {
+            &mut slow
+        } else {
+            &mut over
+        };
         *count_of_kind += 1;
         if *count_of_kind > LINES {
             continue;
         }
         match change {
-            Change::Slow { stream, count, worst, lag } => log_slow(&stream, count, &worst, lag),
-            Change::Recovered { stream, period } => log_recovered(&stream, &period, "slow watchers have caught up"),
+            Change::Slow {
+                stream,
+                count,
+                worst,
+                lag,
+            } => log_slow(&stream, count, &worst, lag),
+            Change::Recovered { stream, period } => {
+                log_recovered(&stream, &period, "slow watchers have caught up")
+            }
             Change::Ended { stream, period } => {
                 log_recovered(&stream, &period, "a stream with slow watchers has ended")
             }
@@ -100,7 +127,10 @@ fn log_changes(changes: Vec<Change>) {
         warn!(streams = slow - LINES, "watchers of more streams are slow");
     }
     if over > LINES {
-        info!(streams = over - LINES, "slow watchers of more streams have caught up, or their streams have ended");
+        info!(
+            streams = over - LINES,
+            "slow watchers of more streams have caught up, or their streams have ended"
+        );
     }
 }
 

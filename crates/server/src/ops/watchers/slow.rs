@@ -33,9 +33,15 @@ pub(super) enum Change {
         lag: Lag,
     },
     /// No watcher of the stream is slow any more.
-    Recovered { stream: StreamIdentity, period: SlowPeriod },
+    Recovered {
+        stream: StreamIdentity,
+        period: SlowPeriod,
+    },
     /// The stream ended while watchers were slow.
-    Ended { stream: StreamIdentity, period: SlowPeriod },
+    Ended {
+        stream: StreamIdentity,
+        period: SlowPeriod,
+    },
 }
 
 /// Identity of a stream, kept after it has ended.
@@ -97,13 +103,23 @@ impl SlowWatchers {
     /// Creates the state. Watchers with a lag of more than `limit` are slow.
     pub(super) fn new(limit: Duration) -> SlowWatchers {
         let limit_ms = u64::try_from(limit.as_millis()).unwrap_or(u64::MAX);
-        SlowWatchers { limit_ms, late: HashMap::new(), samples: 0 }
+        SlowWatchers {
+            limit_ms,
+            late: HashMap::new(),
+            samples: 0,
+        }
     }
 
     /// Starts a sample of all streams, at `now_ms` of a monotonic clock.
     pub(super) fn sample(&mut self, now: Now, now_ms: u64) -> Sample<'_> {
         self.samples += 1;
-        Sample { slow: self, now, now_ms, count: 0, changes: Vec::new() }
+        Sample {
+            slow: self,
+            now,
+            now_ms,
+            count: 0,
+            changes: Vec::new(),
+        }
     }
 
     #[cfg(test)]
@@ -132,17 +148,28 @@ impl Sample<'_> {
             if let Some(late) = self.slow.late.remove(&report.id)
                 && let Some(period) = late.period
             {
-                self.changes.push(Change::Recovered { stream: late.known, period });
+                self.changes.push(Change::Recovered {
+                    stream: late.known,
+                    period,
+                });
             }
             return;
         }
         let limit_ms = self.slow.limit_ms;
         let late_ms = self.slow.late_ms();
         let sample = self.slow.samples;
-        let late = self.slow.late.entry(report.id).or_insert_with(|| LaggingStream::new(report, self.now_ms));
+        let late = self
+            .slow
+            .late
+            .entry(report.id)
+            .or_insert_with(|| LaggingStream::new(report, self.now_ms));
         late.sample = sample;
         // A period ends at half the limit, so that a lag close to the limit doesn't start and end it repeatedly.
-        let slow_ms = if late.period.is_some() { limit_ms / 2 } else { limit_ms };
+        let slow_ms = if late.period.is_some() {
+            limit_ms / 2
+        } else {
+            limit_ms
+        };
         let mut found = Found::default();
         stream.watchers(&mut |watcher| {
             let lag = self.now.of_watcher(&watcher);
@@ -163,8 +190,12 @@ impl Sample<'_> {
     pub(super) fn end(mut self) -> (u64, Vec<Change>) {
         let sample = self.slow.samples;
         let gone = self.slow.late.extract_if(|_, late| late.sample != sample);
-        self.changes
-            .extend(gone.filter_map(|(_, late)| Some(Change::Ended { stream: late.known, period: late.period? })));
+        self.changes.extend(gone.filter_map(|(_, late)| {
+            Some(Change::Ended {
+                stream: late.known,
+                period: late.period?,
+            })
+        }));
         (self.count, self.changes)
     }
 }
@@ -173,9 +204,19 @@ impl LaggingStream {
     fn new(report: &StreamReport, now_ms: u64) -> LaggingStream {
         let known = StreamIdentity {
             id: report.id,
-            label: report.label.as_deref().map(StreamLabel::parse).unwrap_or_default(),
+            label: report
+                .label
+                .as_deref()
+                .map(StreamLabel::parse)
+                .unwrap_or_default(),
         };
-        LaggingStream { known, since_ms: now_ms, sample: 0, watchers: HashMap::new(), period: None }
+        LaggingStream {
+            known,
+            since_ms: now_ms,
+            sample: 0,
+            watchers: HashMap::new(),
+            period: None,
+        }
     }
 
     /// Records that a watcher has a lag, and returns the time since when it does.
@@ -187,7 +228,13 @@ impl LaggingStream {
         if self.watchers.len() >= MAX_TRACKED {
             return self.since_ms;
         }
-        self.watchers.insert(id, Seen { since_ms: now_ms, sample: self.sample });
+        self.watchers.insert(
+            id,
+            Seen {
+                since_ms: now_ms,
+                sample: self.sample,
+            },
+        );
         now_ms
     }
 
@@ -196,8 +243,18 @@ impl LaggingStream {
         let stream = self.known.clone();
         match (worst, &mut self.period) {
             (Some(worst), None) => {
-                self.period = Some(SlowPeriod { begun_ms: now_ms, lasted_ms: 0, count, lag });
-                Some(Change::Slow { stream, count, worst, lag })
+                self.period = Some(SlowPeriod {
+                    begun_ms: now_ms,
+                    lasted_ms: 0,
+                    count,
+                    lag,
+                });
+                Some(Change::Slow {
+                    stream,
+                    count,
+                    worst,
+                    lag,
+                })
             }
             (Some(_), Some(period)) => {
                 period.lasted_ms = now_ms - period.begun_ms;
@@ -205,7 +262,10 @@ impl LaggingStream {
                 period.lag = period.lag.max(lag);
                 None
             }
-            (None, _) => self.period.take().map(|period| Change::Recovered { stream, period }),
+            (None, _) => self
+                .period
+                .take()
+                .map(|period| Change::Recovered { stream, period }),
         }
     }
 }

@@ -15,9 +15,16 @@ use super::streams::{OpenStream as _, Streams};
 use crate::ops::row_limits::Rows;
 
 /// Number of watchers or streams in a response.
-const ROWS: Rows = Rows { default: 100, max: 10_000 };
+const ROWS: Rows = Rows {
+    default: 100,
+    max: 10_000,
+};
 
-const STATES: [WatcherState; 3] = [WatcherState::Synced, WatcherState::Unsynced, WatcherState::Blocked];
+const STATES: [WatcherState; 3] = [
+    WatcherState::Synced,
+    WatcherState::Unsynced,
+    WatcherState::Blocked,
+];
 
 /// A validated request for a survey.
 #[derive(Clone, Debug)]
@@ -42,8 +49,13 @@ impl Query {
         };
         let states: BTreeSet<_> = request.states.iter().map(known).collect::<Result<_, _>>()?;
         Ok(Query {
-            keys: (!request.key_prefix.is_empty()).then(|| KeyInterval::prefix(request.key_prefix.clone())),
-            states: if states.is_empty() { STATES.into() } else { states },
+            keys: (!request.key_prefix.is_empty())
+                .then(|| KeyInterval::prefix(request.key_prefix.clone())),
+            states: if states.is_empty() {
+                STATES.into()
+            } else {
+                states
+            },
             order: request.order(),
             limit: ROWS.limit(request.limit),
             streams_only: request.streams_only,
@@ -52,13 +64,21 @@ impl Query {
 
     fn admits(&self, watcher: &WatcherReport) -> bool {
         self.states.contains(&rows::state(watcher.state))
-            && self.keys.as_ref().is_none_or(|keys| watcher.range.overlaps(keys))
+            && self
+                .keys
+                .as_ref()
+                .is_none_or(|keys| watcher.range.overlaps(keys))
     }
 
     /// Returns the number of a stream's watchers in the selected states.
     fn count(&self, stream: &StreamReport) -> u64 {
-        let counts = STATES.iter().zip([stream.synced, stream.unsynced, stream.victims]);
-        counts.filter(|(state, _)| self.states.contains(state)).map(|(_, count)| count).sum()
+        let counts = STATES
+            .iter()
+            .zip([stream.synced, stream.unsynced, stream.victims]);
+        counts
+            .filter(|(state, _)| self.states.contains(state))
+            .map(|(_, count)| count)
+            .sum()
     }
 
     /// Returns a sort key that puts the largest lag first.
@@ -73,13 +93,23 @@ impl Query {
     pub(crate) fn keep_slowest(&self, response: &mut WatchersResponse, limit: usize) {
         let rank = |revisions, ms| self.rank(Lag { revisions, ms });
         if self.streams_only {
-            response.streams.sort_by_cached_key(|stream| rank(stream.lag_revisions, stream.lag_ms));
+            response
+                .streams
+                .sort_by_cached_key(|stream| rank(stream.lag_revisions, stream.lag_ms));
             response.streams.truncate(limit);
         } else {
-            response.watchers.sort_by_cached_key(|watcher| rank(watcher.lag_revisions, watcher.lag_ms));
+            response
+                .watchers
+                .sort_by_cached_key(|watcher| rank(watcher.lag_revisions, watcher.lag_ms));
             response.watchers.truncate(limit);
-            let listed: BTreeSet<_> = response.watchers.iter().map(|row| (row.member_id, row.stream_id)).collect();
-            response.streams.retain(|stream| listed.contains(&(stream.member_id, stream.id)));
+            let listed: BTreeSet<_> = response
+                .watchers
+                .iter()
+                .map(|row| (row.member_id, row.stream_id))
+                .collect();
+            response
+                .streams
+                .retain(|stream| listed.contains(&(stream.member_id, stream.id)));
         }
     }
 }
@@ -96,26 +126,37 @@ pub(crate) fn survey(
 ) -> (WatchersResponse, Revision) {
     let tip = streams.revisions();
     let now = Now::at(tip, now_unix_ms);
-    let mut response = WatchersResponse { now_unix_ms, ..WatchersResponse::default() };
+    let mut response = WatchersResponse {
+        now_unix_ms,
+        ..WatchersResponse::default()
+    };
     let totals = response.totals.insert(Totals {
         held_bytes: streams.held_bytes(),
         compact_revision: tip.compacted.map_or(-1, Revision::get),
         ..Totals::default()
     });
     let has_filter = query.keys.is_some() || query.states.len() < STATES.len();
-    let mut sampled: Vec<_> = streams.streams().into_iter().map(|stream| (stream.report(), stream)).collect();
+    let mut sampled: Vec<_> = streams
+        .streams()
+        .into_iter()
+        .map(|stream| (stream.report(), stream))
+        .collect();
     // The slowest streams come first, so that their watchers rule out those of most others.
     sampled.sort_by_key(|(report, _)| (query.rank(now.of_stream(report)), report.id));
 
     // Watchers by rank, stream id and watcher id.
     let mut slowest = BTreeMap::new();
     let would_list = |slowest: &BTreeMap<_, _>, place| {
-        !query.streams_only && (slowest.len() < query.limit || slowest.keys().next_back() > Some(&place))
+        !query.streams_only
+            && (slowest.len() < query.limit || slowest.keys().next_back() > Some(&place))
     };
     for (report, stream) in &sampled {
         let lag = now.of_stream(report);
         let mut matching = query.count(report);
-        if matching > 0 && (query.keys.is_some() || would_list(&slowest, (query.rank(lag), report.id, i64::MIN))) {
+        if matching > 0
+            && (query.keys.is_some()
+                || would_list(&slowest, (query.rank(lag), report.id, i64::MIN)))
+        {
             let mut admitted = 0;
             stream.watchers(&mut |watcher| {
                 if !query.admits(&watcher) {
@@ -134,8 +175,13 @@ pub(crate) fn survey(
                 matching = admitted;
             }
         }
-        if query.streams_only && response.streams.len() < query.limit && (matching > 0 || !has_filter) {
-            response.streams.push(rows::stream(report, lag, matching, member_id));
+        if query.streams_only
+            && response.streams.len() < query.limit
+            && (matching > 0 || !has_filter)
+        {
+            response
+                .streams
+                .push(rows::stream(report, lag, matching, member_id));
         }
         totals.streams += 1;
         totals.synced += report.synced;
@@ -148,14 +194,21 @@ pub(crate) fn survey(
 
     let mut listed = BTreeSet::new();
     for ((_, stream_id, _), watcher) in slowest {
-        response.watchers.push(rows::watcher(&watcher, now.of_watcher(&watcher), stream_id, member_id));
+        response.watchers.push(rows::watcher(
+            &watcher,
+            now.of_watcher(&watcher),
+            stream_id,
+            member_id,
+        ));
         listed.insert(stream_id);
     }
     sampled.retain(|(report, _)| listed.contains(&report.id));
     sampled.sort_by_key(|(report, _)| report.id);
-    response
-        .streams
-        .extend(sampled.iter().map(|(report, _)| rows::stream(report, now.of_stream(report), 0, member_id)));
+    response.streams.extend(
+        sampled
+            .iter()
+            .map(|(report, _)| rows::stream(report, now.of_stream(report), 0, member_id)),
+    );
     (response, tip.revision)
 }
 
@@ -181,16 +234,31 @@ mod tests {
 
     #[test]
     fn survey_requests_are_validated() {
-        let rows = |limit| Query::new(&WatchersRequest { limit, ..Default::default() }).unwrap().limit;
+        let rows = |limit| {
+            Query::new(&WatchersRequest {
+                limit,
+                ..Default::default()
+            })
+            .unwrap()
+            .limit
+        };
         assert_eq!([rows(0), rows(7), rows(u32::MAX)], [100, 7, 10_000]);
-        let asked =
-            Query::new(&WatchersRequest { states: vec![3], key_prefix: "a".into(), ..Default::default() }).unwrap();
+        let asked = Query::new(&WatchersRequest {
+            states: vec![3],
+            key_prefix: "a".into(),
+            ..Default::default()
+        })
+        .unwrap();
         assert_eq!(asked.states, [WatcherState::Blocked].into());
         assert_eq!(asked.keys, Some(KeyInterval::prefix("a")));
         let all = Query::new(&WatchersRequest::default()).unwrap();
         assert_eq!((all.states, all.keys), (STATES.into(), None));
         for unknown in [0, 9] {
-            let refused = Query::new(&WatchersRequest { states: vec![unknown], ..Default::default() }).unwrap_err();
+            let refused = Query::new(&WatchersRequest {
+                states: vec![unknown],
+                ..Default::default()
+            })
+            .unwrap_err();
             assert_eq!(refused.code(), tonic::Code::InvalidArgument);
         }
     }

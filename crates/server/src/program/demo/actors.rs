@@ -7,8 +7,8 @@ use stentor_proto::authpb::{Permission, permission};
 use stentor_proto::etcdserverpb::watch_client::WatchClient;
 use stentor_proto::etcdserverpb::watch_request::RequestUnion;
 use stentor_proto::etcdserverpb::{
-    AuthRoleAddRequest, AuthRoleGrantPermissionRequest, AuthUserAddRequest, AuthUserGrantRoleRequest,
-    WatchCreateRequest, WatchRequest,
+    AuthRoleAddRequest, AuthRoleGrantPermissionRequest, AuthUserAddRequest,
+    AuthUserGrantRoleRequest, WatchCreateRequest, WatchRequest,
 };
 use stentor_proto::storagepb::{LogEntry, auth_change::Change};
 use stentor_proto::{KeyInterval, Revision};
@@ -26,8 +26,14 @@ const PASSWORD: &str = "demo";
 const ROLES: [(&str, &[&str]); 4] = [
     ("root", &[]),
     ("operator", &["/catalog/", "/config/", "/flags/"]),
-    ("editor", &["/catalog/", "/config/checkout/banner", "/config/search/"]),
-    ("service", &["/elections/", "/locks/", "/orders/", "/services/"]),
+    (
+        "editor",
+        &["/catalog/", "/config/checkout/banner", "/config/search/"],
+    ),
+    (
+        "service",
+        &["/elections/", "/locks/", "/orders/", "/services/"],
+    ),
 ];
 
 /// Users, with their role.
@@ -48,10 +54,26 @@ pub(super) struct Watcher {
 }
 
 pub(super) const WATCHERS: [Watcher; 4] = [
-    Watcher { name: "cart/1.9.3", prefix: "/config/cart/", is_stuck: false },
-    Watcher { name: "checkout/2.14.0", prefix: "/config/checkout/", is_stuck: false },
-    Watcher { name: "gateway/3.2.1", prefix: "/services/", is_stuck: false },
-    Watcher { name: "analytics/0.7.0", prefix: "/orders/", is_stuck: true },
+    Watcher {
+        name: "cart/1.9.3",
+        prefix: "/config/cart/",
+        is_stuck: false,
+    },
+    Watcher {
+        name: "checkout/2.14.0",
+        prefix: "/config/checkout/",
+        is_stuck: false,
+    },
+    Watcher {
+        name: "gateway/3.2.1",
+        prefix: "/services/",
+        is_stuck: false,
+    },
+    Watcher {
+        name: "analytics/0.7.0",
+        prefix: "/orders/",
+        is_stuck: true,
+    },
 ];
 
 /// Time after which a watcher starts again, so that the stuck one stays within the kept history.
@@ -63,13 +85,22 @@ pub(super) fn write_past(disks: &Disks, now_unix_ms: u64) -> Result<Revision, st
     let write = |seconds: std::ops::Range<u64>| {
         let mut entries = Vec::new();
         for second in seconds {
-            let time_unix_ms = now_unix_ms.saturating_sub((START - second) * 1000) + second * 389 % 1000;
+            let time_unix_ms =
+                now_unix_ms.saturating_sub((START - second) * 1000) + second * 389 % 1000;
             for (user, op) in shop::writes(second, second > MISTAKE) {
                 let user = user.to_owned();
-                entries.push(LogEntry { time_unix_ms, user, records_user: true, op: Some(op), ..LogEntry::default() });
+                entries.push(LogEntry {
+                    time_unix_ms,
+                    user,
+                    records_user: true,
+                    op: Some(op),
+                    ..LogEntry::default()
+                });
             }
         }
-        store.apply(&entries, BEFORE_FIRST).map(|_| store.view().revision())
+        store
+            .apply(&entries, BEFORE_FIRST)
+            .map(|_| store.view().revision())
     };
     let mistake = write(0..MISTAKE + 1)?;
     write(MISTAKE + 1..START)?;
@@ -78,20 +109,41 @@ pub(super) fn write_past(disks: &Disks, now_unix_ms: u64) -> Result<Revision, st
 
 /// Adds the users and roles. Authentication stays off, so that nobody has to log in.
 pub(super) async fn add_accounts(node: &Node) -> Result<(), ProposeError> {
-    let hash = node.accounts.hash_password(PASSWORD.to_owned(), String::new()).await?;
+    let hash = node
+        .accounts
+        .hash_password(PASSWORD.to_owned(), String::new())
+        .await?;
     let mut changes = Vec::new();
     for (role, prefixes) in ROLES {
-        changes.push(Change::RoleAdd(AuthRoleAddRequest { name: role.to_owned() }));
+        changes.push(Change::RoleAdd(AuthRoleAddRequest {
+            name: role.to_owned(),
+        }));
         for prefix in prefixes {
             let (key, range_end) = KeyInterval::prefix(*prefix).to_wire();
-            let perm = Some(Permission { perm_type: permission::Type::Readwrite.into(), key, range_end });
-            changes.push(Change::RoleGrantPermission(AuthRoleGrantPermissionRequest { name: role.to_owned(), perm }));
+            let perm = Some(Permission {
+                perm_type: permission::Type::Readwrite.into(),
+                key,
+                range_end,
+            });
+            changes.push(Change::RoleGrantPermission(
+                AuthRoleGrantPermissionRequest {
+                    name: role.to_owned(),
+                    perm,
+                },
+            ));
         }
     }
     for (user, role) in USERS {
-        let request = AuthUserAddRequest { name: user.to_owned(), hashed_password: hash.clone(), ..Default::default() };
+        let request = AuthUserAddRequest {
+            name: user.to_owned(),
+            hashed_password: hash.clone(),
+            ..Default::default()
+        };
         changes.push(Change::UserAdd(request));
-        changes.push(Change::UserGrantRole(AuthUserGrantRoleRequest { user: user.to_owned(), role: role.to_owned() }));
+        changes.push(Change::UserGrantRole(AuthUserGrantRoleRequest {
+            user: user.to_owned(),
+            role: role.to_owned(),
+        }));
     }
     for change in changes {
         node.accounts.change(&Caller::Member, change).await?;
@@ -109,7 +161,10 @@ pub(super) async fn keep_writing(node: &Node) {
         ticks.tick().await;
         let lease = shop::lease(second as usize % INSTANCES.len());
         if matches!(node.leases.renew(&[lease.id]).await.as_deref(), Ok([0])) {
-            let _ = node.leases.grant(&Caller::named(PROGRAM), lease.id, lease.ttl).await;
+            let _ = node
+                .leases
+                .grant(&Caller::named(PROGRAM), lease.id, lease.ttl)
+                .await;
         }
         for (user, op) in shop::writes(second, is_checkout_broken(node)) {
             let _ = node.writes.write(&Caller::named(user), op).await;
@@ -119,7 +174,10 @@ pub(super) async fn keep_writing(node: &Node) {
 
 fn is_checkout_broken(node: &Node) -> bool {
     let view = node.view();
-    let settings = view.pair_at(CHECKOUT.as_bytes(), view.revision()).ok().flatten();
+    let settings = view
+        .pair_at(CHECKOUT.as_bytes(), view.revision())
+        .ok()
+        .flatten();
     settings.is_none_or(|settings| shop::breaks_checkout(&settings.value))
 }
 
@@ -136,12 +194,22 @@ impl Watcher {
     /// Makes one call. It doesn't use the client library, which reads ahead of its program, and so is never stuck.
     async fn watch(&self, url: &str) -> Result<(), BoxError> {
         let (key, range_end) = KeyInterval::prefix(self.prefix).to_wire();
-        let create = WatchCreateRequest { key, range_end, ..WatchCreateRequest::default() };
-        let request = WatchRequest { request_union: Some(RequestUnion::CreateRequest(create)) };
+        let create = WatchCreateRequest {
+            key,
+            range_end,
+            ..WatchCreateRequest::default()
+        };
+        let request = WatchRequest {
+            request_union: Some(RequestUnion::CreateRequest(create)),
+        };
         // Without a window, the server can't send anything.
-        let endpoint = Endpoint::from_shared(url.to_owned())?.initial_stream_window_size(self.is_stuck.then_some(0));
+        let endpoint = Endpoint::from_shared(url.to_owned())?
+            .initial_stream_window_size(self.is_stuck.then_some(0));
         let mut client = WatchClient::new(endpoint.user_agent(self.name)?.connect_lazy());
-        let mut responses = client.watch(tokio_stream::once(request)).await?.into_inner();
+        let mut responses = client
+            .watch(tokio_stream::once(request))
+            .await?
+            .into_inner();
         while responses.message().await?.is_some() {}
         Ok(())
     }

@@ -36,12 +36,22 @@ const KEPT_HOURS: u64 = 2;
 /// Runs the demo until SIGTERM or SIGINT. Without an address, it takes the usual port, or else a free one.
 pub(super) fn run(listen: Option<SocketAddr>) -> Result<(), BoxError> {
     // Warnings about the slow watcher would push the instructions off the screen.
-    let log =
-        logging::init(&LogConfig { level: LevelFilter::ERROR, format: LogFormat::Console, ..LogConfig::default() })?;
+    let log = logging::init(&LogConfig {
+        level: LevelFilter::ERROR,
+        format: LogFormat::Console,
+        ..LogConfig::default()
+    })?;
     let usual = SocketAddr::from((Ipv4Addr::LOCALHOST, USUAL_PORT));
     let is_port_taken = listen.is_none() && TcpListener::bind(usual).is_err();
-    let address = listen.unwrap_or(if is_port_taken { (Ipv4Addr::LOCALHOST, 0).into() } else { usual });
-    let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(3).enable_all().build()?;
+    let address = listen.unwrap_or(if is_port_taken {
+        (Ipv4Addr::LOCALHOST, 0).into()
+    } else {
+        usual
+    });
+    let runtime = tokio::runtime::Builder::new_multi_thread()
+        .worker_threads(3)
+        .enable_all()
+        .build()?;
     let ended = runtime.block_on(serve(config(address)?, is_port_taken));
     log.flush();
     ended
@@ -70,10 +80,16 @@ async fn serve(config: Config, is_port_taken: bool) -> Result<(), BoxError> {
     let mistake = actors::write_past(&disks, (environment.wall_unix_ms)())?;
     let server = Server::spawn_task(config, Host::default(), disks, environment);
     server.ready().await?;
-    let (node, url) = server.node().zip(server.client_urls().pop()).ok_or("the server has stopped")?;
+    let (node, url) = server
+        .node()
+        .zip(server.client_urls().pop())
+        .ok_or("the server has stopped")?;
     actors::add_accounts(&node).await?;
     print(&instructions(&url, mistake, is_port_taken));
-    let watchers: Vec<_> = actors::WATCHERS.iter().map(|watcher| watcher.keep_watching(&url)).collect();
+    let watchers: Vec<_> = actors::WATCHERS
+        .iter()
+        .map(|watcher| watcher.keep_watching(&url))
+        .collect();
     tokio::select! {
         biased;
         _ = terminate.recv() => {}
@@ -87,7 +103,9 @@ async fn serve(config: Config, is_port_taken: bool) -> Result<(), BoxError> {
 
 fn instructions(url: &str, mistake: Revision, is_port_taken: bool) -> String {
     let warning = match is_port_taken {
-        true => format!("Port {USUAL_PORT} is taken: without the first line, stentorctl would talk to that server.\n"),
+        true => format!(
+            "Port {USUAL_PORT} is taken: without the first line, stentorctl would talk to that server.\n"
+        ),
         false => String::new(),
     };
     format!(

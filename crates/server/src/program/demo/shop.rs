@@ -4,7 +4,9 @@
 //! same revisions when it starts, and the number of keys is bounded however long it runs.
 
 use stentor_proto::etcdserverpb::request_op::Request;
-use stentor_proto::etcdserverpb::{DeleteRangeRequest, LeaseGrantRequest, PutRequest, RequestOp, TxnRequest};
+use stentor_proto::etcdserverpb::{
+    DeleteRangeRequest, LeaseGrantRequest, PutRequest, RequestOp, TxnRequest,
+};
 use stentor_proto::storagepb::log_entry::Op;
 
 const MINUTE: u64 = 60;
@@ -53,18 +55,33 @@ pub(super) fn writes(second: u64, is_broken: bool) -> Vec<Write> {
         }
     }
     if second.is_multiple_of(3) {
-        ops.push(registration((second / 3) as usize % INSTANCES.len(), second));
+        ops.push(registration(
+            (second / 3) as usize % INSTANCES.len(),
+            second,
+        ));
     }
     ops.extend(order(second, is_broken));
-    ops.extend(queue("/elections/scheduler", CANDIDATES, second, 5 * MINUTE, &name));
-    ops.extend(queue("/locks/invoices", LOCKERS, second, 20, &|_| String::new()));
+    ops.extend(queue(
+        "/elections/scheduler",
+        CANDIDATES,
+        second,
+        5 * MINUTE,
+        &name,
+    ));
+    ops.extend(queue("/locks/invoices", LOCKERS, second, 20, &|_| {
+        String::new()
+    }));
     let mut writes: Vec<Write> = ops.into_iter().map(|op| (PROGRAM, op)).collect();
     if second.is_multiple_of(MINUTE) {
         let rollout = format!(r#"{{"enabled":true,"percent":{}}}"#, second / MINUTE % 100);
         writes.push(("deploy-bot", Op::Put(put("/flags/one-click", &rollout))));
     }
     if second == 0 {
-        writes.extend(first_deployment().into_iter().map(|request| ("deploy-bot", Op::Put(request))));
+        writes.extend(
+            first_deployment()
+                .into_iter()
+                .map(|request| ("deploy-bot", Op::Put(request))),
+        );
     }
     writes.extend(edit(second));
     writes
@@ -73,12 +90,17 @@ pub(super) fn writes(second: u64, is_broken: bool) -> Vec<Write> {
 /// Returns whether these settings of the checkout make orders fail.
 pub(super) fn breaks_checkout(settings: &[u8]) -> bool {
     let settings = serde_json::from_slice::<serde_json::Value>(settings).unwrap_or_default();
-    settings["database"]["timeout_ms"].as_u64().is_none_or(|timeout| timeout < 100)
+    settings["database"]["timeout_ms"]
+        .as_u64()
+        .is_none_or(|timeout| timeout < 100)
 }
 
 /// Returns the lease of an instance.
 pub(super) fn lease(instance: usize) -> LeaseGrantRequest {
-    LeaseGrantRequest { id: 0x694d_9b3c_51e0_7a04 + 0x1f3 * instance as i64, ttl: 30 }
+    LeaseGrantRequest {
+        id: 0x694d_9b3c_51e0_7a04 + 0x1f3 * instance as i64,
+        ttl: 30,
+    }
 }
 
 fn first_deployment() -> Vec<PutRequest> {
@@ -95,7 +117,10 @@ fn first_deployment() -> Vec<PutRequest> {
     for number in 1..=300 {
         let material = ["Oak", "Walnut", "Steel", "Linen", "Wool"][number % 5];
         let kind = ["chair", "lamp", "shelf", "sofa", "stool", "bench", "bed"][number % 7];
-        let product = format!(r#"{{"name":"{material} {kind}","price":"{}.90"}}"#, 19 + number * 37 % 480);
+        let product = format!(
+            r#"{{"name":"{material} {kind}","price":"{}.90"}}"#,
+            19 + number * 37 % 480
+        );
         puts.push(put(&format!("/catalog/products/{number:04}"), &product));
     }
     puts
@@ -110,16 +135,40 @@ fn edit(second: u64) -> Option<Write> {
             Request::RequestDeleteRange(delete(RATE_LIMIT)),
             Request::RequestPut(put("/config/checkout/debug", "true")),
         ];
-        let success = requests.map(|request| RequestOp { request: Some(request) }).into();
-        return Some(("bob", Op::Txn(TxnRequest { success, ..TxnRequest::default() })));
+        let success = requests
+            .map(|request| RequestOp {
+                request: Some(request),
+            })
+            .into();
+        return Some((
+            "bob",
+            Op::Txn(TxnRequest {
+                success,
+                ..TxnRequest::default()
+            }),
+        ));
     }
-    let ago = START.checked_sub(second).filter(|ago| ago.is_multiple_of(MINUTE))?;
+    let ago = START
+        .checked_sub(second)
+        .filter(|ago| ago.is_multiple_of(MINUTE))?;
     let (user, request) = match ago / MINUTE {
         50 => ("alice", put(CHECKOUT, &checkout(6, "primary", 2000, ""))),
         35 => ("carol", put(RANKING, &ranking(3))),
-        20 => ("deploy-bot", put(PAYMENTS, r#"{"providers":["card","invoice","wallet"],"retries":3}"#)),
-        12 => ("alice", put(CHECKOUT, &checkout(6, "primary", 2000, GIFT_WRAP))),
-        8 => ("carol", put(BANNER, "Free shipping and gift wrap until Sunday")),
+        20 => (
+            "deploy-bot",
+            put(
+                PAYMENTS,
+                r#"{"providers":["card","invoice","wallet"],"retries":3}"#,
+            ),
+        ),
+        12 => (
+            "alice",
+            put(CHECKOUT, &checkout(6, "primary", 2000, GIFT_WRAP)),
+        ),
+        8 => (
+            "carol",
+            put(BANNER, "Free shipping and gift wrap until Sunday"),
+        ),
         2 => ("alice", put(CART, r#"{"max_items":100,"keep_days":30}"#)),
         _ => return None,
     };
@@ -127,24 +176,36 @@ fn edit(second: u64) -> Option<Write> {
 }
 
 fn checkout(replicas: u8, database: &str, timeout_ms: u16, more_features: &str) -> String {
-    let database = format!(r#"{{"host":"orders-{database}.internal","pool_size":20,"timeout_ms":{timeout_ms}}}"#);
-    format!(r#"{{"replicas":{replicas},"database":{database},"features":["coupons","saved-cards"{more_features}]}}"#)
+    let database = format!(
+        r#"{{"host":"orders-{database}.internal","pool_size":20,"timeout_ms":{timeout_ms}}}"#
+    );
+    format!(
+        r#"{{"replicas":{replicas},"database":{database},"features":["coupons","saved-cards"{more_features}]}}"#
+    )
 }
 
 fn ranking(name: u8) -> String {
-    format!("# Weights of the fields\nboost:\n  name: {name}\n  description: 1\nsynonyms:\n  - [sofa, couch]\n")
+    format!(
+        "# Weights of the fields\nboost:\n  name: {name}\n  description: 1\nsynonyms:\n  - [sofa, couch]\n"
+    )
 }
 
 /// An order is placed every four seconds, is paid soon after, and is removed after a minute.
 fn order(second: u64, is_broken: bool) -> Option<Op> {
     let number = 48_200 + second / 4;
     let with = |status: &str| {
-        let value = format!(r#"{{"items":{},"total":"{}.90","status":{status}}}"#, 1 + number % 5, 19 + number % 83);
+        let value = format!(
+            r#"{{"items":{},"total":"{}.90","status":{status}}}"#,
+            1 + number % 5,
+            19 + number % 83
+        );
         Op::Put(put(&format!("/orders/{number}"), &value))
     };
     match second % 4 {
         0 => Some(with(r#""placed""#)),
-        1 if is_broken => Some(with(r#""failed","error":"checkout: the database timed out""#)),
+        1 if is_broken => Some(with(
+            r#""failed","error":"checkout: the database timed out""#,
+        )),
         1 => Some(with(r#""paid""#)),
         2 => Some(Op::DeleteRange(delete(&format!("/orders/{}", number - 15)))),
         _ => None,
@@ -153,14 +214,32 @@ fn order(second: u64, is_broken: bool) -> Option<Op> {
 
 fn registration(instance: usize, second: u64) -> Op {
     let key = format!("/services/{}/{}", INSTANCES[instance].0, name(instance));
-    let value = format!(r#"{{"address":"10.0.3.{}:8080","connections":{}}}"#, 11 + instance, second * 37 % 241);
-    Op::Put(PutRequest { lease: lease(instance).id, ..put(&key, &value) })
+    let value = format!(
+        r#"{{"address":"10.0.3.{}:8080","connections":{}}}"#,
+        11 + instance,
+        second * 37 % 241
+    );
+    Op::Put(PutRequest {
+        lease: lease(instance).id,
+        ..put(&key, &value)
+    })
 }
 
 /// Returns the writes to the queue of a lock or an election. Once in a `period`, the first instance goes to its end.
-fn queue(prefix: &str, instances: [usize; 3], second: u64, period: u64, value: &dyn Fn(usize) -> String) -> Vec<Op> {
+fn queue(
+    prefix: &str,
+    instances: [usize; 3],
+    second: u64,
+    period: u64,
+    value: &dyn Fn(usize) -> String,
+) -> Vec<Op> {
     let key = |instance| format!("{prefix}/{:x}", lease(instance).id);
-    let join = |instance| Op::Put(PutRequest { lease: lease(instance).id, ..put(&key(instance), &value(instance)) });
+    let join = |instance| {
+        Op::Put(PutRequest {
+            lease: lease(instance).id,
+            ..put(&key(instance), &value(instance))
+        })
+    };
     if second == 0 {
         instances.map(join).into()
     } else if second % period == period - 1 {
@@ -177,11 +256,18 @@ fn name(instance: usize) -> String {
 }
 
 fn put(key: &str, value: &str) -> PutRequest {
-    PutRequest { key: key.to_owned().into(), value: value.to_owned().into(), ..PutRequest::default() }
+    PutRequest {
+        key: key.to_owned().into(),
+        value: value.to_owned().into(),
+        ..PutRequest::default()
+    }
 }
 
 fn delete(key: &str) -> DeleteRangeRequest {
-    DeleteRangeRequest { key: key.to_owned().into(), ..DeleteRangeRequest::default() }
+    DeleteRangeRequest {
+        key: key.to_owned().into(),
+        ..DeleteRangeRequest::default()
+    }
 }
 
 #[cfg(test)]
@@ -194,7 +280,11 @@ mod tests {
 
     #[test]
     fn the_shop_has_bounded_keys_and_never_fills_the_quota() {
-        let store = Store::open(MemoryEngine::open(&Disk::new()).unwrap(), Default::default()).unwrap();
+        let store = Store::open(
+            MemoryEngine::open(&Disk::new()).unwrap(),
+            Default::default(),
+        )
+        .unwrap();
         let run = |seconds: std::ops::Range<u64>| {
             for (_, op) in seconds.flat_map(|second| writes(second, true)) {
                 store.execute(op).unwrap();
@@ -211,7 +301,9 @@ mod tests {
 
     #[test]
     fn only_a_short_timeout_or_invalid_settings_break_the_checkout() {
-        assert!(!breaks_checkout(checkout(6, "replica", 2000, "").as_bytes()));
+        assert!(!breaks_checkout(
+            checkout(6, "replica", 2000, "").as_bytes()
+        ));
         for settings in [&checkout(6, "primary", 20, ""), "", "[1]", "{oops"] {
             assert!(breaks_checkout(settings.as_bytes()), "{settings}");
         }

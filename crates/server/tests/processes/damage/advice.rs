@@ -20,12 +20,28 @@ fn says(advice: &str, text: &str) {
 async fn add_again(server: &mut Server, to: &Server) {
     let mut cluster = ClusterClient::new(connect(to));
     let peer = server.peer.as_mut().unwrap();
-    let added = cluster.member_add(MemberAddRequest { peer_ur_ls: vec![peer.url.clone()], is_learner: true }).await;
+    let added = cluster
+        .member_add(MemberAddRequest {
+            peer_ur_ls: vec![peer.url.clone()],
+            is_learner: true,
+        })
+        .await;
     let members = added.unwrap().into_inner().members.into_iter();
-    let entries =
-        members.map(|m| format!("{}={}", if m.name.is_empty() { &peer.name } else { &m.name }, m.peer_ur_ls[0]));
+    let entries = members.map(|m| {
+        format!(
+            "{}={}",
+            if m.name.is_empty() {
+                &peer.name
+            } else {
+                &m.name
+            },
+            m.peer_ur_ls[0]
+        )
+    });
     peer.cluster = entries.collect::<Vec<_>>().join(",");
-    server.flags.push("--initial-cluster-state=existing".to_owned());
+    server
+        .flags
+        .push("--initial-cluster-state=existing".to_owned());
     server.set_data_dir(server.path("new"));
     server.spawn().unwrap();
 }
@@ -48,8 +64,13 @@ async fn repairs_can_be_turned_off_and_are_not_repeated_for_ever() {
     assert!(set_aside(member).is_empty());
 
     let earlier = [1, 2, 3].map(|day| member.data_dir().join(format!("damaged.2020-01-0{day}")));
-    earlier.iter().for_each(|folder| fs::create_dir(folder).unwrap());
-    says(&refusal(member).await, &format!("delete {}", earlier[0].display()));
+    earlier
+        .iter()
+        .for_each(|folder| fs::create_dir(folder).unwrap());
+    says(
+        &refusal(member).await,
+        &format!("delete {}", earlier[0].display()),
+    );
     fs::remove_dir(&earlier[0]).unwrap();
     member.spawn().unwrap();
     written.is_served_by(member).await;
@@ -65,7 +86,10 @@ async fn a_member_that_knows_no_others_is_told_to_name_them() {
     Part::Store.damage(&member.data_dir(), Harm::Delete);
     let peer = member.peer.clone().unwrap();
     member.peer = Some(Peer::alone(&peer.name, &peer.url));
-    says(&refusal(member).await, "start it with the other members in --initial-cluster");
+    says(
+        &refusal(member).await,
+        "start it with the other members in --initial-cluster",
+    );
     member.peer = Some(peer);
     member.spawn().unwrap();
     written.is_served_by(member).await;
@@ -75,14 +99,28 @@ async fn a_member_that_knows_no_others_is_told_to_name_them() {
 async fn a_removed_member_is_not_repaired() {
     let mut three = start_three();
     let written = Written::to(&three[1]).await;
-    let [removed, other, _] = &mut three[..] else { unreachable!() };
+    let [removed, other, _] = &mut three[..] else {
+        unreachable!()
+    };
     let mut cluster = ClusterClient::new(connect(other));
-    let members = cluster.member_list(MemberListRequest::default()).await.unwrap().into_inner().members;
-    let id = members.iter().find(|member| member.name == "m0").unwrap().id;
+    let members = cluster
+        .member_list(MemberListRequest::default())
+        .await
+        .unwrap()
+        .into_inner()
+        .members;
+    let id = members
+        .iter()
+        .find(|member| member.name == "m0")
+        .unwrap()
+        .id;
     stop(removed).await;
     retry(async || cluster.member_remove(MemberRemoveRequest { id }).await).await;
     Part::Log.damage(&removed.data_dir(), Harm::Delete);
-    says(&refusal(removed).await, "If this member was removed, add it again");
+    says(
+        &refusal(removed).await,
+        "If this member was removed, add it again",
+    );
     assert!(set_aside(removed).is_empty());
     add_again(removed, other).await;
     written.is_served_by(removed).await;
@@ -92,10 +130,15 @@ async fn a_removed_member_is_not_repaired() {
 async fn one_of_two_members_cannot_be_repaired() {
     let mut two = Server::start_cluster(stentor(), 2, &QUICK).unwrap();
     let written = Written::to(&two[0]).await;
-    let [damaged, intact] = &mut two[..] else { unreachable!() };
+    let [damaged, intact] = &mut two[..] else {
+        unreachable!()
+    };
     damaged.kill();
     Part::Log.damage(&damaged.data_dir(), Harm::Delete);
-    says(&refusal(damaged).await, "start that one once with --force-new-cluster");
+    says(
+        &refusal(damaged).await,
+        "start that one once with --force-new-cluster",
+    );
     intact.flags.push("--force-new-cluster".to_owned());
     intact.restart().unwrap();
     add_again(damaged, intact).await;
@@ -126,13 +169,18 @@ async fn the_directory_of_another_cluster_is_never_replaced() {
 #[tokio::test]
 async fn directories_that_were_not_mounted_are_used_once_they_are() {
     let mut server = unstarted(&[]);
-    server.flags.push(format!("--wal-dir={}", server.path("wal").display()));
+    server
+        .flags
+        .push(format!("--wal-dir={}", server.path("wal").display()));
     server.restart().unwrap();
     let written = Written::to(&server).await;
     for directory in [server.path("wal"), server.data_dir()] {
         server.kill();
         fs::rename(&directory, server.path("unmounted")).unwrap();
-        says(&refusal(&mut server).await, "check that --data-dir and --wal-dir are correct and mounted");
+        says(
+            &refusal(&mut server).await,
+            "check that --data-dir and --wal-dir are correct and mounted",
+        );
         fs::remove_dir_all(&directory).unwrap();
         fs::rename(server.path("unmounted"), &directory).unwrap();
         server.spawn().unwrap();
@@ -207,7 +255,10 @@ async fn data_is_intact_after_etcd_was_started_on_it() {
     // etcd starts only if the placeholder was removed.
     let member = server.data_dir().join("member");
     fs::write(member.join("snap/db"), [0; 16 << 10]).unwrap();
-    says(&refusal(&mut server).await, &format!("move `member` out of {}", server.data_dir().display()));
+    says(
+        &refusal(&mut server).await,
+        &format!("move `member` out of {}", server.data_dir().display()),
+    );
     fs::rename(&member, server.path("of etcd")).unwrap();
     server.spawn().unwrap();
     written.is_served_by(&mut server).await;
@@ -220,12 +271,17 @@ async fn a_damaged_copy_is_replaced_and_no_member_starts_on_one() {
     let written = Written::to(&source).await;
     let mut relay = Server::start_relay(stentor(), &source.endpoint(), &[]).unwrap();
     stop(&mut relay).await;
-    assert!(relay.data_dir().join("member/snap/db").is_file(), "etcd must not start there");
+    assert!(
+        relay.data_dir().join("member/snap/db").is_file(),
+        "etcd must not start there"
+    );
     relay.source = None;
     says(&refusal(&mut relay).await, "is the directory of a relay");
     relay.source = Some(source.endpoint());
     Part::Segment.damage(&relay.data_dir().join("relay-copy"), Harm::Flip);
     relay.spawn().unwrap();
     written.is_served_by(&mut relay).await;
-    relay.wait_for_log("starting again with an empty store").unwrap();
+    relay
+        .wait_for_log("starting again with an empty store")
+        .unwrap();
 }

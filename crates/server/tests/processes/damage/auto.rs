@@ -26,12 +26,17 @@ fn lose_data(server: &mut Server) {
 
 /// Starts these members, and checks that they wait without creating a file.
 fn start_in_vain(servers: &mut [Server]) {
-    servers.iter_mut().for_each(|server| server.spawn().unwrap());
+    servers
+        .iter_mut()
+        .for_each(|server| server.spawn().unwrap());
     for server in servers {
         server.wait_for_log(WAITING).unwrap();
         assert!(http_get(server.port, "/livez").starts_with("HTTP/1.1 200"));
         let ready = http_get(server.port, "/readyz");
-        assert!(ready.starts_with("HTTP/1.1 503") && ready.contains("has no data"), "{ready}");
+        assert!(
+            ready.starts_with("HTTP/1.1 503") && ready.contains("has no data"),
+            "{ready}"
+        );
         assert!(!server.data_dir().exists());
     }
 }
@@ -41,7 +46,9 @@ async fn empty_members_wait_for_the_one_that_may_have_data() {
     let mut three = unstarted(3);
     start_in_vain(&mut three[..2]);
     three[2].spawn().unwrap();
-    three.iter_mut().for_each(|server| server.wait_for_log(READY).unwrap());
+    three
+        .iter_mut()
+        .for_each(|server| server.wait_for_log(READY).unwrap());
     let written = Written::to(&three[0]).await;
 
     lose_data(&mut three[2]);
@@ -65,13 +72,23 @@ async fn empty_members_wait_for_the_one_that_may_have_data() {
 #[tokio::test]
 async fn a_late_member_gets_a_floor_without_counting_as_repaired() {
     let mut three = unstarted(3);
-    three[..2].iter_mut().for_each(|server| server.flags.retain(|flag| flag != AUTO));
+    three[..2]
+        .iter_mut()
+        .for_each(|server| server.flags.retain(|flag| flag != AUTO));
     Server::start_all(&mut three[..2]).unwrap();
     let written = Written::to(&three[0]).await;
     three[2].restart().unwrap();
     written.is_served_by(&mut three[2]).await;
-    assert_eq!((three[2].logged("lets this member rejoin"), three[2].logged("repairing this member")), (1, 0));
-    assert!(http_get(three[2].port, "/metrics").contains("stentor_last_repair_timestamp_seconds 0"));
+    assert_eq!(
+        (
+            three[2].logged("lets this member rejoin"),
+            three[2].logged("repairing this member")
+        ),
+        (1, 0)
+    );
+    assert!(
+        http_get(three[2].port, "/metrics").contains("stentor_last_repair_timestamp_seconds 0")
+    );
 }
 
 #[tokio::test]
@@ -85,10 +102,25 @@ async fn a_member_waits_until_it_is_added() {
         start_in_vain(&mut three[1..2]);
         let peer_ur_ls = vec![three[1].peer.as_ref().unwrap().url.clone()];
         let mut cluster = ClusterClient::new(connect(&three[0]));
-        cluster.member_add(MemberAddRequest { peer_ur_ls, is_learner }).await.unwrap();
+        cluster
+            .member_add(MemberAddRequest {
+                peer_ur_ls,
+                is_learner,
+            })
+            .await
+            .unwrap();
         three[1].wait_for_log(READY).unwrap();
         written.is_served_by(&mut three[1]).await;
-        assert_eq!(cluster.member_list(MemberListRequest::default()).await.unwrap().into_inner().members.len(), 2);
+        assert_eq!(
+            cluster
+                .member_list(MemberListRequest::default())
+                .await
+                .unwrap()
+                .into_inner()
+                .members
+                .len(),
+            2
+        );
     }
 }
 
@@ -96,7 +128,9 @@ async fn a_member_waits_until_it_is_added() {
 async fn the_snapshots_of_one_member_prevent_an_empty_cluster() {
     let mut three = unstarted(3);
     let backups = three[1].path("backups");
-    three[1].flags.push(format!("--snapshot-dir={}", backups.display()));
+    three[1]
+        .flags
+        .push(format!("--snapshot-dir={}", backups.display()));
     Server::start_all(&mut three).unwrap();
     let due = Instant::now() + TIMEOUT;
     while !backups.exists() || files::named(&backups, |name| name.starts_with("m1-")).is_empty() {

@@ -8,7 +8,10 @@ use stentor_proto::peerpb::peer_client::PeerClient;
 use tokio::time::{Instant, sleep, timeout};
 use tonic::transport::Endpoint;
 
-use super::{POLL_INTERVAL, QUICK, Written, connect, files, replace, salvage, set_aside, start_three, stentor};
+use super::{
+    POLL_INTERVAL, QUICK, Written, connect, files, replace, salvage, set_aside, start_three,
+    stentor,
+};
 use crate::harness::{TIMEOUT, status};
 use crate::{http_get, stop, unstarted};
 
@@ -31,13 +34,24 @@ async fn take_outdated_copy(three: &mut [Server], member: usize, written: &mut W
     let voter = &three[member + 1];
     written.put(voter, member).await;
     let status = status(connect(voter)).await;
-    let mut peer = PeerClient::new(Endpoint::try_from(voter.peer.clone().unwrap().url).unwrap().connect_lazy());
+    let mut peer = PeerClient::new(
+        Endpoint::try_from(voter.peer.clone().unwrap().url)
+            .unwrap()
+            .connect_lazy(),
+    );
     three[member].restart().unwrap();
     let name = three[member].peer.clone().unwrap().name;
     let known = async {
         loop {
-            let members = peer.members(MembersRequest {}).await.unwrap().into_inner().members;
-            if members.iter().any(|member| member.name == name && member.durable_index >= status.raft_applied_index) {
+            let members = peer
+                .members(MembersRequest {})
+                .await
+                .unwrap()
+                .into_inner()
+                .members;
+            if members.iter().any(|member| {
+                member.name == name && member.durable_index >= status.raft_applied_index
+            }) {
                 return;
             }
             sleep(POLL_INTERVAL).await;
@@ -48,7 +62,10 @@ async fn take_outdated_copy(three: &mut [Server], member: usize, written: &mut W
 
 /// Returns a cluster whose first member is down, with writes that the others have replaced, and what those have.
 async fn with_abandoned_history() -> (Vec<Server>, Written) {
-    let mut three = Processes::new(stentor(), 3, &QUICK).unwrap().start().unwrap();
+    let mut three = Processes::new(stentor(), 3, &QUICK)
+        .unwrap()
+        .start()
+        .unwrap();
     let mut written = Written::to(&three[0]).await;
     let leader = three.leader(&[0, 1, 2]).await.unwrap();
     let mut three = std::mem::take(&mut three.servers);
@@ -72,31 +89,59 @@ async fn a_member_that_is_ahead_in_an_abandoned_history_never_serves_it() {
     let (mut three, mut written) = with_abandoned_history().await;
     three[0].restart().unwrap();
     written.is_served_by(&mut three[0]).await;
-    assert!(written.put(&three[0], 0).await > 1_000_000, "its clients must list again");
+    assert!(
+        written.put(&three[0], 0).await > 1_000_000,
+        "its clients must list again"
+    );
 }
 
 #[tokio::test]
 async fn lost_writes_are_reported_until_they_are_removed_and_can_be_read() {
     let (mut three, mut written) = with_abandoned_history().await;
     let doctor = |server: &Server| {
-        let output = ctl_command(stentorctl()).args(["--endpoints", &server.endpoint(), "doctor"]).output();
+        let output = ctl_command(stentorctl())
+            .args(["--endpoints", &server.endpoint(), "doctor"])
+            .output();
         String::from_utf8(output.unwrap().stdout).unwrap()
     };
     for _ in 0..2 {
         three[0].restart().unwrap();
         assert!(set_aside(&three[0]).is_empty(), "nothing is damaged");
-        three[0].wait_for_log("only copy of acknowledged writes").unwrap();
+        three[0]
+            .wait_for_log("only copy of acknowledged writes")
+            .unwrap();
         assert!(http_get(three[0].port, "/metrics").contains("\nstentor_lost_writes_folders 1\n"));
         let report = doctor(&three[0]);
-        assert!(report.contains("lost-writes.") && !report.contains("a client compacted"), "{report}");
+        assert!(
+            report.contains("lost-writes.") && !report.contains("a client compacted"),
+            "{report}"
+        );
     }
 
-    let folder = files::named(&three[0].data_dir(), |name| name.starts_with("lost-writes.")).remove(0);
+    let folder = files::named(&three[0].data_dir(), |name| {
+        name.starts_with("lost-writes.")
+    })
+    .remove(0);
     let mut rescue = unstarted(&[]);
     replace(&rescue.data_dir(), &folder);
-    salvage(&rescue, &format!("stentor salvage --data-dir {} --force", rescue.data_dir().display())).unwrap();
+    salvage(
+        &rescue,
+        &format!(
+            "stentor salvage --data-dir {} --force",
+            rescue.data_dir().display()
+        ),
+    )
+    .unwrap();
     rescue.restart().unwrap();
-    assert!(Written::read(&mut rescue).await.unwrap().unwrap().revision() >= 61, "it has all sixty writes");
+    assert!(
+        Written::read(&mut rescue)
+            .await
+            .unwrap()
+            .unwrap()
+            .revision()
+            >= 61,
+        "it has all sixty writes"
+    );
     written.put(&three[0], 0).await;
     written.is_served_by(&mut three[0]).await;
 
@@ -169,15 +214,22 @@ async fn a_current_an_older_and_an_empty_volume_serve_the_newest_log() {
         three.iter_mut().for_each(Server::kill);
         put_back(&mut three[0]);
         std::fs::remove_dir_all(three[2].data_dir()).unwrap();
-        three[..2].iter_mut().for_each(|server| server.spawn().unwrap());
+        three[..2]
+            .iter_mut()
+            .for_each(|server| server.spawn().unwrap());
         three[0].wait_for_log(OUTDATED).unwrap();
-        three[2].flags.push(format!("--initial-cluster-state={state}"));
+        three[2]
+            .flags
+            .push(format!("--initial-cluster-state={state}"));
         three[2].spawn().unwrap();
         for server in &mut three {
             server.wait_for_log(READY).unwrap();
             written.is_served_by(server).await;
         }
-        assert!(written.put(&three[0], 0).await > 1_000_000, "the two others may have acknowledged more");
+        assert!(
+            written.put(&three[0], 0).await > 1_000_000,
+            "the two others may have acknowledged more"
+        );
         three[0].wait_for_log("authentication is OFF").unwrap();
     }
 }

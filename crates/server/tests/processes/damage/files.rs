@@ -34,7 +34,10 @@ pub(super) const PARTS: [(Part, &str); 15] = [
     (Part::EndNote, "`log.end`"),
     (Part::Log, "the whole log"),
     (Part::Table, "the table with most keys"),
-    (Part::RecordTable, "the newest table with members, users and leases"),
+    (
+        Part::RecordTable,
+        "the newest table with members, users and leases",
+    ),
     (Part::Manifest, "the store's `MANIFEST`"),
     (Part::Current, "the store's `CURRENT`"),
     (Part::Format, "the store's `FORMAT`"),
@@ -73,15 +76,23 @@ pub(super) const HARMS: [(Harm, &str); 8] = [
 
 /// Returns the paths in a directory whose names are accepted, in order.
 pub(super) fn named(directory: &Path, accept: impl Fn(&str) -> bool) -> Vec<PathBuf> {
-    let entries = fs::read_dir(directory).into_iter().flatten().map(Result::unwrap);
-    let mut paths: Vec<_> = entries.filter(|e| accept(e.file_name().to_str().unwrap())).map(|e| e.path()).collect();
+    let entries = fs::read_dir(directory)
+        .into_iter()
+        .flatten()
+        .map(Result::unwrap);
+    let mut paths: Vec<_> = entries
+        .filter(|e| accept(e.file_name().to_str().unwrap()))
+        .map(|e| e.path())
+        .collect();
     paths.sort();
     paths
 }
 
 /// Returns the current store of a data directory.
 pub(super) fn store(data_dir: &Path) -> PathBuf {
-    data_dir.join(fs::read_to_string(data_dir.join("store.present")).unwrap_or_else(|_| "store".to_owned()))
+    data_dir.join(
+        fs::read_to_string(data_dir.join("store.present")).unwrap_or_else(|_| "store".to_owned()),
+    )
 }
 
 /// Gives the store of a stopped member the name that it would have after it was received from another one.
@@ -98,15 +109,29 @@ pub(super) fn truncate_log(data_dir: &Path) {
     let applied = stentor_mvcc::applied_position(&engine).unwrap().unwrap();
     let old = Part::Segment.find(data_dir);
     let disk = Arc::new(SystemDisk::new(data_dir.join("log"), data_dir).unwrap());
-    let mut log = Log::open(disk, log::Options { segment_bytes: 4 << 10, ..Default::default() }).unwrap().unwrap();
-    let entries = log.entries(applied.index + 1, log.last().index + 1, u64::MAX).unwrap_or_default();
-    let state = log::HardState { commit: applied.index, ..log.hard_state() };
+    let mut log = Log::open(
+        disk,
+        log::Options {
+            segment_bytes: 4 << 10,
+            ..Default::default()
+        },
+    )
+    .unwrap()
+    .unwrap();
+    let entries = log
+        .entries(applied.index + 1, log.last().index + 1, u64::MAX)
+        .unwrap_or_default();
+    let state = log::HardState {
+        commit: applied.index,
+        ..log.hard_state()
+    };
     while Part::Segment.find(data_dir) == old {
         log.append(Some(state), &[], Durability::Buffered).unwrap();
     }
     log.reset(applied, state).unwrap();
     assert!(!old[0].exists());
-    log.append(Some(state), &entries, Durability::Synced).unwrap();
+    log.append(Some(state), &entries, Durability::Synced)
+        .unwrap();
     log.sync_all().unwrap();
 }
 
@@ -114,7 +139,10 @@ pub(super) fn truncate_log(data_dir: &Path) {
 pub(super) fn flip_value(data_dir: &Path, text: &str) {
     for table in named(&store(data_dir), |name| name.ends_with(".sst")) {
         let mut bytes = fs::read(&table).unwrap();
-        if let Some(at) = bytes.windows(16).position(|window| window == &text.as_bytes()[..16]) {
+        if let Some(at) = bytes
+            .windows(16)
+            .position(|window| window == &text.as_bytes()[..16])
+        {
             bytes[at] ^= 1;
             return fs::write(table, bytes).unwrap();
         }
@@ -138,18 +166,34 @@ impl Part {
     /// Returns the paths of this part in a data directory. There must be some.
     pub(super) fn find(self, data_dir: &Path) -> Vec<PathBuf> {
         let in_store = |store: &Path, part| named(store, |name| part_of_store(name) == part);
-        let largest =
-            |files: Vec<PathBuf>| Vec::from_iter(files.into_iter().max_by_key(|f| f.metadata().unwrap().len()));
+        let largest = |files: Vec<PathBuf>| {
+            Vec::from_iter(
+                files
+                    .into_iter()
+                    .max_by_key(|f| f.metadata().unwrap().len()),
+            )
+        };
         let paths = match self {
             Part::Member => vec![data_dir.join("identity")],
-            Part::Segment => Vec::from_iter(named(&data_dir.join("log"), |name| name.ends_with(".log")).pop()),
+            Part::Segment => {
+                Vec::from_iter(named(&data_dir.join("log"), |name| name.ends_with(".log")).pop())
+            }
             Part::EndNote => vec![data_dir.join("log.end")],
             Part::Log => vec![data_dir.join("log")],
             Part::Table => largest(in_store(&store(data_dir), Part::Table)),
             Part::RecordTable => {
                 // This is the end of the property with the name of its family.
-                let has_records = |table: &PathBuf| fs::read(table).unwrap().windows(8).any(|text| text == b"namemeta");
-                Vec::from_iter(in_store(&store(data_dir), Part::Table).into_iter().rfind(has_records))
+                let has_records = |table: &PathBuf| {
+                    fs::read(table)
+                        .unwrap()
+                        .windows(8)
+                        .any(|text| text == b"namemeta")
+                };
+                Vec::from_iter(
+                    in_store(&store(data_dir), Part::Table)
+                        .into_iter()
+                        .rfind(has_records),
+                )
             }
             Part::Present => vec![data_dir.join("store.present")],
             Part::Store => vec![store(data_dir)],
@@ -157,7 +201,11 @@ impl Part {
             Part::Archive => vec![data_dir.join("history")],
             _ => in_store(&store(data_dir), self),
         };
-        assert!(!paths.is_empty() && paths.iter().all(|path| path.exists()), "no {self:?} in {}", data_dir.display());
+        assert!(
+            !paths.is_empty() && paths.iter().all(|path| path.exists()),
+            "no {self:?} in {}",
+            data_dir.display()
+        );
         paths
     }
 
@@ -165,29 +213,46 @@ impl Part {
     pub(super) fn replace(self, data_dir: &Path, from: &Path) {
         let sources = self.find(from);
         // Files with numbers in their names are matched by the rest.
-        let kind = |path: &Path| path.file_name().unwrap().to_str().unwrap().replace(|c: char| c.is_ascii_digit(), "");
+        let kind = |path: &Path| {
+            path.file_name()
+                .unwrap()
+                .to_str()
+                .unwrap()
+                .replace(|c: char| c.is_ascii_digit(), "")
+        };
         for path in self.find(data_dir) {
             match &sources[..] {
                 [source] if path.is_dir() => super::replace(&path, source),
                 [source] => drop(fs::copy(source, &path).unwrap()),
-                _ => sources.iter().filter(|source| kind(source) == kind(&path)).for_each(|source| {
-                    fs::copy(source, &path).unwrap();
-                }),
+                _ => sources
+                    .iter()
+                    .filter(|source| kind(source) == kind(&path))
+                    .for_each(|source| {
+                        fs::copy(source, &path).unwrap();
+                    }),
             }
         }
     }
 
     /// Applies a kind of damage that needs no other data directory.
     pub(super) fn damage(self, data_dir: &Path, harm: Harm) {
-        self.find(data_dir).iter().for_each(|path| damage(path, harm));
+        self.find(data_dir)
+            .iter()
+            .for_each(|path| damage(path, harm));
     }
 }
 
 /// Damages a file, or all files of a directory. Zeroing a directory empties it.
 fn damage(path: &Path, harm: Harm) {
     if path.is_dir() {
-        let for_files = if harm == Harm::Zero { Harm::Delete } else { harm };
-        named(path, |_| true).iter().for_each(|file| damage(file, for_files));
+        let for_files = if harm == Harm::Zero {
+            Harm::Delete
+        } else {
+            harm
+        };
+        named(path, |_| true)
+            .iter()
+            .for_each(|file| damage(file, for_files));
         if harm == Harm::Delete {
             fs::remove_dir(path).unwrap();
         }
@@ -201,7 +266,10 @@ fn damage(path: &Path, harm: Harm) {
     }
     let mut bytes = fs::read(path).unwrap();
     // Damage at the end of a file is the hardest to tell from a crash. The log has zeros after its end.
-    let used = bytes.iter().rposition(|byte| *byte != 0).map_or(0, |last| last + 1);
+    let used = bytes
+        .iter()
+        .rposition(|byte| *byte != 0)
+        .map_or(0, |last| last + 1);
     let last_sector = used.saturating_sub(1) / 512 * 512;
     match harm {
         _ if used == 0 => {}
@@ -212,7 +280,11 @@ fn damage(path: &Path, harm: Harm) {
             bytes[used - if (used - 20) % 512 < 504 { 20 } else { 28 }] ^= 1;
         }
         Harm::Flip => bytes[used.saturating_sub(3)] ^= 1,
-        Harm::Cut => bytes.truncate(if last_sector > 0 { last_sector } else { used / 2 }),
+        Harm::Cut => bytes.truncate(if last_sector > 0 {
+            last_sector
+        } else {
+            used / 2
+        }),
         Harm::Zero => bytes[last_sector..].fill(0),
         _ => unreachable!("{harm:?} needs another data directory"),
     }

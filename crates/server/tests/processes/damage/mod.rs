@@ -41,20 +41,27 @@ struct Written(BTreeMap<String, (String, i64)>);
 
 impl fmt::Debug for Written {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        self.0.iter().try_for_each(|(key, (value, revision))| write!(f, "{key}@{revision}={value:.16} "))
+        self.0
+            .iter()
+            .try_for_each(|(key, (value, revision))| write!(f, "{key}@{revision}={value:.16} "))
     }
 }
 
 impl Written {
     /// Writes a value that no key has had before, and returns its revision.
     async fn put(&mut self, server: &Server, key: usize) -> i64 {
-        let value = format!("k{key} at port {} after revision {}", server.port, self.revision());
+        let value = format!(
+            "k{key} at port {} after revision {}",
+            server.port,
+            self.revision()
+        );
         self.put_value(server, key, value).await
     }
 
     /// Writes a value that fills a block of a table and can't be compressed, and returns it.
     async fn put_block(&mut self, server: &Server, key: usize) -> String {
-        let value = Alphanumeric.sample_string(&mut StdRng::seed_from_u64(self.revision() as u64), 9 << 10);
+        let value =
+            Alphanumeric.sample_string(&mut StdRng::seed_from_u64(self.revision() as u64), 9 << 10);
         self.put_value(server, key, value.clone()).await;
         value
     }
@@ -63,10 +70,17 @@ impl Written {
         let key = format!("k{key}");
         let due = Instant::now() + TIMEOUT;
         loop {
-            match KvClient::new(connect(server)).put(put(&key, value.clone())).await {
+            match KvClient::new(connect(server))
+                .put(put(&key, value.clone()))
+                .await
+            {
                 Ok(response) => {
                     let revision = revision(response.into_inner().header);
-                    assert!(revision > self.revision(), "revision {revision} is used again:\n{}", server.log_tail());
+                    assert!(
+                        revision > self.revision(),
+                        "revision {revision} is used again:\n{}",
+                        server.log_tail()
+                    );
                     self.0.insert(key, (value, revision));
                     return revision;
                 }
@@ -86,7 +100,11 @@ impl Written {
     }
 
     fn revision(&self) -> i64 {
-        self.0.values().map(|(_, revision)| *revision).max().unwrap_or(0)
+        self.0
+            .values()
+            .map(|(_, revision)| *revision)
+            .max()
+            .unwrap_or(0)
     }
 
     /// Returns the first response that a server gives from its own store, or `None` if it ends before.
@@ -94,13 +112,21 @@ impl Written {
         let due = Instant::now() + TIMEOUT;
         while server.exit_status()?.is_none() {
             let mut kv = KvClient::new(connect(server));
-            if let Ok(Ok(response)) =
-                timeout(TIMEOUT, kv.range(RangeRequest { serializable: true, ..prefixed("k") })).await
+            if let Ok(Ok(response)) = timeout(
+                TIMEOUT,
+                kv.range(RangeRequest {
+                    serializable: true,
+                    ..prefixed("k")
+                }),
+            )
+            .await
             {
                 let text = |bytes: &[u8]| String::from_utf8_lossy(bytes).into_owned();
                 let pairs = response.into_inner().kvs.into_iter();
                 return Ok(Some(Written(
-                    pairs.map(|kv| (text(&kv.key), (text(&kv.value), kv.mod_revision))).collect(),
+                    pairs
+                        .map(|kv| (text(&kv.key), (text(&kv.value), kv.mod_revision)))
+                        .collect(),
                 )));
             }
             ensure!(Instant::now() < due, "it neither serves nor ends");
@@ -111,12 +137,19 @@ impl Written {
 
     /// Checks that the first response of a server has exactly these keys.
     async fn is_served_by(&self, server: &mut Server) {
-        assert_eq!(Written::read(server).await.unwrap().as_ref(), Some(self), "{}", server.log_tail());
+        assert_eq!(
+            Written::read(server).await.unwrap().as_ref(),
+            Some(self),
+            "{}",
+            server.log_tail()
+        );
     }
 }
 
 fn connect(server: &Server) -> Channel {
-    Endpoint::try_from(server.endpoint()).unwrap().connect_lazy()
+    Endpoint::try_from(server.endpoint())
+        .unwrap()
+        .connect_lazy()
 }
 
 fn start_three() -> Vec<Server> {
@@ -130,7 +163,15 @@ fn set_aside(server: &Server) -> Vec<PathBuf> {
 
 /// Copies a directory to a path that doesn't exist.
 fn copy(from: &Path, to: &Path) {
-    assert!(Command::new("cp").arg("-a").arg(from).arg(to).status().unwrap().success());
+    assert!(
+        Command::new("cp")
+            .arg("-a")
+            .arg(from)
+            .arg(to)
+            .status()
+            .unwrap()
+            .success()
+    );
 }
 
 /// Replaces a directory by a copy of another one.
@@ -144,10 +185,13 @@ fn replace(directory: &Path, by: &Path) {
 /// Waits until a server has failed. Returns the error and the advice in its last line.
 async fn failure(server: &mut Server) -> Result<String> {
     let status = server.ended().await?;
-    match log(server).iter().rfind(|line| line["msg"] == "server failed" && line["level"] == "error") {
-        Some(line) if status.code() == Some(1) => {
-            Ok(["error", "help"].map(|field| line[field].as_str().unwrap_or_default()).join("\n"))
-        }
+    match log(server)
+        .iter()
+        .rfind(|line| line["msg"] == "server failed" && line["level"] == "error")
+    {
+        Some(line) if status.code() == Some(1) => Ok(["error", "help"]
+            .map(|field| line[field].as_str().unwrap_or_default())
+            .join("\n")),
         _ => bail!("it has ended with {status}, and without an explanation"),
     }
 }
@@ -155,18 +199,35 @@ async fn failure(server: &mut Server) -> Result<String> {
 /// Starts a server that must refuse to run, and returns its explanation.
 async fn refusal(server: &mut Server) -> String {
     server.spawn().unwrap();
-    failure(server).await.unwrap_or_else(|error| panic!("{error}:\n{}", server.log_tail()))
+    failure(server)
+        .await
+        .unwrap_or_else(|error| panic!("{error}:\n{}", server.log_tail()))
 }
 
 /// Runs the command `stentor salvage` of some advice, for a server without users. Returns its output, as an error if it fails.
 fn salvage(server: &Server, advice: &str) -> Result<String> {
-    let Some(arguments) = advice.split('`').find_map(|part| part.strip_prefix("stentor salvage ")) else {
+    let Some(arguments) = advice
+        .split('`')
+        .find_map(|part| part.strip_prefix("stentor salvage "))
+    else {
         bail!("the advice doesn't name the command: {advice}");
     };
     let mut shell = Command::new("sh");
-    shell.envs(server.command().get_envs().filter_map(|(name, value)| Some((name, value?))));
-    let output =
-        shell.arg("-c").arg(format!("\"$0\" salvage {arguments} --accept-auth-off")).arg(stentor()).output()?;
-    ensure!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
+    shell.envs(
+        server
+            .command()
+            .get_envs()
+            .filter_map(|(name, value)| Some((name, value?))),
+    );
+    let output = shell
+        .arg("-c")
+        .arg(format!("\"$0\" salvage {arguments} --accept-auth-off"))
+        .arg(stentor())
+        .output()?;
+    ensure!(
+        output.status.success(),
+        "{}",
+        String::from_utf8_lossy(&output.stderr)
+    );
     Ok(String::from_utf8(output.stdout)?)
 }

@@ -31,16 +31,32 @@ async fn a_repair_waits_for_an_intact_majority_and_touches_nothing_until_then() 
     let before = fs::read(&segment).unwrap();
     three[2].spawn().unwrap();
 
-    three[0].flags.push("--experimental-wait-cluster-ready-timeout=1s".to_owned());
+    three[0]
+        .flags
+        .push("--experimental-wait-cluster-ready-timeout=1s".to_owned());
     three[0].spawn().unwrap();
     three[0].wait_for_log(WAITING).unwrap();
     assert!(http_get(three[0].port, "/livez").starts_with("HTTP/1.1 200"));
     let ready = http_get(three[0].port, "/readyz");
-    assert!(ready.starts_with("HTTP/1.1 503") && ready.contains("being repaired: the log is damaged"), "{ready}");
+    assert!(
+        ready.starts_with("HTTP/1.1 503") && ready.contains("being repaired: the log is damaged"),
+        "{ready}"
+    );
     assert!(http_get(three[0].port, "/metrics").contains("\nstentor_data_damaged 1\n"));
-    assert_eq!(KvClient::new(connect(&three[0])).range(get("k0")).await.unwrap_err().code(), Code::Unavailable);
+    assert_eq!(
+        KvClient::new(connect(&three[0]))
+            .range(get("k0"))
+            .await
+            .unwrap_err()
+            .code(),
+        Code::Unavailable
+    );
     stop(&mut three[0]).await;
-    assert!(set_aside(&three[0]).is_empty() && fs::read(&segment).unwrap() == before && three[2].logged(READY) == 0);
+    assert!(
+        set_aside(&three[0]).is_empty()
+            && fs::read(&segment).unwrap() == before
+            && three[2].logged(READY) == 0
+    );
 
     for member in [0, 1] {
         three[member].spawn().unwrap();
@@ -48,8 +64,13 @@ async fn a_repair_waits_for_an_intact_majority_and_touches_nothing_until_then() 
     for member in &mut three {
         written.is_served_by(member).await;
     }
-    let [folder] = &set_aside(&three[0])[..] else { panic!("{}", three[0].log()) };
-    assert_eq!(fs::read(folder.join("log").join(segment.file_name().unwrap())).unwrap(), before);
+    let [folder] = &set_aside(&three[0])[..] else {
+        panic!("{}", three[0].log())
+    };
+    assert_eq!(
+        fs::read(folder.join("log").join(segment.file_name().unwrap())).unwrap(),
+        before
+    );
     // The repaired member counts again.
     three[1].kill();
     written.clone().put(&three[0], 0).await;
@@ -68,7 +89,9 @@ async fn a_lost_directory_or_that_of_another_member_is_replaced() {
         if is_copied {
             replace(&three[0].data_dir(), &three[1].path("copy"));
         }
-        three[0].flags.push(format!("--initial-cluster-state={state}"));
+        three[0]
+            .flags
+            .push(format!("--initial-cluster-state={state}"));
         three[0].spawn().unwrap();
         written.is_served_by(&mut three[0]).await;
         written.put(&three[0], 0).await;
@@ -78,20 +101,38 @@ async fn a_lost_directory_or_that_of_another_member_is_replaced() {
 
 #[tokio::test]
 async fn a_repair_needs_no_initial_cluster_and_moves_a_log_on_another_file_system() {
-    let Ok(other_disk) = tempfile::tempdir_in("/dev/shm") else { return skip("there is no /dev/shm") };
+    let Ok(other_disk) = tempfile::tempdir_in("/dev/shm") else {
+        return skip("there is no /dev/shm");
+    };
     let mut three = Server::new_cluster(stentor(), 3, &QUICK).unwrap();
-    three[0].flags.push(format!("--wal-dir={}", other_disk.path().display()));
+    three[0]
+        .flags
+        .push(format!("--wal-dir={}", other_disk.path().display()));
     Server::start_all(&mut three).unwrap();
     let written = Written::to(&three[0]).await;
     three[0].kill();
-    let Peer { name, listen_url, .. } = three[0].peer.take().unwrap();
-    three[0].flags.extend([format!("--name={name}"), format!("--listen-peer-urls={listen_url}")]);
+    let Peer {
+        name, listen_url, ..
+    } = three[0].peer.take().unwrap();
+    three[0].flags.extend([
+        format!("--name={name}"),
+        format!("--listen-peer-urls={listen_url}"),
+    ]);
     Part::Member.damage(&three[0].data_dir(), Harm::Flip);
     three[0].spawn().unwrap();
     written.is_served_by(&mut three[0]).await;
     let folder = set_aside(&three[0]).remove(0);
-    let places = [folder.join("log"), other_disk.path().join(folder.file_name().unwrap())];
-    assert_eq!(places.iter().flat_map(|place| named(place, |name| name.ends_with(".log"))).count(), 1);
+    let places = [
+        folder.join("log"),
+        other_disk.path().join(folder.file_name().unwrap()),
+    ];
+    assert_eq!(
+        places
+            .iter()
+            .flat_map(|place| named(place, |name| name.ends_with(".log")))
+            .count(),
+        1
+    );
 }
 
 #[tokio::test]
@@ -104,10 +145,15 @@ async fn members_that_wait_for_a_repair_read_their_files_again() {
     let mut written = Written::to(&three[0]).await;
     for part in [Part::Segment, Part::Member] {
         three.iter_mut().for_each(Server::kill);
-        let files: Vec<_> = three[..2].iter().flat_map(|member| part.find(&member.data_dir())).collect();
+        let files: Vec<_> = three[..2]
+            .iter()
+            .flat_map(|member| part.find(&member.data_dir()))
+            .collect();
         files.iter().for_each(|file| preload::make_unreadable(file));
         three.iter_mut().for_each(|member| member.spawn().unwrap());
-        three[..2].iter_mut().for_each(|member| member.wait_for_log("can't rejoin").unwrap());
+        three[..2]
+            .iter_mut()
+            .for_each(|member| member.wait_for_log("can't rejoin").unwrap());
         files.iter().for_each(|file| preload::make_readable(file));
         for member in &mut three {
             member.wait_for_log(READY).unwrap();
@@ -127,7 +173,9 @@ async fn a_repair_without_room_deletes_the_damaged_store_once_a_majority_is_inta
         let mut three = start_three();
         let value = Alphanumeric.sample_string(&mut StdRng::seed_from_u64(1), 1 << 20);
         for key in 0..24 {
-            Written::default().put_value(&three[0], key, value.clone()).await;
+            Written::default()
+                .put_value(&three[0], key, value.clone())
+                .await;
         }
         // Later writes keep the responses small, and leave the large values in the history.
         let mut written = Written::default();
@@ -146,19 +194,36 @@ async fn a_repair_without_room_deletes_the_damaged_store_once_a_majority_is_inta
         let mount = three[0].path("disk");
         fs::create_dir(&mount).unwrap();
         three[0].set_data_dir(mount.join("data"));
-        three[0].wrapper = ["unshare"].iter().chain(flags).map(ToString::to_string).collect();
+        three[0].wrapper = ["unshare"]
+            .iter()
+            .chain(flags)
+            .map(ToString::to_string)
+            .collect();
         let (data, mount) = (data.display(), mount.display());
         let size = format!("$(($(du -sm --apparent-size '{data}' | cut -f1) + 16))m");
-        let commands = format!("mount -t tmpfs -o size={size} stentor '{mount}' && cp -a '{data}' '{mount}/data'");
+        let commands = format!(
+            "mount -t tmpfs -o size={size} stentor '{mount}' && cp -a '{data}' '{mount}/data'"
+        );
         prepare_with_shell(&mut three[0], &commands);
         three[0].spawn().unwrap();
         if keeps_log {
             three[0].wait_for_log("No space left").unwrap();
-            assert!(PathBuf::from(format!("/proc/{}/root{mount}/data/store", three[0].pid().unwrap())).exists());
+            assert!(
+                PathBuf::from(format!(
+                    "/proc/{}/root{mount}/data/store",
+                    three[0].pid().unwrap()
+                ))
+                .exists()
+            );
             three[2].spawn().unwrap();
         }
         three[0].wait_for_log(READY).unwrap();
         written.is_served_by(&mut three[0]).await;
-        assert_eq!(three[0].logged("deleted the damaged store"), 1, "{}", three[0].log_tail());
+        assert_eq!(
+            three[0].logged("deleted the damaged store"),
+            1,
+            "{}",
+            three[0].log_tail()
+        );
     }
 }

@@ -9,7 +9,9 @@ use stentor_mvcc::engine::rocksdb::{Options, RocksDbEngine};
 use stentor_proto::EtcdError;
 use stentor_proto::etcdserverpb::kv_client::KvClient;
 use stentor_proto::etcdserverpb::maintenance_client::MaintenanceClient;
-use stentor_proto::etcdserverpb::{CompactionRequest, DefragmentRequest, HashKvRequest, RangeRequest};
+use stentor_proto::etcdserverpb::{
+    CompactionRequest, DefragmentRequest, HashKvRequest, RangeRequest,
+};
 use stentor_proto::historypb::Moment;
 use stentor_proto::historypb::moment::At;
 use stentor_state::Store;
@@ -17,7 +19,8 @@ use tokio::time::sleep;
 
 use super::files::{self, Harm, Part};
 use super::{
-    POLL_INTERVAL, QUICK, SCRUBBED, Written, connect, refusal, replace, salvage, set_aside, start_three, stentor,
+    POLL_INTERVAL, QUICK, SCRUBBED, Written, connect, refusal, replace, salvage, set_aside,
+    start_three, stentor,
 };
 use crate::harness::history::value_at;
 use crate::harness::{TIMEOUT, get, refused, status};
@@ -41,44 +44,86 @@ async fn salvaged(revisions: &[usize], prepare: fn(&Store)) -> (String, Vec<Stri
     let (written, values) = write_twice(&server).await;
     stop(&mut server).await;
     files::truncate_log(&server.data_dir());
-    let engine = RocksDbEngine::open(files::store(&server.data_dir()), &Options::replayed()).unwrap();
+    let engine =
+        RocksDbEngine::open(files::store(&server.data_dir()), &Options::replayed()).unwrap();
     prepare(&Store::open_shared(Arc::new(engine), Default::default()).unwrap());
-    revisions.iter().for_each(|revision| files::flip_value(&server.data_dir(), &values[revision - 2]));
+    revisions
+        .iter()
+        .for_each(|revision| files::flip_value(&server.data_dir(), &values[revision - 2]));
 
     let advice = refusal(&mut server).await;
     let report = salvage(&server, &advice).unwrap();
     server.restart().unwrap();
     server.wait_for_log(SCRUBBED).unwrap();
     let found = Written::read(&mut server).await.unwrap().unwrap();
-    assert!(found.0.values().all(|(value, revision)| *value == values[*revision as usize - 2]), "{found:?}");
-    let old = RangeRequest { revision: written.revision(), ..get("k0") };
-    refused(KvClient::new(connect(&server)).range(old).await, EtcdError::Compacted);
-    (report, written.0.into_iter().filter(|(key, pair)| found.0.get(key) != Some(pair)).map(|(key, _)| key).collect())
+    assert!(
+        found
+            .0
+            .values()
+            .all(|(value, revision)| *value == values[*revision as usize - 2]),
+        "{found:?}"
+    );
+    let old = RangeRequest {
+        revision: written.revision(),
+        ..get("k0")
+    };
+    refused(
+        KvClient::new(connect(&server)).range(old).await,
+        EtcdError::Compacted,
+    );
+    (
+        report,
+        written
+            .0
+            .into_iter()
+            .filter(|(key, pair)| found.0.get(key) != Some(pair))
+            .map(|(key, _)| key)
+            .collect(),
+    )
 }
 
 /// Returns the rest of the lines with this beginning.
 fn listed<'a>(report: &'a str, start: &str) -> Vec<&'a str> {
-    report.lines().filter_map(|line| line.strip_prefix(start)).collect()
+    report
+        .lines()
+        .filter_map(|line| line.strip_prefix(start))
+        .collect()
 }
 
 #[tokio::test]
 async fn damage_in_overwritten_values_loses_no_key() {
     let (report, wrong) = salvaged(&[2, 5, 6, 9], |_| {}).await;
-    assert_eq!(listed(&report, "Lost: revision "), ["2 of k0", "5 of k3", "6 of k4", "9 of k7"], "{report}");
-    assert_eq!(listed(&report, "Lost: changes in revisions "), ["2 to 2", "5 to 6", "9 to 9"], "{report}");
-    assert!(wrong.is_empty() && report.contains("are known, and 0 are stale"), "{wrong:?}: {report}");
+    assert_eq!(
+        listed(&report, "Lost: revision "),
+        ["2 of k0", "5 of k3", "6 of k4", "9 of k7"],
+        "{report}"
+    );
+    assert_eq!(
+        listed(&report, "Lost: changes in revisions "),
+        ["2 to 2", "5 to 6", "9 to 9"],
+        "{report}"
+    );
+    assert!(
+        wrong.is_empty() && report.contains("are known, and 0 are stale"),
+        "{wrong:?}: {report}"
+    );
 }
 
 #[tokio::test]
 async fn a_lost_change_of_an_unknown_key_casts_doubt_on_the_older_keys() {
     let (report, wrong) = salvaged(&[14], |_| {}).await;
     assert_eq!(wrong, ["k2"]);
-    assert_eq!(listed(&report, "May be stale: "), ["k0", "k1", "k2"], "{report}");
+    assert_eq!(
+        listed(&report, "May be stale: "),
+        ["k0", "k1", "k2"],
+        "{report}"
+    );
 }
 
 #[tokio::test]
 async fn a_checkpoint_of_the_index_names_the_stale_keys() {
-    let (report, wrong) = salvaged(&[14, 22], |store| store.mvcc().checkpoint_index().unwrap()).await;
+    let (report, wrong) =
+        salvaged(&[14, 22], |store| store.mvcc().checkpoint_index().unwrap()).await;
     assert_eq!(wrong, ["k10", "k2"]);
     assert_eq!(listed(&report, "Stale or missing: "), wrong, "{report}");
     assert!(!report.contains("May be stale"), "{report}");
@@ -103,7 +148,11 @@ async fn one_intact_store_heals_the_cluster() {
         written.put(member, 0).await;
         written.is_served_by(member).await;
     }
-    assert_eq!(files::named(&set_aside(&three[0])[0], |_| true).len(), 1, "only the store is moved");
+    assert_eq!(
+        files::named(&set_aside(&three[0])[0], |_| true).len(),
+        1,
+        "only the store is moved"
+    );
 }
 
 #[tokio::test]
@@ -127,7 +176,10 @@ async fn a_leader_that_cannot_read_a_table_repairs_itself() {
     maintenance.defragment(DefragmentRequest {}).await.unwrap();
     Part::Table.damage(&leader.data_dir(), Harm::Unreadable);
     // This read bypasses the caches.
-    maintenance.hash_kv(HashKvRequest::default()).await.unwrap_err();
+    maintenance
+        .hash_kv(HashKvRequest::default())
+        .await
+        .unwrap_err();
     let due = Instant::now() + TIMEOUT;
     while set_aside(leader).is_empty() {
         assert!(Instant::now() < due, "{}", leader.log_tail());
@@ -149,15 +201,29 @@ async fn a_cluster_recovers_from_passing_read_errors_on_all_members() {
     let (mut written, _) = write_twice(&three[0]).await;
     for member in &three {
         value_at(connect(member), "k0", None).await.unwrap();
-        MaintenanceClient::new(connect(member)).defragment(DefragmentRequest {}).await.unwrap();
+        MaintenanceClient::new(connect(member))
+            .defragment(DefragmentRequest {})
+            .await
+            .unwrap();
     }
-    three.iter().for_each(|member| Part::Table.damage(&member.data_dir(), Harm::Unreadable));
+    three
+        .iter()
+        .for_each(|member| Part::Table.damage(&member.data_dir(), Harm::Unreadable));
     // The others find their damage when they try to send their stores.
-    MaintenanceClient::new(connect(&three[0])).hash_kv(HashKvRequest::default()).await.unwrap_err();
-    three.iter_mut().for_each(|member| member.wait_for_log("repairing this member").unwrap());
+    MaintenanceClient::new(connect(&three[0]))
+        .hash_kv(HashKvRequest::default())
+        .await
+        .unwrap_err();
+    three
+        .iter_mut()
+        .for_each(|member| member.wait_for_log("repairing this member").unwrap());
     for member in &three {
-        let tables = files::named(&files::store(&member.data_dir()), |name| name.ends_with(".sst"));
-        tables.iter().for_each(|table| preload::make_readable(table));
+        let tables = files::named(&files::store(&member.data_dir()), |name| {
+            name.ends_with(".sst")
+        });
+        tables
+            .iter()
+            .for_each(|table| preload::make_readable(table));
     }
     for member in &mut three {
         written.put(member, 0).await;
@@ -176,12 +242,27 @@ async fn the_archive_of_an_abandoned_history_is_not_read() {
         server.restart().unwrap();
         let mut written = Written::default();
         for revision in 2..12 {
-            written.put_value(&server, 0, format!("{history} {revision}")).await;
+            written
+                .put_value(&server, 0, format!("{history} {revision}"))
+                .await;
         }
-        KvClient::new(connect(&server)).compact(CompactionRequest { revision: 11, physical: true }).await.unwrap();
-        let at = Some(Moment { at: Some(At::Revision(5)) });
-        assert_eq!(value_at(connect(&server), "k0", at).await.unwrap(), format!("{history} 5"));
+        KvClient::new(connect(&server))
+            .compact(CompactionRequest {
+                revision: 11,
+                physical: true,
+            })
+            .await
+            .unwrap();
+        let at = Some(Moment {
+            at: Some(At::Revision(5)),
+        });
+        assert_eq!(
+            value_at(connect(&server), "k0", at).await.unwrap(),
+            format!("{history} 5")
+        );
         stop(&mut server).await;
-        [Part::Log, Part::EndNote, Part::Store].iter().for_each(|part| part.replace(&data, &backup));
+        [Part::Log, Part::EndNote, Part::Store]
+            .iter()
+            .for_each(|part| part.replace(&data, &backup));
     }
 }

@@ -14,14 +14,18 @@ use stentor_harness::assert_current;
 use stentor_harness::process::{READY, Server};
 use stentor_mvcc::engine::rocksdb::{Options, RocksDbEngine};
 use stentor_proto::etcdserverpb::maintenance_client::MaintenanceClient;
-use stentor_proto::etcdserverpb::{CompactionRequest, DefragmentRequest, HashKvRequest, kv_client::KvClient};
+use stentor_proto::etcdserverpb::{
+    CompactionRequest, DefragmentRequest, HashKvRequest, kv_client::KvClient,
+};
 use stentor_proto::historypb::Moment;
 use stentor_proto::historypb::moment::At;
 use stentor_state::Store;
 use tokio::time::sleep;
 
 use super::files::{self, HARMS, Harm, PARTS, Part};
-use super::{POLL_INTERVAL, QUICK, SCRUBBED, Written, connect, failure, replace, salvage, set_aside, stentor};
+use super::{
+    POLL_INTERVAL, QUICK, SCRUBBED, Written, connect, failure, replace, salvage, set_aside, stentor,
+};
 use crate::harness::history::value_at;
 use crate::harness::{TIMEOUT, quick_or_full};
 use crate::preload;
@@ -40,8 +44,11 @@ struct Lane {
 }
 
 /// The title of each table, its number of members, and how many of them are damaged.
-const TABLES: [(&str, usize, usize); 3] =
-    [("One member of three", 3, 1), ("Two members of three", 3, 2), ("A single node", 1, 1)];
+const TABLES: [(&str, usize, usize); 3] = [
+    ("One member of three", 3, 1),
+    ("Two members of three", 3, 2),
+    ("A single node", 1, 1),
+];
 
 /// The allowed reactions to damaged files, from the smallest to the largest. Anything else fails the test.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -87,14 +94,21 @@ impl Subject {
         }
         Server::start_all(&mut servers).unwrap();
         let values = written.0.values().cloned().collect();
-        let mut subject = Subject { lane, servers, written, values, archived: (0, String::new()) };
+        let mut subject = Subject {
+            lane,
+            servers,
+            written,
+            values,
+            archived: (0, String::new()),
+        };
         subject.write().await;
         subject
     }
 
     async fn put(&mut self, key: usize) -> i64 {
         let revision = self.written.put(&self.servers[0], key).await;
-        self.values.insert(self.written.0[&format!("k{key}")].clone());
+        self.values
+            .insert(self.written.0[&format!("k{key}")].clone());
         revision
     }
 
@@ -108,18 +122,31 @@ impl Subject {
             self.archived = (old, self.written.0["k0"].0.clone());
             self.put(0).await;
             let revision = self.put(1).await;
-            let compaction = CompactionRequest { revision, physical: true };
-            let mut is_archived = KvClient::new(channel.clone()).compact(compaction).await.is_ok();
+            let compaction = CompactionRequest {
+                revision,
+                physical: true,
+            };
+            let mut is_archived = KvClient::new(channel.clone())
+                .compact(compaction)
+                .await
+                .is_ok();
             for member in 0..self.lane.members {
                 is_archived &= self.read_archive(member).await.is_some();
             }
             if is_archived {
                 break;
             }
-            assert!(Instant::now() < due, "it keeps no history:\n{}", self.servers[0].log_tail());
+            assert!(
+                Instant::now() < due,
+                "it keeps no history:\n{}",
+                self.servers[0].log_tail()
+            );
         }
         for server in &self.servers[..self.lane.damaged] {
-            MaintenanceClient::new(connect(server)).defragment(DefragmentRequest {}).await.unwrap();
+            MaintenanceClient::new(connect(server))
+                .defragment(DefragmentRequest {})
+                .await
+                .unwrap();
         }
         for key in 2..10 {
             self.put(key).await;
@@ -127,24 +154,41 @@ impl Subject {
         // After a linearizable read, a member has all writes.
         for server in &self.servers {
             while value_at(connect(server), "k0", None).await.is_err() {
-                assert!(Instant::now() < due, "it doesn't catch up:\n{}", server.log_tail());
+                assert!(
+                    Instant::now() < due,
+                    "it doesn't catch up:\n{}",
+                    server.log_tail()
+                );
                 sleep(POLL_INTERVAL).await;
             }
         }
     }
 
     async fn read_archive(&self, member: usize) -> Option<String> {
-        let at = Some(Moment { at: Some(At::Revision(self.archived.0)) });
-        value_at(connect(&self.servers[member]), "k0", at).await.ok()
+        let at = Some(Moment {
+            at: Some(At::Revision(self.archived.0)),
+        });
+        value_at(connect(&self.servers[member]), "k0", at)
+            .await
+            .ok()
     }
 
     /// Stops a member, adds the files that only larger or older members have, and returns a copy of its directory.
     async fn preserve(&mut self, member: usize, name: &str, store_number: u64) -> PathBuf {
         let server = &mut self.servers[member];
-        assert!(server.stop().await.unwrap().success(), "{}", server.log_tail());
+        assert!(
+            server.stop().await.unwrap().success(),
+            "{}",
+            server.log_tail()
+        );
         files::rename_store(&server.data_dir(), store_number);
-        let engine = RocksDbEngine::open(files::store(&server.data_dir()), &Options::replayed()).unwrap();
-        Store::open_shared(Arc::new(engine), Default::default()).unwrap().mvcc().checkpoint_index().unwrap();
+        let engine =
+            RocksDbEngine::open(files::store(&server.data_dir()), &Options::replayed()).unwrap();
+        Store::open_shared(Arc::new(engine), Default::default())
+            .unwrap()
+            .mvcc()
+            .checkpoint_index()
+            .unwrap();
         replace(&server.path(name), &server.data_dir());
         server.path(name)
     }
@@ -164,7 +208,10 @@ impl Subject {
         for server in &mut self.servers[damaged.clone()] {
             match self.lane.is_killed {
                 true => server.kill(),
-                false => ensure!(server.stop().await?.success(), "it has not stopped in order"),
+                false => ensure!(
+                    server.stop().await?.success(),
+                    "it has not stopped in order"
+                ),
             }
             let data_dir = server.data_dir();
             replace(&server.path("intact"), &data_dir);
@@ -175,9 +222,14 @@ impl Subject {
                 _ => part.damage(&data_dir, harm),
             }
         }
-        self.servers[damaged.clone()].iter_mut().try_for_each(Server::spawn)?;
+        self.servers[damaged.clone()]
+            .iter_mut()
+            .try_for_each(Server::spawn)?;
         if self.lane.damaged > 1 && self.lacks_majority().await? {
-            ensure!(Written::read(&mut self.servers[2]).await?.as_ref() == Some(&self.written), "keys are lost");
+            ensure!(
+                Written::read(&mut self.servers[2]).await?.as_ref() == Some(&self.written),
+                "keys are lost"
+            );
             return Ok(Outcome::Waits);
         }
         let mut outcome = Outcome::Serves;
@@ -199,10 +251,9 @@ impl Subject {
         let damaged = &self.servers[..2];
         let due = Instant::now() + TIMEOUT;
         while damaged.iter().all(|server| server.logged(READY) == 0) {
-            if damaged
-                .iter()
-                .all(|server| server.logged("can't rejoin") > 0 && server.logged(r#""keeps_log":false"#) > 0)
-            {
+            if damaged.iter().all(|server| {
+                server.logged("can't rejoin") > 0 && server.logged(r#""keeps_log":false"#) > 0
+            }) {
                 return Ok(true);
             }
             ensure!(Instant::now() < due, "they neither serve nor wait");
@@ -215,24 +266,45 @@ impl Subject {
     async fn serves(&mut self, member: usize) -> Result<bool> {
         let due = Instant::now() + TIMEOUT;
         let hash = async |server: &Server, revision| {
-            let response = MaintenanceClient::new(connect(server)).hash_kv(HashKvRequest { revision }).await;
-            response.ok().map(|response| (response.get_ref().hash, response.get_ref().compact_revision))
+            let response = MaintenanceClient::new(connect(server))
+                .hash_kv(HashKvRequest { revision })
+                .await;
+            response
+                .ok()
+                .map(|response| (response.get_ref().hash, response.get_ref().compact_revision))
         };
         while let Some(found) = Written::read(&mut self.servers[member]).await? {
-            ensure!(found == self.written, "it serves {found:?} instead of {:?}", self.written);
+            ensure!(
+                found == self.written,
+                "it serves {found:?} instead of {:?}",
+                self.written
+            );
             // The archive is no backup: it may be lost, but must not be wrong.
             let old = self.read_archive(member).await;
-            ensure!(old.iter().all(|old| *old == self.archived.1), "it has {old:?} instead of {:?}", self.archived);
+            ensure!(
+                old.iter().all(|old| *old == self.archived.1),
+                "it has {old:?} instead of {:?}",
+                self.archived
+            );
             let revision = self.written.revision();
             let is_scrubbed = self.servers[member].logged(SCRUBBED) > 0;
-            if let Some(own) = hash(&self.servers[member], revision).await.filter(|_| is_scrubbed) {
+            if let Some(own) = hash(&self.servers[member], revision)
+                .await
+                .filter(|_| is_scrubbed)
+            {
                 for other in &self.servers[self.lane.damaged..] {
                     let theirs = hash(other, revision).await;
-                    ensure!(theirs.is_none_or(|theirs| theirs == own), "its hash is {own:?} instead of {theirs:?}");
+                    ensure!(
+                        theirs.is_none_or(|theirs| theirs == own),
+                        "its hash is {own:?} instead of {theirs:?}"
+                    );
                 }
                 return Ok(true);
             }
-            ensure!(Instant::now() < due, "it can't read its history, but keeps running");
+            ensure!(
+                Instant::now() < due,
+                "it can't read its history, but keeps running"
+            );
             sleep(POLL_INTERVAL).await;
         }
         Ok(false)
@@ -244,13 +316,25 @@ impl Subject {
         let advice = failure(server).await?;
         ensure!(set_aside(server).is_empty(), "it has moved its only copy");
         let report = match salvage(server, &advice) {
-            Err(error) if error.to_string().contains("Restore a backup") => return Ok(Outcome::Exits(0)),
+            Err(error) if error.to_string().contains("Restore a backup") => {
+                return Ok(Outcome::Exits(0));
+            }
             report => report?,
         };
         server.spawn()?;
-        let found = Written::read(server).await?.context("it doesn't run after the salvage")?;
-        ensure!(found.0.values().all(|pair| self.values.contains(pair)), "it has invented some of {found:?}: {report}");
-        let lost: Vec<_> = self.written.0.iter().filter(|(key, pair)| found.0.get(*key) != Some(pair)).collect();
+        let found = Written::read(server)
+            .await?
+            .context("it doesn't run after the salvage")?;
+        ensure!(
+            found.0.values().all(|pair| self.values.contains(pair)),
+            "it has invented some of {found:?}: {report}"
+        );
+        let lost: Vec<_> = self
+            .written
+            .0
+            .iter()
+            .filter(|(key, pair)| found.0.get(*key) != Some(pair))
+            .collect();
         for (key, (_, revision)) in &lost {
             let is_reported = report.contains(&format!(": {key}\n"))
                 || (*revision > found.revision() && report.contains("later writes are lost"))
@@ -278,7 +362,9 @@ impl Subject {
                 fs::remove_dir_all(server.data_dir()).unwrap();
                 server.restart().unwrap();
             }
-            set_aside(server).iter().for_each(|folder| fs::remove_dir_all(folder).unwrap());
+            set_aside(server)
+                .iter()
+                .for_each(|folder| fs::remove_dir_all(folder).unwrap());
         }
     }
 }
@@ -303,7 +389,10 @@ fn cells(lane: Lane) -> Vec<(usize, usize)> {
     let all = (0..PARTS.len()).flat_map(|row| columns().map(move |column| (row, column)));
     // Two lanes share the rows, and each goes through the columns.
     let rows = (usize::from(lane.is_killed)..PARTS.len()).step_by(2 * lane.damaged);
-    quick_or_full(rows.zip(columns().cycle().skip(lane.members)).collect(), all.collect())
+    quick_or_full(
+        rows.zip(columns().cycle().skip(lane.members)).collect(),
+        all.collect(),
+    )
 }
 
 /// Tests the cells of a lane. Returns their outcomes, and a report of those that have failed.
@@ -330,7 +419,12 @@ async fn run(lane: Lane, other_cluster: &Path) -> (Outcomes, String) {
                 subject.reset(outcome);
             }
             Err(error) => {
-                writeln!(report, "{lane:?}, {part:?}, {harm:?}: {error}\n{}\n", subject.servers[0].log_tail()).unwrap();
+                writeln!(
+                    report,
+                    "{lane:?}, {part:?}, {harm:?}: {error}\n{}\n",
+                    subject.servers[0].log_tail()
+                )
+                .unwrap();
                 (subject, from) = start().await;
             }
         }
@@ -340,17 +434,39 @@ async fn run(lane: Lane, other_cluster: &Path) -> (Outcomes, String) {
 
 #[tokio::test]
 async fn no_damage_leads_to_a_wrong_response() {
-    let mut stranger = Subject::start(Lane { members: 1, damaged: 1, is_killed: false }).await;
+    let mut stranger = Subject::start(Lane {
+        members: 1,
+        damaged: 1,
+        is_killed: false,
+    })
+    .await;
     let other_cluster = &stranger.preserve(0, "copy", 30).await;
     let mut outcomes = Outcomes::new();
     let mut report = String::new();
     std::thread::scope(|scope| {
-        let lanes = [(1, 1, false), (1, 1, true), (3, 1, false), (3, 1, true), (3, 2, true)].map(
-            |(members, damaged, is_killed)| {
-                let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
-                scope.spawn(move || runtime.block_on(run(Lane { members, damaged, is_killed }, other_cluster)))
-            },
-        );
+        let lanes = [
+            (1, 1, false),
+            (1, 1, true),
+            (3, 1, false),
+            (3, 1, true),
+            (3, 2, true),
+        ]
+        .map(|(members, damaged, is_killed)| {
+            let runtime = tokio::runtime::Builder::new_current_thread()
+                .enable_all()
+                .build()
+                .unwrap();
+            scope.spawn(move || {
+                runtime.block_on(run(
+                    Lane {
+                        members,
+                        damaged,
+                        is_killed,
+                    },
+                    other_cluster,
+                ))
+            })
+        });
         for (more, failures) in lanes.into_iter().map(|lane| lane.join().unwrap()) {
             outcomes.extend(more);
             report += &failures;
@@ -361,7 +477,8 @@ async fn no_damage_leads_to_a_wrong_response() {
         let path = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../docs/reference/damage.md");
         let text = fs::read_to_string(&path).unwrap();
         let introduction = text.split("\n## ").next().unwrap();
-        let tables = TABLES.map(|(title, members, damaged)| table(title, members, damaged, &outcomes));
+        let tables =
+            TABLES.map(|(title, members, damaged)| table(title, members, damaged, &outcomes));
         assert_current(&path, &format!("{introduction}{}", tables.concat()));
     }
 }
@@ -375,14 +492,38 @@ fn table(title: &str, members: usize, damaged: usize, outcomes: &Outcomes) -> St
         Outcome::Exits(saved) => format!("down, {saved}"),
     };
     let head = HARMS.map(|(_, name)| name).join(" | ");
-    let mut text = format!("\n## {title}\n\n| file | {head} |\n|---|{}\n", "---|".repeat(HARMS.len()));
+    let mut text = format!(
+        "\n## {title}\n\n| file | {head} |\n|---|{}\n",
+        "---|".repeat(HARMS.len())
+    );
     for (row, (_, name)) in PARTS.iter().enumerate() {
         write!(text, "| {name} |").unwrap();
         for column in 0..HARMS.len() {
-            let outcome = |is_killed| outcomes.get(&(row, column, Lane { members, damaged, is_killed })).map(word);
+            let outcome = |is_killed| {
+                outcomes
+                    .get(&(
+                        row,
+                        column,
+                        Lane {
+                            members,
+                            damaged,
+                            is_killed,
+                        },
+                    ))
+                    .map(word)
+            };
             let mut words = Vec::from_iter([false, true].into_iter().filter_map(outcome));
             words.dedup();
-            write!(text, " {} |", if words.is_empty() { "-".to_owned() } else { words.join(" / ") }).unwrap();
+            write!(
+                text,
+                " {} |",
+                if words.is_empty() {
+                    "-".to_owned()
+                } else {
+                    words.join(" / ")
+                }
+            )
+            .unwrap();
         }
         text.push('\n');
     }

@@ -15,17 +15,27 @@ use crate::resources::metric;
 async fn watch_and_discard(address: String) {
     let socket = TcpStream::connect(address).await.unwrap();
     let mut builder = h2::client::Builder::new();
-    builder.initial_window_size(1 << 30).initial_connection_window_size(1 << 30);
+    builder
+        .initial_window_size(1 << 30)
+        .initial_connection_window_size(1 << 30);
     let (mut client, connection) = builder.handshake::<_, bytes::Bytes>(socket).await.unwrap();
     let mut creates = Vec::new();
     for n in 0..50_000 {
-        let create =
-            WatchCreateRequest { key: "hot".into(), range_end: format!("hot{n}").into(), ..Default::default() };
-        let request = WatchRequest { request_union: Some(RequestUnion::CreateRequest(create)) };
+        let create = WatchCreateRequest {
+            key: "hot".into(),
+            range_end: format!("hot{n}").into(),
+            ..Default::default()
+        };
+        let request = WatchRequest {
+            request_union: Some(RequestUnion::CreateRequest(create)),
+        };
         framing::append(&mut creates, |to| request.encode(to)).unwrap();
     }
-    let request = http::Request::post("http://x/etcdserverpb.Watch/Watch").header("content-type", "application/grpc");
-    let (response, mut requests) = client.send_request(request.body(()).unwrap(), false).unwrap();
+    let request = http::Request::post("http://x/etcdserverpb.Watch/Watch")
+        .header("content-type", "application/grpc");
+    let (response, mut requests) = client
+        .send_request(request.body(()).unwrap(), false)
+        .unwrap();
     requests.send_data(creates.into(), false).unwrap();
     let reading = async {
         let mut body = response.await.unwrap().into_body();
@@ -47,7 +57,10 @@ async fn watchers_on_a_follower_slow_only_the_writes_of_their_keys() {
         let name = "stentor_backpressure_seconds_total{reason=\"other_member\"}";
         let waited = || metric(&http_get(three[leader].port, "/metrics"), name);
         let before = waited();
-        futures::future::join_all((0..10).map(async |_| put_until_done(&mut three.kv(leader), key, "").await)).await;
+        futures::future::join_all(
+            (0..10).map(async |_| put_until_done(&mut three.kv(leader), key, "").await),
+        )
+        .await;
         waited() > before
     };
     let due = Instant::now() + TIMEOUT;
@@ -55,6 +68,10 @@ async fn watchers_on_a_follower_slow_only_the_writes_of_their_keys() {
     while slowed_in_a_row < 2 {
         assert!(Instant::now() < due, "no write was slowed");
         assert!(!waits("cold").await);
-        slowed_in_a_row = if waits("hot").await { slowed_in_a_row + 1 } else { 0 };
+        slowed_in_a_row = if waits("hot").await {
+            slowed_in_a_row + 1
+        } else {
+            0
+        };
     }
 }

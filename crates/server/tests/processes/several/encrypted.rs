@@ -33,7 +33,12 @@ async fn survives_a_kill(mut three: Processes) {
     three[leader].restart().unwrap();
     put_until_done(&mut three.kv((leader + 1) % 3), "k-after", "v").await;
     for member in 0..3 {
-        let found = three.kv(member).range(prefixed("k")).await.unwrap().into_inner();
+        let found = three
+            .kv(member)
+            .range(prefixed("k"))
+            .await
+            .unwrap()
+            .into_inner();
         assert_eq!(found.kvs.len(), 4, "by member {member}");
     }
     three.converge().await.unwrap();
@@ -44,7 +49,9 @@ async fn cluster_with_certificates_of_an_authority() {
     let folder = tempfile::tempdir().unwrap();
     let authority = Authority::new();
     let ca = authority.write(folder.path(), "ca");
-    let files = authority.sign("member", &["127.0.0.1"]).write(folder.path(), "member");
+    let files = authority
+        .sign("member", &["127.0.0.1"])
+        .write(folder.path(), "member");
     let flags = ["", "peer-"].map(|who| {
         [
             format!("--{who}cert-file={}", files.certificate.display()),
@@ -56,7 +63,10 @@ async fn cluster_with_certificates_of_an_authority() {
     let flags: Vec<_> = flags.iter().flatten().map(String::as_str).collect();
     let known = client(&authority.pem, Some(&authority.sign("client", &[])), b"h2");
     let mut three = with_encrypted_peers(&flags);
-    three.servers.iter_mut().for_each(|server| server.https = true);
+    three
+        .servers
+        .iter_mut()
+        .for_each(|server| server.https = true);
     three.connect = Box::new(move |server| channel(server.port, known.clone()));
     survives_a_kill(three.start().unwrap()).await;
 }
@@ -64,7 +74,12 @@ async fn cluster_with_certificates_of_an_authority() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn cluster_with_generated_certificates() {
     let three = with_encrypted_peers(&["--peer-auto-tls"]).start().unwrap();
-    assert!((0..3).all(|member| three[member].data_dir().join("fixtures/peer/cert.pem").is_file()));
+    assert!((0..3).all(|member| {
+        three[member]
+            .data_dir()
+            .join("fixtures/peer/cert.pem")
+            .is_file()
+    }));
     survives_a_kill(three).await;
 }
 
@@ -73,20 +88,41 @@ async fn cluster_with_a_directory_of_certificates() {
     let folder = tempfile::tempdir().unwrap();
     let authority = Authority::new();
     authority.write(folder.path(), "ca");
-    authority.sign("stentor-member", &["127.0.0.1"]).write(folder.path(), "tls");
+    authority
+        .sign("stentor-member", &["127.0.0.1"])
+        .write(folder.path(), "tls");
     let user = client(&authority.pem, Some(&authority.sign("root", &[])), b"h2");
     let mut three = with_encrypted_peers(&[&format!("--cert-dir={}", folder.path().display())]);
-    three.servers.iter_mut().for_each(|server| server.https = true);
+    three
+        .servers
+        .iter_mut()
+        .for_each(|server| server.https = true);
     let known = user.clone();
     three.connect = Box::new(move |server| channel(server.port, known.clone()));
     let mut three = three.start().unwrap();
     put_until_done(&mut three.kv(0), "k", "v").await;
     // Scripts for etcd wait for this line.
-    three[0].wait_for_log("established TCP streaming connection with remote peer").unwrap();
+    three[0]
+        .wait_for_log("established TCP streaming connection with remote peer")
+        .unwrap();
 
-    let peer_port = three[0].peer.as_ref().unwrap().listen_url.rsplit_once(':').unwrap().1.parse().unwrap();
-    KvClient::new(channel(peer_port, user)).range(prefixed("k")).await.unwrap_err();
-    three[0].wait_for_log(r#"the common name \"root\" is not allowed"#).unwrap();
+    let peer_port = three[0]
+        .peer
+        .as_ref()
+        .unwrap()
+        .listen_url
+        .rsplit_once(':')
+        .unwrap()
+        .1
+        .parse()
+        .unwrap();
+    KvClient::new(channel(peer_port, user))
+        .range(prefixed("k"))
+        .await
+        .unwrap_err();
+    three[0]
+        .wait_for_log(r#"the common name \"root\" is not allowed"#)
+        .unwrap();
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -96,26 +132,42 @@ async fn members_share_a_certificate_with_a_wildcard() {
     }
     let folder = tempfile::tempdir().unwrap();
     let authority = Authority::new();
-    let files = authority.sign("member", &["*.etcd.test"]).write(folder.path(), "member");
+    let files = authority
+        .sign("member", &["*.etcd.test"])
+        .write(folder.path(), "member");
     let mut cluster = with_encrypted_peers(&[
         &format!("--peer-cert-file={}", files.certificate.display()),
         &format!("--peer-key-file={}", files.key.display()),
-        &format!("--peer-trusted-ca-file={}", authority.write(folder.path(), "ca").display()),
+        &format!(
+            "--peer-trusted-ca-file={}",
+            authority.write(folder.path(), "ca").display()
+        ),
     ]);
     preload::add_to(&mut cluster.servers);
     let mut named = Vec::new();
-    for peer in cluster.servers.iter_mut().flat_map(|server| &mut server.peer) {
-        peer.url = peer.url.replace("127.0.0.1", &format!("{}.etcd.test", peer.name));
+    for peer in cluster
+        .servers
+        .iter_mut()
+        .flat_map(|server| &mut server.peer)
+    {
+        peer.url = peer
+            .url
+            .replace("127.0.0.1", &format!("{}.etcd.test", peer.name));
         named.push(format!("{}={}", peer.name, peer.url));
         peer.cluster = named.join(",");
     }
     cluster[0].restart().unwrap();
     let peer_ur_ls = vec![cluster[1].peer.clone().unwrap().url];
     ClusterClient::new(cluster.channel(0))
-        .member_add(MemberAddRequest { peer_ur_ls, is_learner: false })
+        .member_add(MemberAddRequest {
+            peer_ur_ls,
+            is_learner: false,
+        })
         .await
         .unwrap();
-    cluster[1].flags.push("--initial-cluster-state=existing".to_owned());
+    cluster[1]
+        .flags
+        .push("--initial-cluster-state=existing".to_owned());
     cluster[1].restart().unwrap();
     put_until_done(&mut cluster.kv(1), "k", "v").await;
 }

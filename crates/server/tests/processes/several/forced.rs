@@ -7,7 +7,8 @@ use stentor_harness::process::{Peer, Server, free_url};
 use stentor_proto::etcdserverpb::cluster_client::ClusterClient;
 use stentor_proto::etcdserverpb::maintenance_client::MaintenanceClient;
 use stentor_proto::etcdserverpb::{
-    HashKvRequest, HashKvResponse, Member, MemberAddRequest, MemberListRequest, MemberPromoteRequest,
+    HashKvRequest, HashKvResponse, Member, MemberAddRequest, MemberListRequest,
+    MemberPromoteRequest,
 };
 
 use super::{put_until_done, start_three};
@@ -19,12 +20,21 @@ const KEYS: usize = 60;
 /// Returns the hash of the keys at a revision, or at the latest one if it is 0.
 async fn hash(server: &Server, revision: i64) -> HashKvResponse {
     let mut maintenance = MaintenanceClient::new(channel(server).await);
-    maintenance.hash_kv(HashKvRequest { revision }).await.unwrap().into_inner()
+    maintenance
+        .hash_kv(HashKvRequest { revision })
+        .await
+        .unwrap()
+        .into_inner()
 }
 
 async fn members(server: &Server) -> Vec<Member> {
     let mut cluster = ClusterClient::new(channel(server).await);
-    cluster.member_list(MemberListRequest { linearizable: true }).await.unwrap().into_inner().members
+    cluster
+        .member_list(MemberListRequest { linearizable: true })
+        .await
+        .unwrap()
+        .into_inner()
+        .members
 }
 
 /// Adds a member to a single-member cluster, starts it and promotes it.
@@ -32,11 +42,23 @@ async fn add_voter(alone: &Server) -> Server {
     let url = free_url();
     let old = members(alone).await.remove(0);
     let mut cluster = ClusterClient::new(channel(alone).await);
-    let add = MemberAddRequest { peer_ur_ls: vec![url.clone()], is_learner: true };
-    let id = cluster.member_add(add).await.unwrap().into_inner().member.unwrap().id;
+    let add = MemberAddRequest {
+        peer_ur_ls: vec![url.clone()],
+        is_learner: true,
+    };
+    let id = cluster
+        .member_add(add)
+        .await
+        .unwrap()
+        .into_inner()
+        .member
+        .unwrap()
+        .id;
     let mut new = unstarted(&["--initial-cluster-state=existing"]);
-    new.peer =
-        Some(Peer { cluster: format!("{}={},new={url}", old.name, old.peer_ur_ls[0]), ..Peer::alone("new", &url) });
+    new.peer = Some(Peer {
+        cluster: format!("{}={},new={url}", old.name, old.peer_ur_ls[0]),
+        ..Peer::alone("new", &url)
+    });
     new.restart().unwrap();
     retry(async || cluster.member_promote(MemberPromoteRequest { id }).await).await;
     new
@@ -54,32 +76,103 @@ async fn a_copied_data_directory_can_become_a_new_cluster() {
     let mut bumped = None;
     three[1].kill();
     three[1].flags = vec!["--force-new-cluster".to_owned()];
-    assert!(three[1].restart().is_err(), "the other two are still running");
-    assert!(three[1].log().contains("would split a cluster that is running"), "{}", three[1].log());
-    assert!(three[1].log().contains("STENTOR_FORCE_NEW_CLUSTER"), "{}", three[1].log());
+    assert!(
+        three[1].restart().is_err(),
+        "the other two are still running"
+    );
+    assert!(
+        three[1]
+            .log()
+            .contains("would split a cluster that is running"),
+        "{}",
+        three[1].log()
+    );
+    assert!(
+        three[1].log().contains("STENTOR_FORCE_NEW_CLUSTER"),
+        "{}",
+        three[1].log()
+    );
     three.servers.iter_mut().for_each(Server::kill);
     let alone = &mut three[1];
-    assert!(Command::new("cp").arg("-a").arg(alone.data_dir()).arg(alone.path("copy")).status().unwrap().success());
+    assert!(
+        Command::new("cp")
+            .arg("-a")
+            .arg(alone.data_dir())
+            .arg(alone.path("copy"))
+            .status()
+            .unwrap()
+            .success()
+    );
     alone.set_data_dir(alone.path("copy"));
 
     // The flag is needed only for one start. Its effect persists without it.
     for flag in [Some("--force-new-cluster"), None] {
         alone.flags = flag.into_iter().map(str::to_owned).collect();
         alone.restart().unwrap();
-        assert_eq!(kv(alone).await.range(prefixed("k")).await.unwrap().into_inner().kvs, before.kvs, "{flag:?}");
+        assert_eq!(
+            kv(alone)
+                .await
+                .range(prefixed("k"))
+                .await
+                .unwrap()
+                .into_inner()
+                .kvs,
+            before.kvs,
+            "{flag:?}"
+        );
         // The other members may have had more revisions.
         let compacted = hash(alone, 0).await.compact_revision;
-        assert!(compacted > revision(before.header) && compacted == *bumped.get_or_insert(compacted), "{flag:?}");
-        assert_eq!(members(alone).await.iter().map(|member| member.id).collect::<Vec<_>>(), [id], "{flag:?}");
-        kv(alone).await.put(put("alone", format!("{flag:?}"))).await.unwrap();
+        assert!(
+            compacted > revision(before.header) && compacted == *bumped.get_or_insert(compacted),
+            "{flag:?}"
+        );
+        assert_eq!(
+            members(alone)
+                .await
+                .iter()
+                .map(|member| member.id)
+                .collect::<Vec<_>>(),
+            [id],
+            "{flag:?}"
+        );
+        kv(alone)
+            .await
+            .put(put("alone", format!("{flag:?}")))
+            .await
+            .unwrap();
         if flag.is_some() {
             continue;
         }
         let new = add_voter(alone).await;
         // The new voter learns of its promotion slightly later than the leader.
         put_until_done(&mut kv(&new).await, "grown", "v").await;
-        assert_eq!(kv(&new).await.range(prefixed("k")).await.unwrap().into_inner().count, KEYS as i64);
-        assert_eq!(kv(alone).await.range(get("grown")).await.unwrap().into_inner().count, 1);
-        assert_eq!(members(&new).await.iter().filter(|member| !member.is_learner).count(), 2);
+        assert_eq!(
+            kv(&new)
+                .await
+                .range(prefixed("k"))
+                .await
+                .unwrap()
+                .into_inner()
+                .count,
+            KEYS as i64
+        );
+        assert_eq!(
+            kv(alone)
+                .await
+                .range(get("grown"))
+                .await
+                .unwrap()
+                .into_inner()
+                .count,
+            1
+        );
+        assert_eq!(
+            members(&new)
+                .await
+                .iter()
+                .filter(|member| !member.is_learner)
+                .count(),
+            2
+        );
     }
 }

@@ -24,7 +24,11 @@ const FAST: &[&str] = &["--heartbeat-interval=30", "--election-timeout=300"];
 
 fn snapshot(server: &Server, arguments: &[&str]) {
     let mut command = ctl_command(programs::stentorctl());
-    let output = command.args(["--endpoints", &server.endpoint(), "snapshot"]).args(arguments).output().unwrap();
+    let output = command
+        .args(["--endpoints", &server.endpoint(), "snapshot"])
+        .args(arguments)
+        .output()
+        .unwrap();
     assert!(output.status.success(), "{output:?}");
 }
 
@@ -38,7 +42,12 @@ fn save(server: &Server, name: &str) -> PathBuf {
 fn restore(server: &mut Server, file: &Path, names_members: bool) {
     erase(server);
     let data_dir = server.data_dir();
-    let mut arguments = vec!["restore", file.to_str().unwrap(), "--data-dir", data_dir.to_str().unwrap()];
+    let mut arguments = vec![
+        "restore",
+        file.to_str().unwrap(),
+        "--data-dir",
+        data_dir.to_str().unwrap(),
+    ];
     if let Some(Peer { name, cluster, .. }) = server.peer.as_ref().filter(|_| names_members) {
         arguments.extend(["--name", name, "--initial-cluster", cluster]);
     }
@@ -62,7 +71,10 @@ async fn read(server: &Server) -> (String, i64) {
         }
     };
     let response = timeout(TIMEOUT, reading).await.unwrap();
-    (String::from_utf8(response.kvs[0].value.to_vec()).unwrap(), revision(response.header))
+    (
+        String::from_utf8(response.kvs[0].value.to_vec()).unwrap(),
+        revision(response.header),
+    )
 }
 
 /// Asserts that all members become ready and have this value at the same revision, which it returns.
@@ -72,7 +84,10 @@ async fn assert_all_have(three: &mut Processes, value: &str) -> i64 {
         server.wait_for_log(READY).unwrap();
         found.push(read(server).await);
     }
-    assert!(found.iter().all(|one| *one == found[0] && one.0 == value), "{found:?}");
+    assert!(
+        found.iter().all(|one| *one == found[0] && one.0 == value),
+        "{found:?}"
+    );
     found[0].1
 }
 
@@ -93,7 +108,9 @@ async fn one_restored_member_stays_out_of_the_live_cluster() {
     let backup = save(&three[0], "backup");
     put_until_done(&mut three.kv(0), "k", "new").await;
     for (names_members, state) in [(false, "new"), (true, "new"), (false, "existing")] {
-        three[1].flags.push(format!("--initial-cluster-state={state}"));
+        three[1]
+            .flags
+            .push(format!("--initial-cluster-state={state}"));
         restore(&mut three[1], &backup, names_members);
         assert_refused(&three[1]).await;
         three[1].flags.pop();
@@ -107,7 +124,13 @@ async fn one_restored_member_stays_out_of_the_live_cluster() {
     restore(&mut three[1], &backup, false);
     three[1].wait_for_log(READY).unwrap();
     until_logged(&three[1], "it belongs to another cluster", 1).await;
-    assert_eq!((read(&three[1]).await.0.as_str(), read(&three[0]).await.0.as_str()), ("old", "swapped"));
+    assert_eq!(
+        (
+            read(&three[1]).await.0.as_str(),
+            read(&three[0]).await.0.as_str()
+        ),
+        ("old", "swapped")
+    );
     assert_ne!(ids(&three, 1).await.0, ids(&three, 0).await.0);
 
     // This follows the advice in the log.
@@ -130,17 +153,33 @@ async fn a_backup_can_be_restored_member_by_member_twice() {
         for member in 0..3 {
             let has_announced = async || {
                 let mut client = ClusterClient::new(three.channel(member));
-                let list = client.member_list(MemberListRequest { linearizable: true }).await;
-                list.is_ok_and(|list| list.into_inner().members.iter().all(|member| !member.client_ur_ls.is_empty()))
+                let list = client
+                    .member_list(MemberListRequest { linearizable: true })
+                    .await;
+                list.is_ok_and(|list| {
+                    list.into_inner()
+                        .members
+                        .iter()
+                        .all(|member| !member.client_ur_ls.is_empty())
+                })
             };
-            timeout(TIMEOUT, async { while !has_announced().await {} }).await.unwrap();
+            timeout(TIMEOUT, async { while !has_announced().await {} })
+                .await
+                .unwrap();
         }
         restore(&mut three[0], &backup, false);
         assert_refused(&three[0]).await;
         restore(&mut three[1], &backup, true);
         // The last old member no longer serves its clients.
         until_logged(&three[2], REFUSED, 1).await;
-        three.kv(2).range(RangeRequest { serializable: true, ..get("k") }).await.unwrap_err();
+        three
+            .kv(2)
+            .range(RangeRequest {
+                serializable: true,
+                ..get("k")
+            })
+            .await
+            .unwrap_err();
         restore(&mut three[2], &backup, false);
         assert!(assert_all_have(&mut three, "saved").await > seen);
         let restored = ids(&three, 0).await;
@@ -179,15 +218,39 @@ async fn watchers_notice_every_restore() {
     }
     // The third backup has the revisions of a restored cluster.
     for backup in [1, 2, 2, 0] {
-        let seen = revision(kv(&server).await.put(put("k", "lost")).await.unwrap().into_inner().header);
+        let seen = revision(
+            kv(&server)
+                .await
+                .put(put("k", "lost"))
+                .await
+                .unwrap()
+                .into_inner()
+                .header,
+        );
         restore(&mut server, &backups[backup], false);
         server.wait_for_log(READY).unwrap();
-        let create = WatchCreateRequest { key: "k".into(), start_revision: seen + 1, ..Default::default() };
-        let requests = tokio_stream::once(WatchRequest { request_union: Some(RequestUnion::CreateRequest(create)) });
+        let create = WatchCreateRequest {
+            key: "k".into(),
+            start_revision: seen + 1,
+            ..Default::default()
+        };
+        let requests = tokio_stream::once(WatchRequest {
+            request_union: Some(RequestUnion::CreateRequest(create)),
+        });
         let mut client = WatchClient::new(channel(&server).await);
-        let responses = client.watch(requests.chain(tokio_stream::pending())).await.unwrap().into_inner();
-        let canceled =
-            timeout(TIMEOUT, responses.map(Result::unwrap).filter(|response| response.canceled).next()).await;
+        let responses = client
+            .watch(requests.chain(tokio_stream::pending()))
+            .await
+            .unwrap()
+            .into_inner();
+        let canceled = timeout(
+            TIMEOUT,
+            responses
+                .map(Result::unwrap)
+                .filter(|response| response.canceled)
+                .next(),
+        )
+        .await;
         let (value, revision) = read(&server).await;
         assert_eq!(canceled.unwrap().unwrap().compact_revision, revision);
         assert_eq!(value, if backup == 0 { "monday" } else { "tuesday" });
@@ -199,15 +262,29 @@ async fn watchers_notice_every_restore() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_voter_that_is_added_after_a_restore_joins_with_auto() {
-    let mut two = Server::new_cluster(stentor(), 2, &[FAST[0], FAST[1], "--initial-cluster-state=auto"]).unwrap();
-    two[0].peer = two[0].peer.take().map(|peer| Peer::alone(&peer.name, &peer.url));
+    let mut two = Server::new_cluster(
+        stentor(),
+        2,
+        &[FAST[0], FAST[1], "--initial-cluster-state=auto"],
+    )
+    .unwrap();
+    two[0].peer = two[0]
+        .peer
+        .take()
+        .map(|peer| Peer::alone(&peer.name, &peer.url));
     two[0].restart().unwrap();
     put_until_done(&mut kv(&two[0]).await, "k", "saved").await;
     let backup = save(&two[0], "backup");
     restore(&mut two[0], &backup, false);
     two[0].wait_for_log(READY).unwrap();
-    let add = MemberAddRequest { peer_ur_ls: vec![two[1].peer.clone().unwrap().url], is_learner: false };
-    ClusterClient::new(channel(&two[0]).await).member_add(add).await.unwrap();
+    let add = MemberAddRequest {
+        peer_ur_ls: vec![two[1].peer.clone().unwrap().url],
+        is_learner: false,
+    };
+    ClusterClient::new(channel(&two[0]).await)
+        .member_add(add)
+        .await
+        .unwrap();
     two[1].restart().unwrap();
     assert_eq!(read(&two[1]).await.0, "saved");
 }

@@ -23,9 +23,20 @@ async fn the_last_member_survives_a_kill_right_after_the_removal() {
     for removed in three.others(leader) {
         three[removed].ended().await.unwrap();
         // Scripts for etcd wait for this line.
-        assert!(three[removed].logged("the member has been permanently removed from the cluster") > 0);
+        assert!(
+            three[removed].logged("the member has been permanently removed from the cluster") > 0
+        );
     }
     three[leader].restart().unwrap();
     put_until_done(&mut three.kv(leader), "alone", "v").await;
-    assert_eq!(three.kv(leader).range(get("k")).await.unwrap().into_inner().count, 1);
+    assert_eq!(
+        three
+            .kv(leader)
+            .range(get("k"))
+            .await
+            .unwrap()
+            .into_inner()
+            .count,
+        1
+    );
 }

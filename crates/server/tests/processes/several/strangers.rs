@@ -17,13 +17,25 @@ async fn a_single_node_serves_whatever_strangers_say() {
     let mut single = Server::new(stentor(), &[]).unwrap();
     single.peer = Some(Peer::alone("single", &url));
     single.restart().unwrap();
-    single.wait_for_log("it belongs to another cluster").unwrap();
+    single
+        .wait_for_log("it belongs to another cluster")
+        .unwrap();
     kv(&single).await.put(put("k", "v")).await.unwrap();
 
     // Anybody can learn the ids.
     let mut peer = PeerClient::new(Endpoint::try_from(url).unwrap().connect_lazy());
     let ids = peer.members(MembersRequest {}).await.unwrap().into_inner();
-    let sender = Some(Sender { cluster_id: ids.cluster_id, member_id: 7, to: ids.member_id, lineage: ids.lineage });
-    peer.call(PeerCall { sender, request: Some(peer_call::Request::Ask(Default::default())) }).await.unwrap_err();
+    let sender = Some(Sender {
+        cluster_id: ids.cluster_id,
+        member_id: 7,
+        to: ids.member_id,
+        lineage: ids.lineage,
+    });
+    peer.call(PeerCall {
+        sender,
+        request: Some(peer_call::Request::Ask(Default::default())),
+    })
+    .await
+    .unwrap_err();
     kv(&single).await.put(put("k", "v")).await.unwrap();
 }

@@ -93,7 +93,12 @@ impl Done {
     }
 
     fn none_wrong(self) -> Result<Done> {
-        ensure!(self.wrong == 0, "{} of {} responses were wrong", self.wrong, self.calls);
+        ensure!(
+            self.wrong == 0,
+            "{} of {} responses were wrong",
+            self.wrong,
+            self.calls
+        );
         Ok(self)
     }
 }
@@ -122,7 +127,8 @@ impl Clients {
         protocol: Protocol,
     ) -> Result<Clients> {
         let endpoints = endpoints.to_vec();
-        let (loads, mut incoming) = mpsc::unbounded_channel::<(Load, oneshot::Sender<Result<Done>>)>();
+        let (loads, mut incoming) =
+            mpsc::unbounded_channel::<(Load, oneshot::Sender<Result<Done>>)>();
         let (connected, is_connected) = oneshot::channel();
         let serve = async move || {
             let connections = Connection::open_many(&endpoints, connections, protocol).await?;
@@ -135,7 +141,9 @@ impl Clients {
             }
             Ok(())
         };
-        let thread = thread::Builder::new().name("clients".into()).spawn(move || block_on(serve()))?;
+        let thread = thread::Builder::new()
+            .name("clients".into())
+            .spawn(move || block_on(serve()))?;
         if is_connected.await.is_err() {
             thread.join().ok().context("the clients have panicked")??;
         }
@@ -145,10 +153,24 @@ impl Clients {
     /// Starts a load. The returned future waits for its end, and dropping it cancels the load.
     ///
     /// A failed call is an error, unless the server was busy.
-    pub(crate) fn start(&self, work: &Work, pace: Pace, until: Until) -> impl Future<Output = Result<Done>> + use<> {
+    pub(crate) fn start(
+        &self,
+        work: &Work,
+        pace: Pace,
+        until: Until,
+    ) -> impl Future<Output = Result<Done>> + use<> {
         let (done, is_done) = oneshot::channel();
         // If the thread has ended, dropping `done` notifies the caller.
-        self.loads.send((Load { work: work.clone(), pace, until }, done)).ok();
+        self.loads
+            .send((
+                Load {
+                    work: work.clone(),
+                    pace,
+                    until,
+                },
+                done,
+            ))
+            .ok();
         async { is_done.await.context("the clients have ended")? }
     }
 
@@ -180,21 +202,39 @@ pub(crate) struct Writers {
 }
 
 impl Writers {
-    pub(crate) async fn connect(endpoints: &[Endpoint], count: usize, work: Work, pace: Pace) -> Result<Writers> {
-        Ok(Writers { clients: Clients::connect(endpoints, count).await?, work, pace })
+    pub(crate) async fn connect(
+        endpoints: &[Endpoint],
+        count: usize,
+        work: Work,
+        pace: Pace,
+    ) -> Result<Writers> {
+        Ok(Writers {
+            clients: Clients::connect(endpoints, count).await?,
+            work,
+            pace,
+        })
     }
 
     pub(crate) async fn run(&self, until: Until) -> Result<Done> {
-        self.clients.start(&self.work, self.pace, until).await?.all_right()
+        self.clients
+            .start(&self.work, self.pace, until)
+            .await?
+            .all_right()
     }
 
-    pub(crate) async fn during<T>(&self, other: impl Future<Output = Result<T>>) -> Result<(Done, T)> {
+    pub(crate) async fn during<T>(
+        &self,
+        other: impl Future<Output = Result<T>>,
+    ) -> Result<(Done, T)> {
         let (done, other) = self.during_stall(other).await?;
         Ok((done.all_right()?, other))
     }
 
     /// Like [`Writers::during`], but calls may be refused. Those have no latency in the result.
-    pub(crate) async fn during_stall<T>(&self, other: impl Future<Output = Result<T>>) -> Result<(Done, T)> {
+    pub(crate) async fn during_stall<T>(
+        &self,
+        other: impl Future<Output = Result<T>>,
+    ) -> Result<(Done, T)> {
         let (done, other) = self.clients.during(&self.work, self.pace, other).await?;
         Ok((done.none_wrong()?, other))
     }
@@ -211,9 +251,15 @@ struct Run {
 impl Run {
     async fn complete(connections: &[Connection], clients: usize, load: Load) -> Result<Done> {
         let Work { method, token, .. } = &load.work;
-        let call = |connection: &Connection| Ok(connection.method(method)?.with_token(token.clone()));
+        let call =
+            |connection: &Connection| Ok(connection.method(method)?.with_token(token.clone()));
         let calls: Vec<Call> = connections.iter().map(call).collect::<Result<_>>()?;
-        let run = Rc::new(Run { load, start: now(), next: Cell::new(0), done: RefCell::default() });
+        let run = Rc::new(Run {
+            load,
+            start: now(),
+            next: Cell::new(0),
+            done: RefCell::default(),
+        });
         let mut tasks = JoinSet::new();
         let all = async {
             match run.load.pace {
@@ -235,13 +281,23 @@ impl Run {
             result = run.stalled() => result,
         };
         result.context(run.load.work.method)?;
-        Ok(Done { elapsed: Duration::from_nanos(now() - run.start), ..run.done.take() })
+        Ok(Done {
+            elapsed: Duration::from_nanos(now() - run.start),
+            ..run.done.take()
+        })
     }
 
     async fn closed(self: Rc<Run>, call: Call) -> Result<()> {
         loop {
-            let turn = Turn { number: self.next.get(), start: now() };
-            if self.load.until.is_reached(turn.number, turn.start - self.start) {
+            let turn = Turn {
+                number: self.next.get(),
+                start: now(),
+            };
+            if self
+                .load
+                .until
+                .is_reached(turn.number, turn.start - self.start)
+            {
                 return Ok(());
             }
             self.next.set(turn.number + 1);
@@ -250,12 +306,21 @@ impl Run {
     }
 
     /// Spawns a task for each turn when it is due.
-    async fn open(self: &Rc<Run>, calls: &[Call], rate: f64, tick: u64, tasks: &mut JoinSet<Result<()>>) -> Result<()> {
+    async fn open(
+        self: &Rc<Run>,
+        calls: &[Call],
+        rate: f64,
+        tick: u64,
+        tasks: &mut JoinSet<Result<()>>,
+    ) -> Result<()> {
         let (send, mut due) = mpsc::unbounded_channel();
         let until = self.load.until.clone();
         // The timers of the operating system are more precise than tokio's.
-        let keep_schedule = move || schedule(now(), rate, tick, &until, |turn| send.send(turn).is_ok());
-        thread::Builder::new().name("schedule".into()).spawn(keep_schedule)?;
+        let keep_schedule =
+            move || schedule(now(), rate, tick, &until, |turn| send.send(turn).is_ok());
+        thread::Builder::new()
+            .name("schedule".into())
+            .spawn(keep_schedule)?;
         let room = Arc::new(Semaphore::new(IN_FLIGHT));
         for call in calls.iter().cycle() {
             let Some(turn) = due.recv().await else { break };
@@ -282,7 +347,11 @@ impl Run {
         let Work { request, check, .. } = &self.load.work;
         for attempt in 1..=ATTEMPTS {
             let response = match call.scan(request(turn)).await {
-                Err(error) if error.downcast_ref::<Refused>().is_some_and(Refused::is_busy) => {
+                Err(error)
+                    if error
+                        .downcast_ref::<Refused>()
+                        .is_some_and(Refused::is_busy) =>
+                {
                     self.done.borrow_mut().refused += 1;
                     break;
                 }
@@ -326,7 +395,10 @@ fn schedule(start: u64, rate: f64, tick: u64, until: &Until, mut send: impl FnMu
             return;
         }
         thread::sleep(Duration::from_nanos((start + offset).saturating_sub(now())));
-        if !send(Turn { number, start: start + offset }) {
+        if !send(Turn {
+            number,
+            start: start + offset,
+        }) {
             return;
         }
     }
@@ -340,13 +412,22 @@ mod tests {
     fn a_stall_neither_skips_nor_shifts_turns() {
         let mut due = Vec::new();
         let start = now();
-        schedule(start, 1e6, 1, &Until::Elapsed(Duration::from_micros(100)), |turn| {
-            assert!(now() >= turn.start, "turn {} is early", turn.number);
-            // Stall until all turns are overdue.
-            while turn.number == 10 && now() < start + 200_000 {}
-            due.push(turn.start - start);
-            true
-        });
-        assert_eq!(due, (0..100).map(|number| number * 1_000).collect::<Vec<_>>());
+        schedule(
+            start,
+            1e6,
+            1,
+            &Until::Elapsed(Duration::from_micros(100)),
+            |turn| {
+                assert!(now() >= turn.start, "turn {} is early", turn.number);
+                // Stall until all turns are overdue.
+                while turn.number == 10 && now() < start + 200_000 {}
+                due.push(turn.start - start);
+                true
+            },
+        );
+        assert_eq!(
+            due,
+            (0..100).map(|number| number * 1_000).collect::<Vec<_>>()
+        );
     }
 }

@@ -16,7 +16,9 @@ use hyper_util::rt::TokioIo;
 use prost::Message;
 use serde::Deserialize;
 use serde_json::Value;
-use tokio::io::{AsyncRead, AsyncWrite, BufReader, DuplexStream, copy_bidirectional_with_sizes, duplex};
+use tokio::io::{
+    AsyncRead, AsyncWrite, BufReader, DuplexStream, copy_bidirectional_with_sizes, duplex,
+};
 use tokio::net::TcpStream;
 use tokio::sync::Mutex;
 use tokio::task::spawn_local;
@@ -63,17 +65,28 @@ enum Requests {
 
 impl Requests {
     /// Spawns a task that drives the connection. Calls report its errors.
-    async fn start(socket: impl AsyncRead + AsyncWrite + Unpin + 'static, protocol: Protocol) -> Result<Requests> {
+    async fn start(
+        socket: impl AsyncRead + AsyncWrite + Unpin + 'static,
+        protocol: Protocol,
+    ) -> Result<Requests> {
         if protocol == Protocol::Json {
             let (requests, connection) = http1::handshake(TokioIo::new(socket)).await?;
             spawn_local(connection);
             return Ok(Requests::Json(Rc::new(Mutex::new(requests))));
         }
-        let (stream, connection) =
-            if protocol == Protocol::GrpcWithSmallWindows { (65_535, 65_535) } else { (16 << 20, 256 << 20) };
+        let (stream, connection) = if protocol == Protocol::GrpcWithSmallWindows {
+            (65_535, 65_535)
+        } else {
+            (16 << 20, 256 << 20)
+        };
         let mut builder = h2::client::Builder::new();
-        builder.initial_window_size(stream).initial_connection_window_size(connection);
-        builder.max_concurrent_streams(0).enable_push(false).initial_max_send_streams(usize::MAX >> 1);
+        builder
+            .initial_window_size(stream)
+            .initial_connection_window_size(connection);
+        builder
+            .max_concurrent_streams(0)
+            .enable_push(false)
+            .initial_max_send_streams(usize::MAX >> 1);
         let (requests, connection) = builder.handshake(socket).await?;
         spawn_local(connection);
         Ok(Requests::Grpc(requests))
@@ -84,51 +97,87 @@ impl Requests {
 fn batched(mut socket: TcpStream) -> DuplexStream {
     const BYTES: usize = 256 << 10;
     let (near, mut far) = duplex(BYTES);
-    spawn_local(async move { copy_bidirectional_with_sizes(&mut far, &mut socket, BYTES, BYTES).await });
+    spawn_local(
+        async move { copy_bidirectional_with_sizes(&mut far, &mut socket, BYTES, BYTES).await },
+    );
     near
 }
 
 impl Connection {
     pub(crate) async fn open(endpoint: &Endpoint, protocol: Protocol) -> Result<Connection> {
         let failed = || format!("cannot connect to {}", endpoint.address);
-        let socket = TcpStream::connect(endpoint.address).await.with_context(failed)?;
+        let socket = TcpStream::connect(endpoint.address)
+            .await
+            .with_context(failed)?;
         socket.set_nodelay(true)?;
         let requests = match &endpoint.tls {
-            None if protocol == Protocol::GrpcBatched => Requests::start(batched(socket), protocol).await?,
+            None if protocol == Protocol::GrpcBatched => {
+                Requests::start(batched(socket), protocol).await?
+            }
             None if protocol == Protocol::GrpcBuffered => {
                 Requests::start(BufReader::with_capacity(128 << 10, socket), protocol).await?
             }
             None => Requests::start(socket, protocol).await?,
             Some(config) => {
-                let alpn = if protocol == Protocol::Json { "http/1.1" } else { "h2" };
+                let alpn = if protocol == Protocol::Json {
+                    "http/1.1"
+                } else {
+                    "h2"
+                };
                 let connector = TlsConnector::from(Arc::clone(config));
-                let socket = connector.with_alpn(vec![alpn.into()]).connect(endpoint.address.ip().into(), socket);
+                let socket = connector
+                    .with_alpn(vec![alpn.into()])
+                    .connect(endpoint.address.ip().into(), socket);
                 Requests::start(socket.await.with_context(failed)?, protocol).await?
             }
         };
-        Ok(Connection { requests, endpoint: endpoint.clone() })
+        Ok(Connection {
+            requests,
+            endpoint: endpoint.clone(),
+        })
     }
 
     /// Opens `count` connections at once, spread over the endpoints.
-    pub(crate) async fn open_many(endpoints: &[Endpoint], count: usize, protocol: Protocol) -> Result<Vec<Connection>> {
+    pub(crate) async fn open_many(
+        endpoints: &[Endpoint],
+        count: usize,
+        protocol: Protocol,
+    ) -> Result<Vec<Connection>> {
         let dials = endpoints.iter().cycle().take(count).cloned();
-        let dials = dials.map(|endpoint| spawn_local(async move { Connection::open(&endpoint, protocol).await }));
+        let dials = dials.map(|endpoint| {
+            spawn_local(async move { Connection::open(&endpoint, protocol).await })
+        });
         try_join_all(dials).await?.into_iter().collect()
     }
 
     /// Prepares calls of a method, such as `KV/Put`, or of a path of the JSON gateway.
     pub(crate) fn method(&self, name: &str) -> Result<Call> {
-        let Endpoint { address, tls, token } = &self.endpoint;
+        let Endpoint {
+            address,
+            tls,
+            token,
+        } = &self.endpoint;
         let mut headers = HeaderMap::new();
         let uri = if let Requests::Json(_) = self.requests {
             headers.insert(header::HOST, HeaderValue::from_str(&address.to_string())?);
             name.to_owned()
         } else {
-            headers.insert(header::CONTENT_TYPE, HeaderValue::from_static("application/grpc"));
+            headers.insert(
+                header::CONTENT_TYPE,
+                HeaderValue::from_static("application/grpc"),
+            );
             headers.insert(header::TE, HeaderValue::from_static("trailers"));
-            format!("{}://{address}/etcdserverpb.{name}", if tls.is_some() { "https" } else { "http" })
+            format!(
+                "{}://{address}/etcdserverpb.{name}",
+                if tls.is_some() { "https" } else { "http" }
+            )
         };
-        Ok(Call { requests: self.requests.clone(), uri: uri.parse()?, headers }.with_token(token.clone()))
+        Ok(Call {
+            requests: self.requests.clone(),
+            uri: uri.parse()?,
+            headers,
+        }
+        .with_token(token.clone()))
     }
 }
 
@@ -154,11 +203,14 @@ struct JsonHeader {
 impl Call {
     /// Prepares calls of a gRPC method on a new connection.
     pub(crate) async fn connect(endpoint: &Endpoint, method: &str) -> Result<Call> {
-        Connection::open(endpoint, Protocol::Grpc).await?.method(method)
+        Connection::open(endpoint, Protocol::Grpc)
+            .await?
+            .method(method)
     }
 
     pub(crate) fn with_token(mut self, token: Option<HeaderValue>) -> Call {
-        self.headers.extend(token.map(|token| (HeaderName::from_static("token"), token)));
+        self.headers
+            .extend(token.map(|token| (HeaderName::from_static("token"), token)));
         self
     }
 
@@ -172,8 +224,14 @@ impl Call {
 
     /// Opens a stream for sending and receiving.
     pub(crate) async fn open(&self) -> Result<(ResponseFuture, SendStream<Bytes>)> {
-        let Requests::Grpc(requests) = &self.requests else { bail!("streams need a gRPC connection") };
-        Ok(requests.clone().ready().await?.send_request(self.request(()), false)?)
+        let Requests::Grpc(requests) = &self.requests else {
+            bail!("streams need a gRPC connection")
+        };
+        Ok(requests
+            .clone()
+            .ready()
+            .await?
+            .send_request(self.request(()), false)?)
     }
 
     /// Sends an encoded request and scans the response.
@@ -181,43 +239,64 @@ impl Call {
         if let Requests::Grpc(_) = self.requests {
             return self.unary(request, UnaryResponse::read).await;
         }
-        let response: JsonResponse = serde_json::from_slice(&self.http1(self.request(Full::new(request))).await?)?;
-        Ok(UnaryResponse { revision: response.header.revision.parse()?, ..UnaryResponse::default() })
+        let response: JsonResponse =
+            serde_json::from_slice(&self.http1(self.request(Full::new(request))).await?)?;
+        Ok(UnaryResponse {
+            revision: response.header.revision.parse()?,
+            ..UnaryResponse::default()
+        })
     }
 
     /// Sends a JSON document, and returns that of the response.
     pub(crate) async fn json(&self, method: Method, document: &Value) -> Result<Value> {
         let mut request = self.request(Full::from(document.to_string()));
-        request.headers_mut().insert(header::CONTENT_TYPE, HeaderValue::from_static("application/json"));
+        request.headers_mut().insert(
+            header::CONTENT_TYPE,
+            HeaderValue::from_static("application/json"),
+        );
         *request.method_mut() = method;
         Ok(serde_json::from_slice(&self.http1(request).await?)?)
     }
 
     async fn http1(&self, request: Request<Full<Bytes>>) -> Result<Bytes> {
-        let Requests::Json(requests) = &self.requests else { bail!("JSON needs a connection with HTTP/1.1") };
+        let Requests::Json(requests) = &self.requests else {
+            bail!("JSON needs a connection with HTTP/1.1")
+        };
         let mut requests = requests.lock().await;
         requests.ready().await?;
         let (head, body) = requests.send_request(request).await?.into_parts();
         let body = body.collect().await?.to_bytes();
-        ensure!(head.status.is_success(), "HTTP status {}: {}", head.status, String::from_utf8_lossy(&body));
+        ensure!(
+            head.status.is_success(),
+            "HTTP status {}: {}",
+            head.status,
+            String::from_utf8_lossy(&body)
+        );
         Ok(body)
     }
 
     /// Sends a request and decodes the response. The response `()` ignores all fields.
     pub(crate) async fn send<R: Message + Default>(&self, request: &impl Message) -> Result<R> {
-        self.unary(framed(request), |message| Ok(R::decode(message)?)).await.with_context(|| self.uri.to_string())
+        self.unary(framed(request), |message| Ok(R::decode(message)?))
+            .await
+            .with_context(|| self.uri.to_string())
     }
 
     async fn unary<T>(&self, request: Bytes, read: impl Fn(&[u8]) -> Result<T>) -> Result<T> {
         let mut frames = Frames::default();
         let mut response = None;
         let mut each = |message: &[u8]| read(message).map(|read| response = Some(read));
-        self.receive(request, |bytes| frames.push(bytes, &mut each)).await?;
+        self.receive(request, |bytes| frames.push(bytes, &mut each))
+            .await?;
         response.context("a response without a message")
     }
 
     /// Sends an encoded request and passes the response to `read` in pieces of any size.
-    pub(crate) async fn receive(&self, request: Bytes, mut read: impl FnMut(&[u8]) -> Result<()>) -> Result<()> {
+    pub(crate) async fn receive(
+        &self,
+        request: Bytes,
+        mut read: impl FnMut(&[u8]) -> Result<()>,
+    ) -> Result<()> {
         let (response, mut sender) = self.open().await?;
         sender.send_data(request, true)?;
         let mut body = Body::accept(response).await?;
@@ -244,7 +323,13 @@ impl Body {
     /// Returns the next bytes, or `None` if the call has ended successfully.
     pub(crate) async fn next(&mut self) -> Result<Option<Bytes>> {
         let Some(bytes) = self.0.data().await.transpose()? else {
-            check(&self.0.trailers().await?.context("a response without a status")?)?;
+            check(
+                &self
+                    .0
+                    .trailers()
+                    .await?
+                    .context("a response without a status")?,
+            )?;
             return Ok(None);
         };
         self.0.flow_control().release_capacity(bytes.len())?;
@@ -253,10 +338,18 @@ impl Body {
 }
 
 fn check(trailers: &HeaderMap) -> Result<(), Refused> {
-    let text = |name| trailers.get(name).and_then(|value| value.to_str().ok()).unwrap_or_default();
+    let text = |name| {
+        trailers
+            .get(name)
+            .and_then(|value| value.to_str().ok())
+            .unwrap_or_default()
+    };
     match text("grpc-status") {
         "0" => Ok(()),
-        status => Err(Refused { status: status.to_owned(), message: text("grpc-message").to_owned() }),
+        status => Err(Refused {
+            status: status.to_owned(),
+            message: text("grpc-message").to_owned(),
+        }),
     }
 }
 
@@ -292,9 +385,18 @@ mod tests {
 
     #[test]
     fn busy_servers_are_distinguished_from_broken_ones() {
-        let is_busy =
-            |status: &str, message: &str| Refused { status: status.into(), message: message.into() }.is_busy();
-        assert!(is_busy("8", "") && is_busy("14", "no leader") && is_busy("2", "etcdserver: too many requests"));
+        let is_busy = |status: &str, message: &str| {
+            Refused {
+                status: status.into(),
+                message: message.into(),
+            }
+            .is_busy()
+        };
+        assert!(
+            is_busy("8", "")
+                && is_busy("14", "no leader")
+                && is_busy("2", "etcdserver: too many requests")
+        );
         assert!(!is_busy("2", "etcdserver: corrupt"));
         assert!(check(&HeaderMap::new()).is_err(), "no status at all");
     }

@@ -18,7 +18,11 @@ impl Keys {
     }
 
     pub(crate) fn with_digits(prefix: &str, count: u64, digits: usize) -> Keys {
-        Keys { prefix: prefix.to_owned().into(), length: prefix.len() + digits, count: count.max(1) }
+        Keys {
+            prefix: prefix.to_owned().into(),
+            length: prefix.len() + digits,
+            count: count.max(1),
+        }
     }
 
     pub(crate) fn count(&self) -> u64 {
@@ -40,7 +44,11 @@ impl Keys {
 
     /// Returns a request for all keys.
     pub(crate) fn all(&self) -> RangeRequest {
-        RangeRequest { key: self.prefix.clone(), range_end: after_prefix(&self.prefix), ..Default::default() }
+        RangeRequest {
+            key: self.prefix.clone(),
+            range_end: after_prefix(&self.prefix),
+            ..Default::default()
+        }
     }
 }
 
@@ -77,9 +85,15 @@ mod tests {
     #[test]
     fn keys_are_ordered_and_have_equal_length() {
         let keys = Keys::new("p/", 1_001);
-        let (all, range): (Vec<_>, _) = ((0..keys.count()).map(|index| keys.get(index)).collect(), keys.all());
+        let (all, range): (Vec<_>, _) = (
+            (0..keys.count()).map(|index| keys.get(index)).collect(),
+            keys.all(),
+        );
         assert!(all.is_sorted_by(|a, b| a < b));
-        assert!(all.iter().all(|key| key.len() == 32 && *key >= range.key && *key < range.range_end));
+        assert!(
+            all.iter()
+                .all(|key| key.len() == 32 && *key >= range.key && *key < range.range_end)
+        );
         assert_eq!(keys.get(1_001), keys.get(0));
     }
 }

@@ -11,11 +11,19 @@ pub(crate) struct Frames {
 
 impl Frames {
     /// Adds bytes and calls `each` with every completed message.
-    pub(crate) fn push(&mut self, mut bytes: &[u8], mut each: impl FnMut(&[u8]) -> Result<()>) -> Result<()> {
+    pub(crate) fn push(
+        &mut self,
+        mut bytes: &[u8],
+        mut each: impl FnMut(&[u8]) -> Result<()>,
+    ) -> Result<()> {
         // Copies no more than the incomplete message lacks.
         while !self.begun.is_empty() && !bytes.is_empty() {
-            let length = self.begun.first_chunk().map_or(0, |&[_, a, b, c, d]| u32::from_be_bytes([a, b, c, d]));
-            let (lacking, rest) = bytes.split_at(bytes.len().min(5 + length as usize - self.begun.len()));
+            let length = self
+                .begun
+                .first_chunk()
+                .map_or(0, |&[_, a, b, c, d]| u32::from_be_bytes([a, b, c, d]));
+            let (lacking, rest) =
+                bytes.split_at(bytes.len().min(5 + length as usize - self.begun.len()));
             self.begun.extend_from_slice(lacking);
             bytes = rest;
             if split(&self.begun, &mut each)?.is_empty() {
@@ -31,7 +39,11 @@ impl Frames {
 fn split(mut bytes: &[u8], mut each: impl FnMut(&[u8]) -> Result<()>) -> Result<&[u8]> {
     while let Some((&[compressed, a, b, c, d], body)) = bytes.split_first_chunk() {
         ensure!(compressed == 0, "unexpected compressed message");
-        let Some((message, rest)) = body.split_at_checked(u32::from_be_bytes([a, b, c, d]) as usize) else { break };
+        let Some((message, rest)) =
+            body.split_at_checked(u32::from_be_bytes([a, b, c, d]) as usize)
+        else {
+            break;
+        };
         each(message)?;
         bytes = rest;
     }
@@ -57,7 +69,11 @@ fn field<'a>(message: &mut &'a [u8]) -> Result<Option<(u64, Value<'a>)>> {
         0 => Number(varint(message)?.cast_signed()),
         2 => {
             let length = varint(message)? as usize;
-            Bytes(message.split_off(..length).context("a message ends within a field")?)
+            Bytes(
+                message
+                    .split_off(..length)
+                    .context("a message ends within a field")?,
+            )
         }
         other => bail!("a field has wire type {other}"),
     };
@@ -68,7 +84,9 @@ fn field<'a>(message: &mut &'a [u8]) -> Result<Option<(u64, Value<'a>)>> {
 fn varint(bytes: &mut &[u8]) -> Result<u64> {
     let mut value = 0;
     for shift in (0..64).step_by(7) {
-        let Some(&byte) = bytes.split_off_first() else { bail!("a message ends within a number") };
+        let Some(&byte) = bytes.split_off_first() else {
+            bail!("a message ends within a number")
+        };
         value |= u64::from(byte & 0x7f) << shift;
         if byte < 0x80 {
             return Ok(value);
@@ -82,7 +100,9 @@ fn number_at(mut message: &[u8], path: &[u64]) -> Result<i64> {
     while let Some((number, value)) = field(&mut message)? {
         match (path, value) {
             (&[last], Number(value)) if last == number => return Ok(value),
-            ([first, rest @ ..], Bytes(inner)) if *first == number => return number_at(inner, rest),
+            ([first, rest @ ..], Bytes(inner)) if *first == number => {
+                return number_at(inner, rest);
+            }
             _ => {}
         }
     }
@@ -121,7 +141,12 @@ impl<'a> Response<'a> {
                 Some((3, Number(created))) => response.created = created != 0,
                 Some((4, Number(canceled))) => response.canceled = canceled != 0,
                 // Both servers encode the fields in order, and this is the last one.
-                Some((11, _)) => return Ok(Response { events: from_here, ..response }),
+                Some((11, _)) => {
+                    return Ok(Response {
+                        events: from_here,
+                        ..response
+                    });
+                }
                 Some(_) => {}
             }
         }
@@ -179,7 +204,11 @@ impl Event {
         while let Some(found) = field(&mut pair)? {
             match found {
                 (3, Number(revision)) => self.mod_revision = revision,
-                (5, Bytes(value)) => self.timestamp = value.first_chunk().map_or(0, |time| u64::from_le_bytes(*time)),
+                (5, Bytes(value)) => {
+                    self.timestamp = value
+                        .first_chunk()
+                        .map_or(0, |time| u64::from_le_bytes(*time))
+                }
                 _ => {}
             }
         }

@@ -31,11 +31,27 @@ impl Administrator {
     }
 
     /// Adds a role that may read and write some ranges, each given as `key` and `range_end`.
-    pub(crate) async fn add_role(&self, name: &str, ranges: impl IntoIterator<Item = (Bytes, Bytes)>) -> Result<()> {
-        self.call("Auth/RoleAdd", AuthRoleAddRequest { name: name.into() }).await?;
+    pub(crate) async fn add_role(
+        &self,
+        name: &str,
+        ranges: impl IntoIterator<Item = (Bytes, Bytes)>,
+    ) -> Result<()> {
+        self.call("Auth/RoleAdd", AuthRoleAddRequest { name: name.into() })
+            .await?;
         for (key, range_end) in ranges {
-            let perm = Some(Permission { perm_type: Type::Readwrite.into(), key, range_end });
-            self.call("Auth/RoleGrantPermission", AuthRoleGrantPermissionRequest { name: name.into(), perm }).await?;
+            let perm = Some(Permission {
+                perm_type: Type::Readwrite.into(),
+                key,
+                range_end,
+            });
+            self.call(
+                "Auth/RoleGrantPermission",
+                AuthRoleGrantPermissionRequest {
+                    name: name.into(),
+                    perm,
+                },
+            )
+            .await?;
         }
         Ok(())
     }
@@ -43,15 +59,34 @@ impl Administrator {
     /// Adds a user with a role.
     pub(crate) async fn add_user(&self, name: &str, role: &str) -> Result<()> {
         let password = PASSWORD.into();
-        self.call("Auth/UserAdd", AuthUserAddRequest { name: name.into(), password, ..Default::default() }).await?;
-        self.call("Auth/UserGrantRole", AuthUserGrantRoleRequest { user: name.into(), role: role.into() }).await
+        self.call(
+            "Auth/UserAdd",
+            AuthUserAddRequest {
+                name: name.into(),
+                password,
+                ..Default::default()
+            },
+        )
+        .await?;
+        self.call(
+            "Auth/UserGrantRole",
+            AuthUserGrantRoleRequest {
+                user: name.into(),
+                role: role.into(),
+            },
+        )
+        .await
     }
 
     /// Enables authentication, and returns a token of this user.
     pub(crate) async fn enable(&self, user: &str) -> Result<HeaderValue> {
         self.call("Auth/AuthEnable", AuthEnableRequest {}).await?;
-        let request = AuthenticateRequest { name: user.into(), password: PASSWORD.into() };
-        let response: AuthenticateResponse = self.0.method("Auth/Authenticate")?.send(&request).await?;
+        let request = AuthenticateRequest {
+            name: user.into(),
+            password: PASSWORD.into(),
+        };
+        let response: AuthenticateResponse =
+            self.0.method("Auth/Authenticate")?.send(&request).await?;
         Ok(HeaderValue::from_str(&response.token)?)
     }
 }

@@ -32,17 +32,28 @@ const POLL_INTERVAL: Duration = Duration::from_millis(1);
 const PROGRESS_TIMEOUT: Duration = Duration::from_secs(3);
 
 pub(crate) fn watch_key(key: Bytes) -> WatchCreateRequest {
-    WatchCreateRequest { key, ..Default::default() }
+    WatchCreateRequest {
+        key,
+        ..Default::default()
+    }
 }
 
 pub(crate) fn watch_prefix(prefix: Bytes) -> WatchCreateRequest {
-    WatchCreateRequest { range_end: after_prefix(&prefix), ..watch_key(prefix) }
+    WatchCreateRequest {
+        range_end: after_prefix(&prefix),
+        ..watch_key(prefix)
+    }
 }
 
 /// Watches all of `keys` from a revision on; 0 is now.
 pub(crate) fn watch_all(keys: &Keys, start_revision: i64) -> WatchCreateRequest {
     let RangeRequest { key, range_end, .. } = keys.all();
-    WatchCreateRequest { key, range_end, start_revision, ..Default::default() }
+    WatchCreateRequest {
+        key,
+        range_end,
+        start_revision,
+        ..Default::default()
+    }
 }
 
 /// Kinds of watchers that each watch something else.
@@ -59,7 +70,10 @@ impl Distinct {
         match self {
             Distinct::Keys => watch_key(key),
             Distinct::Ranges if index.is_multiple_of(2) => watch_prefix(key),
-            Distinct::Ranges => WatchCreateRequest { range_end: after_prefix(&after_prefix(&key)), ..watch_key(key) },
+            Distinct::Ranges => WatchCreateRequest {
+                range_end: after_prefix(&after_prefix(&key)),
+                ..watch_key(key)
+            },
         }
     }
 }
@@ -143,9 +157,17 @@ impl Drop for Stream {
 
 impl Streams {
     /// Opens connections, spread over the endpoints, and streams without watchers, spread over the connections.
-    pub(crate) async fn open(endpoints: &[Endpoint], connections: usize, streams: usize) -> Result<Streams> {
+    pub(crate) async fn open(
+        endpoints: &[Endpoint],
+        connections: usize,
+        streams: usize,
+    ) -> Result<Streams> {
         // The buffers of a whole fleet would take gigabytes.
-        let protocol = if connections <= 100 { Protocol::GrpcBuffered } else { Protocol::Grpc };
+        let protocol = if connections <= 100 {
+            Protocol::GrpcBuffered
+        } else {
+            Protocol::Grpc
+        };
         Streams::open_with(endpoints, connections, streams, protocol).await
     }
 
@@ -156,14 +178,24 @@ impl Streams {
         protocol: Protocol,
     ) -> Result<Streams> {
         let connections = Connection::open_many(endpoints, connections, protocol).await?;
-        let mut set = Streams { seen: Rc::default(), streams: Vec::new(), connections };
+        let mut set = Streams {
+            seen: Rc::default(),
+            streams: Vec::new(),
+            connections,
+        };
         set.add(streams).await?;
         Ok(set)
     }
 
     /// Opens more streams.
     pub(crate) async fn add(&mut self, count: usize) -> Result<()> {
-        for connection in self.connections.iter().cycle().skip(self.streams.len()).take(count) {
+        for connection in self
+            .connections
+            .iter()
+            .cycle()
+            .skip(self.streams.len())
+            .take(count)
+        {
             let (response, sender) = connection.method("Watch/Watch")?.open().await?;
             let state = Rc::new(StreamState::default());
             let seen = Rc::clone(&self.seen);
@@ -173,19 +205,30 @@ impl Streams {
                     seen.borrow_mut().failure.get_or_insert(error);
                 }
             });
-            self.streams.push(Stream { sender, state, reader });
+            self.streams.push(Stream {
+                sender,
+                state,
+                reader,
+            });
         }
         Ok(())
     }
 
     /// Creates watchers, spread over the streams, and waits for their confirmation.
-    pub(crate) async fn create(&mut self, count: usize, watch: impl Fn(u64) -> WatchCreateRequest) -> Result<()> {
+    pub(crate) async fn create(
+        &mut self,
+        count: usize,
+        watch: impl Fn(u64) -> WatchCreateRequest,
+    ) -> Result<()> {
         let streams = self.streams.len();
         let wanted = self.seen().created + count as u64;
         let mut numbers = 0..;
         for (index, stream) in self.streams.iter_mut().enumerate() {
             let mut bytes = BytesMut::new();
-            for number in numbers.by_ref().take(count / streams + usize::from(index < count % streams)) {
+            for number in numbers
+                .by_ref()
+                .take(count / streams + usize::from(index < count % streams))
+            {
                 bytes.extend_from_slice(&request(RequestUnion::CreateRequest(watch(number))));
                 if bytes.len() > PIECE_BYTES {
                     send(&mut stream.sender, bytes.split().freeze()).await?;
@@ -197,10 +240,17 @@ impl Streams {
     }
 
     /// Creates watchers that each get one event, or are cancelled as compacted. Returns how many get their event.
-    pub(crate) async fn count_resumed(mut self, count: u64, watch: impl Fn(u64) -> WatchCreateRequest) -> Result<u64> {
+    pub(crate) async fn count_resumed(
+        mut self,
+        count: u64,
+        watch: impl Fn(u64) -> WatchCreateRequest,
+    ) -> Result<u64> {
         self.seen.borrow_mut().allows_compacted = true;
         self.create(count as usize, watch).await?;
-        self.wait("events or cancellations", count, |seen| seen.events.received + seen.canceled).await?;
+        self.wait("events or cancellations", count, |seen| {
+            seen.events.received + seen.canceled
+        })
+        .await?;
         Ok(count - self.seen().canceled)
     }
 
@@ -208,7 +258,8 @@ impl Streams {
     pub(crate) async fn expect(&self, events: u64) -> Result<()> {
         let expected = self.seen().events.expected + events;
         self.seen.borrow_mut().events.expected = expected;
-        self.wait("events", expected, |seen| seen.events.received).await
+        self.wait("events", expected, |seen| seen.events.received)
+            .await
     }
 
     /// Waits until a count reaches `wanted`. Fails if a stream has failed, or the count stalls.
@@ -227,7 +278,10 @@ impl Streams {
                 last = count;
                 since = Instant::now();
             }
-            ensure!(since.elapsed() < TIMEOUT, "received only {count} of {wanted} {what}, and none for {TIMEOUT:?}");
+            ensure!(
+                since.elapsed() < TIMEOUT,
+                "received only {count} of {wanted} {what}, and none for {TIMEOUT:?}"
+            );
             sleep(POLL_INTERVAL).await;
         }
     }
@@ -240,12 +294,20 @@ impl Streams {
             return Ok(());
         }
         stream.state.progress_requests.borrow_mut().push(now());
-        Ok(stream.sender.send_data(request(RequestUnion::ProgressRequest(WatchProgressRequest {})), false)?)
+        Ok(stream.sender.send_data(
+            request(RequestUnion::ProgressRequest(WatchProgressRequest {})),
+            false,
+        )?)
     }
 
     /// Waits some seconds for the responses to all progress requests. Returns the number of missing ones.
     pub(crate) async fn lost_progress_requests(&self) -> u64 {
-        let count = || self.streams.iter().map(|stream| stream.state.progress_requests.borrow().len() as u64).sum();
+        let count = || {
+            self.streams
+                .iter()
+                .map(|stream| stream.state.progress_requests.borrow().len() as u64)
+                .sum()
+        };
         let start = Instant::now();
         while count() > 0 && start.elapsed() < PROGRESS_TIMEOUT {
             sleep(POLL_INTERVAL).await;
@@ -263,7 +325,9 @@ impl Streams {
 
     /// Limits how many events each stream reads per second. The server has to keep the rest.
     pub(crate) fn pace(&self, events_per_second: Option<f64>) {
-        self.streams.iter().for_each(|stream| stream.state.pace.set(events_per_second));
+        self.streams
+            .iter()
+            .for_each(|stream| stream.state.pace.set(events_per_second));
     }
 
     /// Measures the latency of events from now on, and forgets that of earlier ones.
@@ -275,13 +339,25 @@ impl Streams {
 
     /// Returns the highest revision that every stream has reached.
     pub(crate) fn position(&self) -> i64 {
-        let position = |stream: &Stream| stream.state.watchers.borrow().iter().copied().max().unwrap_or(0);
+        let position = |stream: &Stream| {
+            stream
+                .state
+                .watchers
+                .borrow()
+                .iter()
+                .copied()
+                .max()
+                .unwrap_or(0)
+        };
         self.streams.iter().map(position).min().unwrap_or(0)
     }
 
     /// Prepares calls of a method on the first connection.
     pub(crate) fn call(&self, method: &str) -> Result<Call> {
-        self.connections.first().context("no connection")?.method(method)
+        self.connections
+            .first()
+            .context("no connection")?
+            .method(method)
     }
 
     /// Returns the observations so far. They must be dropped before the next `await`.
@@ -291,14 +367,18 @@ impl Streams {
 }
 
 fn request(request: RequestUnion) -> Bytes {
-    framed(&WatchRequest { request_union: Some(request) })
+    framed(&WatchRequest {
+        request_union: Some(request),
+    })
 }
 
 /// Sends bytes as fast as flow control permits.
 async fn send(stream: &mut SendStream<Bytes>, mut bytes: Bytes) -> Result<()> {
     while !bytes.is_empty() {
         stream.reserve_capacity(bytes.len());
-        let capacity = poll_fn(|cx| stream.poll_capacity(cx)).await.context("the stream has ended")??;
+        let capacity = poll_fn(|cx| stream.poll_capacity(cx))
+            .await
+            .context("the stream has ended")??;
         stream.send_data(bytes.split_to(capacity.min(bytes.len())), false)?;
     }
     Ok(())
@@ -315,7 +395,11 @@ impl StreamState {
             while self.paused.get() {
                 self.resumed.notified().await;
             }
-            while self.pace.get().is_some_and(|pace| events as f64 > start.elapsed().as_secs_f64() * pace) {
+            while self
+                .pace
+                .get()
+                .is_some_and(|pace| events as f64 > start.elapsed().as_secs_f64() * pace)
+            {
                 sleep(POLL_INTERVAL).await;
             }
             let bytes = body.next().await?.context("a watch stream ended")?;
@@ -333,27 +417,44 @@ impl StreamState {
         let id = response.watch_id;
         let mut watchers = self.watchers.borrow_mut();
         seen.canceled += u64::from(response.canceled && self.canceled.borrow_mut().insert(id));
-        if response.canceled && seen.allows_compacted && WatchResponse::decode(message)?.compact_revision > 0 {
+        if response.canceled
+            && seen.allows_compacted
+            && WatchResponse::decode(message)?.compact_revision > 0
+        {
             return Ok(());
         }
-        ensure!(!response.canceled, "a watcher was cancelled: {:?}", WatchResponse::decode(message)?);
+        ensure!(
+            !response.canceled,
+            "a watcher was cancelled: {:?}",
+            WatchResponse::decode(message)?
+        );
         if response.created && watchers.is_empty() {
             self.first_id.set(id);
         }
         let index = usize::try_from(id - self.first_id.get()).ok();
         if response.created {
-            ensure!(index == Some(watchers.len()), "a new watcher has id {id}, after {} others", watchers.len());
+            ensure!(
+                index == Some(watchers.len()),
+                "a new watcher has id {id}, after {} others",
+                watchers.len()
+            );
             watchers.push(0);
             seen.created += 1;
             return Ok(());
         }
         if id == -1 && !response.has_events() {
-            self.progress_requests.borrow_mut().drain(..).for_each(|sent| seen.progress.record(sent, now));
-            watchers.iter_mut().for_each(|last| *last = response.revision.max(*last));
+            self.progress_requests
+                .borrow_mut()
+                .drain(..)
+                .for_each(|sent| seen.progress.record(sent, now));
+            watchers
+                .iter_mut()
+                .for_each(|last| *last = response.revision.max(*last));
             return Ok(());
         }
         let last = index.and_then(|index| watchers.get_mut(index));
-        let last = last.with_context(|| format!("a response for watcher {id}, which doesn't exist"))?;
+        let last =
+            last.with_context(|| format!("a response for watcher {id}, which doesn't exist"))?;
         if !response.has_events() {
             *last = response.revision.max(*last);
         }

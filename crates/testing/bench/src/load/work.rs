@@ -28,7 +28,10 @@ pub(crate) static TEXT: LazyLock<String> = LazyLock::new(|| {
     let words: Vec<String> = (0..64).map(word).collect();
     let mut text = String::new();
     for random in (0..).map(pseudo_random) {
-        text += &words.get((random % 80) as usize).cloned().unwrap_or_else(|| format!("{random:016x}"));
+        text += &words
+            .get((random % 80) as usize)
+            .cloned()
+            .unwrap_or_else(|| format!("{random:016x}"));
         text.push(' ');
         if text.len() > 1 << 20 {
             break;
@@ -75,20 +78,34 @@ pub(crate) struct Work {
 
 impl Work {
     /// Calls a gRPC method. Every response with a revision is right.
-    pub(crate) fn new<M: Message>(method: &'static str, request: impl Fn(Turn) -> M + Send + Sync + 'static) -> Work {
+    pub(crate) fn new<M: Message>(
+        method: &'static str,
+        request: impl Fn(Turn) -> M + Send + Sync + 'static,
+    ) -> Work {
         let request = Arc::new(move |turn| framed(&request(turn)));
-        Work { method, token: None, request, check: Arc::new(|_, response| (response.revision > 0).into()) }
+        Work {
+            method,
+            token: None,
+            request,
+            check: Arc::new(|_, response| (response.revision > 0).into()),
+        }
     }
 
     pub(crate) fn checked<C: Into<Check>>(
         self,
         check: impl Fn(Turn, &UnaryResponse) -> C + Send + Sync + 'static,
     ) -> Work {
-        Work { check: Arc::new(move |turn, response| check(turn, response).into()), ..self }
+        Work {
+            check: Arc::new(move |turn, response| check(turn, response).into()),
+            ..self
+        }
     }
 
     pub(crate) fn with_token(&self, token: HeaderValue) -> Work {
-        Work { token: Some(token), ..self.clone() }
+        Work {
+            token: Some(token),
+            ..self.clone()
+        }
     }
 
     /// Puts the keys in order, again and again.
@@ -103,12 +120,20 @@ impl Work {
     /// Puts each key once before it repeats any. Neighbouring keys end up far apart in the history.
     pub(crate) fn scattered_puts(keys: &Keys) -> Work {
         let order = shuffled(0..keys.count());
-        Work::puts_in_order(keys.clone(), VALUE_SIZE, move |number| order[number as usize % order.len()])
+        Work::puts_in_order(keys.clone(), VALUE_SIZE, move |number| {
+            order[number as usize % order.len()]
+        })
     }
 
-    fn puts_in_order(keys: Keys, value_size: usize, order: impl Fn(u64) -> u64 + Send + Sync + 'static) -> Work {
-        Work::new("KV/Put", move |turn| put(keys.get(order(turn.number)), value_size, turn))
-            .checked(|_, response| response.revision > 1)
+    fn puts_in_order(
+        keys: Keys,
+        value_size: usize,
+        order: impl Fn(u64) -> u64 + Send + Sync + 'static,
+    ) -> Work {
+        Work::new("KV/Put", move |turn| {
+            put(keys.get(order(turn.number)), value_size, turn)
+        })
+        .checked(|_, response| response.revision > 1)
     }
 
     /// Puts random keys through the JSON gateway.
@@ -120,7 +145,11 @@ impl Work {
             let [key, value] = [put.key, put.value].map(|bytes| BASE64_STANDARD.encode(bytes));
             Bytes::from(format!(r#"{{"key":"{key}","value":"{value}"}}"#))
         };
-        Work { method: "/v3/kv/put", request: Arc::new(request), ..grpc }
+        Work {
+            method: "/v3/kv/put",
+            request: Arc::new(request),
+            ..grpc
+        }
     }
 
     /// Puts the next [`PUTS_PER_FILL`] keys in each turn, to prepare a store.
@@ -128,14 +157,27 @@ impl Work {
         Work::fill_in_order(keys, |index| index)
     }
 
-    pub(crate) fn fill_in_order(keys: &Keys, order: impl Fn(u64) -> u64 + Send + Sync + 'static) -> Work {
+    pub(crate) fn fill_in_order(
+        keys: &Keys,
+        order: impl Fn(u64) -> u64 + Send + Sync + 'static,
+    ) -> Work {
         let keys = keys.clone();
         let request = move |turn: Turn| {
             let first = turn.number * PUTS_PER_FILL;
-            let put =
-                |index| RequestOp { request: Some(Request::RequestPut(put(keys.get(order(index)), VALUE_SIZE, turn))) };
-            let success = (first..keys.count().min(first + PUTS_PER_FILL)).map(put).collect();
-            TxnRequest { success, ..Default::default() }
+            let put = |index| RequestOp {
+                request: Some(Request::RequestPut(put(
+                    keys.get(order(index)),
+                    VALUE_SIZE,
+                    turn,
+                ))),
+            };
+            let success = (first..keys.count().min(first + PUTS_PER_FILL))
+                .map(put)
+                .collect();
+            TxnRequest {
+                success,
+                ..Default::default()
+            }
         };
         Work::new("KV/Txn", request).checked(|_, response| response.succeeded)
     }
@@ -147,11 +189,15 @@ impl Work {
     ) -> Work {
         Work::new("KV/Range", range.clone()).checked(move |turn, response| {
             let pairs = match range(turn) {
-                RangeRequest { count_only: true, .. } => 0,
+                RangeRequest {
+                    count_only: true, ..
+                } => 0,
                 RangeRequest { limit: 0, .. } => response.count,
                 RangeRequest { limit, .. } => response.count.min(limit.cast_unsigned()),
             };
-            response.revision > 0 && response.pairs == pairs && count(turn).is_none_or(|count| count == response.count)
+            response.revision > 0
+                && response.pairs == pairs
+                && count(turn).is_none_or(|count| count == response.count)
         })
     }
 
@@ -159,15 +205,22 @@ impl Work {
     pub(crate) fn gets(keys: &Keys) -> Work {
         let keys = keys.clone();
         let key = move |turn: Turn| keys.get(pseudo_random(turn.number));
-        Work::new("KV/Range", move |turn| RangeRequest { key: key(turn), ..Default::default() })
-            .checked(|_, response| (response.pairs, response.count) == (1, 1))
+        Work::new("KV/Range", move |turn| RangeRequest {
+            key: key(turn),
+            ..Default::default()
+        })
+        .checked(|_, response| (response.pairs, response.count) == (1, 1))
     }
 
     /// Reads pages of 1,000 keys that start at random keys.
     pub(crate) fn pages(keys: &Keys) -> Work {
         let (keys, count) = (keys.clone(), keys.count());
         let first = move |turn: Turn| pseudo_random(turn.number) % count;
-        let page = move |turn| RangeRequest { key: keys.get(first(turn)), limit: 1_000, ..keys.all() };
+        let page = move |turn| RangeRequest {
+            key: keys.get(first(turn)),
+            limit: 1_000,
+            ..keys.all()
+        };
         Work::ranges(page, move |turn| Some(count - first(turn)))
     }
 
@@ -179,22 +232,38 @@ impl Work {
 
 /// Returns a put of [`TEXT`] that differs for each key and turn.
 pub(crate) fn put(key: Bytes, value_size: usize, turn: Turn) -> PutRequest {
-    let random = key.iter().fold(turn.number, |hash, byte| hash.wrapping_mul(31) ^ u64::from(*byte));
-    let value = value(TEXT.as_bytes(), value_size, pseudo_random(random) as usize, turn.start);
-    PutRequest { key, value, ..Default::default() }
+    let random = key.iter().fold(turn.number, |hash, byte| {
+        hash.wrapping_mul(31) ^ u64::from(*byte)
+    });
+    let value = value(
+        TEXT.as_bytes(),
+        value_size,
+        pseudo_random(random) as usize,
+        turn.start,
+    );
+    PutRequest {
+        key,
+        value,
+        ..Default::default()
+    }
 }
 
 /// Returns a random part of `content`. It starts with the time `now`, from which watchers compute the latency of its event.
 pub(crate) fn value(content: &[u8], size: usize, random: usize, now: u64) -> Bytes {
     let text = &content[random % (content.len() - size)..];
-    [&now.to_le_bytes(), &text[..size - size_of::<u64>()]].concat().into()
+    [&now.to_le_bytes(), &text[..size - size_of::<u64>()]]
+        .concat()
+        .into()
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
 
-    const TURN: Turn = Turn { number: 10, start: 0x0102_0304_0506_0708 };
+    const TURN: Turn = Turn {
+        number: 10,
+        start: 0x0102_0304_0506_0708,
+    };
 
     fn keys() -> Keys {
         Keys::new("k/", 1_050)
@@ -203,11 +272,21 @@ mod tests {
     #[test]
     fn puts_contain_their_key_and_due_time() {
         let put = PutRequest::decode(&(Work::puts(&keys(), 64).request)(TURN)[5..]).unwrap();
-        assert_eq!((put.key, put.value.len(), &put.value[..8]), (keys().get(10), 64, &[8, 7, 6, 5, 4, 3, 2, 1][..]));
+        assert_eq!(
+            (put.key, put.value.len(), &put.value[..8]),
+            (keys().get(10), 64, &[8, 7, 6, 5, 4, 3, 2, 1][..])
+        );
         let last = TxnRequest::decode(&(Work::fill(&keys()).request)(TURN)[5..]).unwrap();
         assert_eq!(last.success.len(), 50, "filling puts each key once");
-        let values = last.success.iter().map(|op| op.encode_to_vec().split_off(100));
-        assert_eq!(values.collect::<std::collections::BTreeSet<_>>().len(), 50, "equal values would compress too well");
+        let values = last
+            .success
+            .iter()
+            .map(|op| op.encode_to_vec().split_off(100));
+        assert_eq!(
+            values.collect::<std::collections::BTreeSet<_>>().len(),
+            50,
+            "equal values would compress too well"
+        );
     }
 
     #[test]
@@ -217,13 +296,34 @@ mod tests {
             (Work::gets(&keys()), 1, 1),
             (Work::pages(&keys()), left.min(1_000), left),
             (Work::range(keys().all(), 1_050), 1_050, 1_050),
-            (Work::range(RangeRequest { count_only: true, ..keys().all() }, 1_050), 0, 1_050),
+            (
+                Work::range(
+                    RangeRequest {
+                        count_only: true,
+                        ..keys().all()
+                    },
+                    1_050,
+                ),
+                0,
+                1_050,
+            ),
         ] {
             let check = |pairs, count| {
-                (work.check)(TURN, &UnaryResponse { revision: 7, pairs, count, ..UnaryResponse::default() })
+                (work.check)(
+                    TURN,
+                    &UnaryResponse {
+                        revision: 7,
+                        pairs,
+                        count,
+                        ..UnaryResponse::default()
+                    },
+                )
             };
             assert_eq!(check(pairs, count), Check::Right);
-            assert_eq!([check(pairs + 1, count), check(pairs, count - 1)], [Check::Wrong; 2]);
+            assert_eq!(
+                [check(pairs + 1, count), check(pairs, count - 1)],
+                [Check::Wrong; 2]
+            );
         }
     }
 }

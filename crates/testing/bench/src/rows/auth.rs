@@ -21,24 +21,43 @@ pub(super) async fn logins(target: &Target, size: Size) -> Result<Figures> {
     for n in 0..users {
         administrator.add_user(&format!("user{n}"), "root").await?;
     }
-    let puts =
-        Work::random_puts(&Keys::new("auth/", 1_000), VALUE_SIZE).with_token(administrator.enable("root").await?);
+    let puts = Work::random_puts(&Keys::new("auth/", 1_000), VALUE_SIZE)
+        .with_token(administrator.enable("root").await?);
     let writers = Clients::connect(target.endpoints(), 16).await?;
     let pace = Pace::Open(size.or_tiny(500.0, 200.0));
-    writers.start(&puts, pace, Until::Elapsed(size.warm_up())).await?;
-    let without = writers.start(&puts, pace, Until::Elapsed(size.long_phase(10))).await?.all_right()?;
+    writers
+        .start(&puts, pace, Until::Elapsed(size.warm_up()))
+        .await?;
+    let without = writers
+        .start(&puts, pace, Until::Elapsed(size.long_phase(10)))
+        .await?
+        .all_right()?;
 
     let count: usize = size.pick(4, 50, 10_000);
-    let clients = Clients::connect_with(target.endpoints(), count, count.div_ceil(100), Protocol::Grpc).await?;
+    let clients = Clients::connect_with(
+        target.endpoints(),
+        count,
+        count.div_ceil(100),
+        Protocol::Grpc,
+    )
+    .await?;
     let login = Work::new("Auth/Authenticate", move |turn| AuthenticateRequest {
         name: format!("user{}", turn.number % users),
         password: PASSWORD.to_owned(),
     });
-    let logins = async { clients.start(&login, Pace::Closed, Until::Count(count as u64)).await };
+    let logins = async {
+        clients
+            .start(&login, Pace::Closed, Until::Count(count as u64))
+            .await
+    };
     let ((with, logins), used) = target.measure(writers.during(&puts, pace, logins)).await?;
 
     let mut figures = Figures::default();
-    figures.ratio(LOGIN_RATIO, with.latency.micros(99.0), without.latency.micros(99.0));
+    figures.ratio(
+        LOGIN_RATIO,
+        with.latency.micros(99.0),
+        without.latency.micros(99.0),
+    );
     figures.percentiles("put, without", &without.latency);
     figures.percentiles("put, logins", &with.latency);
     figures.push("logins per second", Unit::PerSecond, logins.rate());

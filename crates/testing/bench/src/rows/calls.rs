@@ -23,18 +23,38 @@ pub(super) const RESTART_RSS: &str = "RSS after a restart";
 pub(super) const DISK: &str = "disk";
 
 /// Measures a kind of call. `call` names its unit in the figures.
-async fn measure(target: &Target, size: Size, call: &str, clients: Clients, work: Work) -> Result<Figures> {
+async fn measure(
+    target: &Target,
+    size: Size,
+    call: &str,
+    clients: Clients,
+    work: Work,
+) -> Result<Figures> {
     let rate = format!("{call}s per second");
     let pace = pace(target, &rate);
-    clients.start(&work, pace, Until::Elapsed(size.warm_up())).await?;
-    let load = async { clients.start(&work, pace, Until::Elapsed(size.phase())).await };
+    clients
+        .start(&work, pace, Until::Elapsed(size.warm_up()))
+        .await?;
+    let load = async {
+        clients
+            .start(&work, pace, Until::Elapsed(size.phase()))
+            .await
+    };
     let (done, used) = target.measure(load).await?;
     let mut figures = Figures::default();
     figures.push(rate, Unit::PerSecond, done.rate());
     figures.percentiles(call, &done.latency);
-    figures.push(format!("server CPU per {call}"), Unit::Micros, used.per(done.calls));
+    figures.push(
+        format!("server CPU per {call}"),
+        Unit::Micros,
+        used.per(done.calls),
+    );
     if done.pairs > done.calls {
-        figures.push("keys per second", Unit::PerSecond, done.pairs as f64 / done.elapsed.as_secs_f64());
+        figures.push(
+            "keys per second",
+            Unit::PerSecond,
+            done.pairs as f64 / done.elapsed.as_secs_f64(),
+        );
     }
     figures.usage(&used);
     figures.responses(&done);
@@ -47,21 +67,42 @@ fn put_keys(size: Size) -> Keys {
 
 pub(super) async fn put(target: &Target, size: Size, clients: usize) -> Result<Figures> {
     let clients = Clients::connect(target.endpoints(), clients).await?;
-    measure(target, size, "put", clients, Work::random_puts(&put_keys(size), VALUE_SIZE)).await
+    measure(
+        target,
+        size,
+        "put",
+        clients,
+        Work::random_puts(&put_keys(size), VALUE_SIZE),
+    )
+    .await
 }
 
 /// Puts by clients with a connection each.
 pub(super) async fn put_connections(target: &Target, size: Size) -> Result<Figures> {
     let count = size.or_tiny(1_000, 20);
     let clients = Clients::connect_with(target.endpoints(), count, count, Protocol::Grpc).await?;
-    measure(target, size, "put", clients, Work::random_puts(&put_keys(size), VALUE_SIZE)).await
+    measure(
+        target,
+        size,
+        "put",
+        clients,
+        Work::random_puts(&put_keys(size), VALUE_SIZE),
+    )
+    .await
 }
 
 /// Puts through the JSON gateway. HTTP/1.1 needs a connection for each client.
 pub(super) async fn put_gateway(target: &Target, size: Size) -> Result<Figures> {
     let count = size.or_tiny(100, 5);
     let clients = Clients::connect_with(target.endpoints(), count, count, Protocol::Json).await?;
-    measure(target, size, "put", clients, Work::json_puts(&put_keys(size))).await
+    measure(
+        target,
+        size,
+        "put",
+        clients,
+        Work::json_puts(&put_keys(size)),
+    )
+    .await
 }
 
 /// Returns compare-and-swaps of `count` objects of 1 KiB in turn, and their keys. Creates the objects.
@@ -93,17 +134,35 @@ pub(super) async fn page(target: &Target, size: Size) -> Result<Figures> {
 }
 
 pub(super) async fn count(target: &Target, size: Size) -> Result<Figures> {
-    read_many(target, size, "count", |keys| Work::range(counting(keys), keys.count())).await
+    read_many(target, size, "count", |keys| {
+        Work::range(counting(keys), keys.count())
+    })
+    .await
 }
 
 fn counting(keys: &Keys) -> RangeRequest {
-    RangeRequest { count_only: true, ..keys.all() }
+    RangeRequest {
+        count_only: true,
+        ..keys.all()
+    }
 }
 
-async fn read_many(target: &Target, size: Size, call: &str, work: fn(&Keys) -> Work) -> Result<Figures> {
+async fn read_many(
+    target: &Target,
+    size: Size,
+    call: &str,
+    work: fn(&Keys) -> Work,
+) -> Result<Figures> {
     let keys = Keys::new("many/", size.pick(1_500, 100_000, 1_000_000));
     fill(target, size, &keys).await?;
-    measure(target, size, call, Clients::connect(target.endpoints(), 1).await?, work(&keys)).await
+    measure(
+        target,
+        size,
+        call,
+        Clients::connect(target.endpoints(), 1).await?,
+        work(&keys),
+    )
+    .await
 }
 
 /// Lists all keys in one response: first after a restart, then again and again while one in 1,000 keys changes.
@@ -115,13 +174,28 @@ pub(super) async fn list(target: &mut Target, size: Size) -> Result<Figures> {
     target.restart()?;
     target.idle_for(size.rest()).await?;
     let clients = Clients::connect_with(target.endpoints(), 8, 8, Protocol::Grpc).await?;
-    let list = Work::range(RangeRequest { key: keys.get(0), limit: i64::MAX, ..keys.all() }, keys.count());
+    let list = Work::range(
+        RangeRequest {
+            key: keys.get(0),
+            limit: i64::MAX,
+            ..keys.all()
+        },
+        keys.count(),
+    );
     let puts = Work::random_puts(&keys, VALUE_SIZE);
     let lists = async {
         let mut costs = Vec::new();
         for _ in 0..size.pick(2, 6, 21) {
-            costs.push(target.measure(clients.run(&list, Until::Count(1))).await?.1.per(keys.count()));
-            clients.run(&puts, Until::Count(keys.count().div_ceil(1_000))).await?;
+            costs.push(
+                target
+                    .measure(clients.run(&list, Until::Count(1)))
+                    .await?
+                    .1
+                    .per(keys.count()),
+            );
+            clients
+                .run(&puts, Until::Count(keys.count().div_ceil(1_000)))
+                .await?;
         }
         Ok(costs)
     };
@@ -138,14 +212,23 @@ pub(super) async fn list(target: &mut Target, size: Size) -> Result<Figures> {
 pub(super) async fn first_list(target: &Target, size: Size) -> Result<Figures> {
     let keys = Keys::new("list/", size.pick(500, 50_000, 300_000));
     let clients = Clients::connect(target.endpoints(), size.or_tiny(300, 5)).await?;
-    clients.run(&Work::scattered_puts(&keys), Until::Count(keys.count())).await?;
+    clients
+        .run(&Work::scattered_puts(&keys), Until::Count(keys.count()))
+        .await?;
     let list = Work::range(keys.all(), keys.count());
     let mut figures = Figures::default();
-    for (name, cost) in [("first", FRESH_LIST), ("second", "server CPU per key, second list")] {
+    for (name, cost) in [
+        ("first", FRESH_LIST),
+        ("second", "server CPU per key, second list"),
+    ] {
         target.idle_for(SHORT_REST).await?;
         let (_, used) = target.measure(clients.run(&list, Until::Count(1))).await?;
         figures.push(cost, Unit::Micros, used.per(keys.count()));
-        figures.push(format!("the {name} list took"), Unit::Micros, used.elapsed.as_secs_f64() * 1e6);
+        figures.push(
+            format!("the {name} list took"),
+            Unit::Micros,
+            used.elapsed.as_secs_f64() * 1e6,
+        );
     }
     figures.push("keys", Unit::Count, keys.count() as f64);
     figures.push("server RSS", Unit::Bytes, target.resident()?);
@@ -156,7 +239,10 @@ pub(super) async fn first_list(target: &Target, size: Size) -> Result<Figures> {
 pub(super) async fn restart(target: &mut Target, size: Size) -> Result<Figures> {
     let keys = Keys::new("restart/", size.pick(500, 100_000, 1_000_000));
     fill(target, size, &keys).await?;
-    let get = framed(&RangeRequest { key: keys.get(keys.count() / 2), ..Default::default() });
+    let get = framed(&RangeRequest {
+        key: keys.get(keys.count() / 2),
+        ..Default::default()
+    });
     let mut times = Vec::new();
     let mut lost = 0;
     for _ in 0..size.pick(1, 3, 5) {
@@ -165,7 +251,10 @@ pub(super) async fn restart(target: &mut Target, size: Size) -> Result<Figures> 
         let range = Call::connect(target.endpoint(), "KV/Range").await?;
         range.scan(get.clone()).await?;
         times.push(start.elapsed().as_secs_f64() * 1e6);
-        lost = lost.max(keys.count().saturating_sub(range.scan(framed(&counting(&keys))).await?.count));
+        lost = lost.max(
+            keys.count()
+                .saturating_sub(range.scan(framed(&counting(&keys))).await?.count),
+        );
     }
     let mut figures = Figures::default();
     figures.push(RESTART_TIME, Unit::Micros, median(times));

@@ -27,7 +27,10 @@ pub(super) async fn puts(target: &Target, size: Size, watchers: usize) -> Result
     let offer = async |pace, time| {
         streams.time_events();
         let done = clients.start(&work, pace, Until::Elapsed(time)).await?;
-        streams.expect(done.calls * watchers as u64).await.map(|()| done)
+        streams
+            .expect(done.calls * watchers as u64)
+            .await
+            .map(|()| done)
     };
 
     let mut rate = offer(Pace::Closed, size.warm_up()).await?.rate();
@@ -36,7 +39,10 @@ pub(super) async fn puts(target: &Target, size: Size, watchers: usize) -> Result
     // To within a tenth. The limit ends the search on a machine that is never on time.
     for _ in 0..size.or_tiny(12, 1) {
         let done = offer(Pace::Bursts(rate), size.phase()).await?;
-        let p99 = done.latency.micros(99.0).max(streams.seen().latency.micros(99.0));
+        let p99 = done
+            .latency
+            .micros(99.0)
+            .max(streams.seen().latency.micros(99.0));
         if done.refused == 0 && p99 < P99_MICROS {
             highest = rate;
         } else {

@@ -38,7 +38,9 @@ pub(super) async fn failover(target: &mut Target, size: Size) -> Result<Figures>
         }
         target.kill()?;
         let start = Instant::now();
-        timeout(TIMEOUT, first_write(&survivors)).await.context("no write was accepted")?;
+        timeout(TIMEOUT, first_write(&survivors))
+            .await
+            .context("no write was accepted")?;
         times.push(start.elapsed().as_secs_f64() * 1e6);
         target.restart()?;
         // The restarted member has caught up once it accepts a put.
@@ -48,13 +50,26 @@ pub(super) async fn failover(target: &mut Target, size: Size) -> Result<Figures>
     }
     let mut figures = Figures::default();
     figures.push(FAILOVER, Unit::Micros, median(times.clone()));
-    figures.push("the fastest", Unit::Micros, times.iter().copied().fold(f64::INFINITY, f64::min));
-    figures.push("the slowest", Unit::Micros, times.iter().copied().fold(0.0, f64::max));
+    figures.push(
+        "the fastest",
+        Unit::Micros,
+        times.iter().copied().fold(f64::INFINITY, f64::min),
+    );
+    figures.push(
+        "the slowest",
+        Unit::Micros,
+        times.iter().copied().fold(0.0, f64::max),
+    );
     Ok(figures)
 }
 
 async fn write(put: Call) -> Result<()> {
-    put.send(&PutRequest { key: "failover".into(), value: "v".into(), ..Default::default() }).await
+    put.send(&PutRequest {
+        key: "failover".into(),
+        value: "v".into(),
+        ..Default::default()
+    })
+    .await
 }
 
 /// Starts a write every 5 ms until one succeeds. Earlier ones may never return, if they went to the dead leader.

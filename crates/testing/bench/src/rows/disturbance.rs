@@ -25,20 +25,35 @@ pub(super) async fn compaction(target: &Target, size: Size) -> Result<Figures> {
     let phase = size.long_phase(30);
     let revisions = size.pick(500, 30_000, 1_000_000);
     let revision = history(target, size, 64, revisions).await?;
-    let writers = writers(target, 16, &Keys::new("present/", 1_000), Pace::Open(size.or_tiny(500.0, 200.0))).await?;
+    let writers = writers(
+        target,
+        16,
+        &Keys::new("present/", 1_000),
+        Pace::Open(size.or_tiny(500.0, 200.0)),
+    )
+    .await?;
     writers.run(Until::Elapsed(size.warm_up())).await?;
     let without = writers.run(Until::Elapsed(phase)).await?;
     let compact = Call::connect(target.endpoint(), "KV/Compact").await?;
     let compacting = async {
         let start = Instant::now();
-        compact.send::<()>(&CompactionRequest { revision, physical: true }).await?;
+        compact
+            .send::<()>(&CompactionRequest {
+                revision,
+                physical: true,
+            })
+            .await?;
         let took = start.elapsed();
         sleep(phase.saturating_sub(took)).await;
         Ok(took)
     };
     let ((with, took), used) = target.measure(writers.during(compacting)).await?;
     let mut figures = Figures::default();
-    figures.ratio(COMPACTING, with.latency.micros(99.0), without.latency.micros(99.0));
+    figures.ratio(
+        COMPACTING,
+        with.latency.micros(99.0),
+        without.latency.micros(99.0),
+    );
     figures.push("compaction took", Unit::Micros, took.as_secs_f64() * 1e6);
     figures.percentiles("put, without", &without.latency);
     figures.percentiles("put, compacting", &with.latency);
@@ -53,7 +68,9 @@ pub(super) async fn non_matching(target: &Target, size: Size) -> Result<Figures>
     let counts = [0, most / 100, most / 10, most];
     let keys = Keys::new("other/", most as u64);
     let writers = writers(target, 16, &Keys::new("written/", 1_000), Pace::Closed).await?;
-    writers.run(Until::Count(size.pick(100, 5_000, 40_000))).await?;
+    writers
+        .run(Until::Count(size.pick(100, 5_000, 40_000)))
+        .await?;
     let mut figures = Figures::default();
     let mut delivery = Delivery::default();
     for (name, kind) in [("keys", Distinct::Keys), ("ranges", Distinct::Ranges)] {
@@ -61,26 +78,44 @@ pub(super) async fn non_matching(target: &Target, size: Size) -> Result<Figures>
         for round in 0..size.pick(1, 3, 9) {
             // Each layer adds the difference to the next number of watchers.
             let mut layers: Vec<Streams> = Vec::new();
-            for step in if round % 2 == 0 { [0, 1, 2, 3] } else { [3, 2, 1, 0] } {
+            for step in if round % 2 == 0 {
+                [0, 1, 2, 3]
+            } else {
+                [3, 2, 1, 0]
+            } {
                 layers.truncate(step);
                 while layers.len() < step {
                     let below = counts[layers.len()];
                     let count = counts[layers.len() + 1];
                     let mut layer = Streams::open(target.endpoints(), 1, 20).await?;
-                    layer.create(count - below, |index| kind.watch(&keys, below as u64 + index)).await?;
+                    layer
+                        .create(count - below, |index| {
+                            kind.watch(&keys, below as u64 + index)
+                        })
+                        .await?;
                     layers.push(layer);
                 }
                 // Don't measure opening or closing a million watchers.
                 target.idle_for(SHORT_REST).await?;
-                let (done, used) = target.measure(writers.run(Until::Count(size.pick(50, 2_000, 10_000)))).await?;
+                let (done, used) = target
+                    .measure(writers.run(Until::Count(size.pick(50, 2_000, 10_000))))
+                    .await?;
                 costs[step].push((used.per(done.calls), done.latency.micros(50.0)));
-                layers.iter().for_each(|layer| delivery.add(layer.seen().events));
+                layers
+                    .iter()
+                    .for_each(|layer| delivery.add(layer.seen().events));
             }
         }
-        let cpu = costs.each_ref().map(|costs| median(costs.iter().map(|(cpu, _)| *cpu)));
+        let cpu = costs
+            .each_ref()
+            .map(|costs| median(costs.iter().map(|(cpu, _)| *cpu)));
         figures.ratio(&format!("CPU per put, most {name} / none"), cpu[3], cpu[0]);
         for (step, count) in counts.into_iter().enumerate() {
-            figures.push(format!("server CPU per put, {count} {name}"), Unit::Micros, cpu[step]);
+            figures.push(
+                format!("server CPU per put, {count} {name}"),
+                Unit::Micros,
+                cpu[step],
+            );
             let p50 = median(costs[step].iter().map(|(_, p50)| *p50));
             figures.push(format!("put p50, {count} {name}"), Unit::Micros, p50);
         }
@@ -94,18 +129,26 @@ pub(super) async fn non_matching(target: &Target, size: Size) -> Result<Figures>
 /// client's pace, or as fast as possible, which takes a CPU of its own.
 pub(super) async fn behind(target: &Target, size: Size) -> Result<Figures> {
     let revisions: u64 = size.pick(500, 20_000, 500_000);
-    let watch = watch_all(&history_keys(), history(target, size, 32, revisions).await? - revisions.cast_signed() + 1);
+    let watch = watch_all(
+        &history_keys(),
+        history(target, size, 32, revisions).await? - revisions.cast_signed() + 1,
+    );
     let writers = writers(target, 1, &Keys::new("present/", 1_000), Pace::Closed).await?;
     writers.run(Until::Elapsed(size.warm_up())).await?;
     let mut none = Latency::default();
     let mut fast = Reader::default();
-    let mut paced = Reader { pace: Some(100_000.0), ..Reader::default() };
+    let mut paced = Reader {
+        pace: Some(100_000.0),
+        ..Reader::default()
+    };
     for round in 0..size.pick(1, 2, 8) {
         let mut order = [None, Some(&mut paced), Some(&mut fast)];
         order.rotate_left(round % 3);
         for reader in order {
             if let Some(reader) = reader {
-                let (done, ()) = writers.during(reader.replay(target, size.phase(), &watch, revisions)).await?;
+                let (done, ()) = writers
+                    .during(reader.replay(target, size.phase(), &watch, revisions))
+                    .await?;
                 reader.puts.add(&done.latency);
             } else {
                 none.add(&writers.run(Until::Elapsed(size.phase())).await?.latency);
@@ -116,9 +159,17 @@ pub(super) async fn behind(target: &Target, size: Size) -> Result<Figures> {
     let mut delivery = Delivery::default();
     figures.latency("put, no reader", &none);
     for (name, reader) in [("reader of 100,000/s", paced), ("fastest reader", fast)] {
-        figures.ratio(&format!("put p99, {name} / none"), reader.puts.micros(99.0), none.micros(99.0));
+        figures.ratio(
+            &format!("put p99, {name} / none"),
+            reader.puts.micros(99.0),
+            none.micros(99.0),
+        );
         figures.latency(&format!("put, {name}"), &reader.puts);
-        figures.push(format!("events per second, {name}"), Unit::PerSecond, reader.events as f64 / reader.seconds);
+        figures.push(
+            format!("events per second, {name}"),
+            Unit::PerSecond,
+            reader.events as f64 / reader.seconds,
+        );
         delivery.add(reader.delivery);
     }
     figures.push("server RSS", Unit::Bytes, target.resident()?);
@@ -140,20 +191,34 @@ struct Reader {
 
 impl Reader {
     /// Replays history repeatedly until the time is over. The last replay remains incomplete.
-    async fn replay(&mut self, target: &Target, time: Duration, watch: &WatchCreateRequest, length: u64) -> Result<()> {
+    async fn replay(
+        &mut self,
+        target: &Target,
+        time: Duration,
+        watch: &WatchCreateRequest,
+        length: u64,
+    ) -> Result<()> {
         let start = Instant::now();
         // A paced reader needs small windows, or they would absorb everything at once.
-        let protocol = if self.pace.is_some() { Protocol::GrpcWithSmallWindows } else { Protocol::Grpc };
+        let protocol = if self.pace.is_some() {
+            Protocol::GrpcWithSmallWindows
+        } else {
+            Protocol::Grpc
+        };
         while start.elapsed() < time {
             let mut streams = Streams::open_with(target.endpoints(), 1, 1, protocol).await?;
             streams.pace(self.pace);
             streams.create(1, |_| watch.clone()).await?;
-            let completed = timeout(time.saturating_sub(start.elapsed()), streams.expect(length)).await;
+            let completed =
+                timeout(time.saturating_sub(start.elapsed()), streams.expect(length)).await;
             let events = streams.seen().events;
             self.events += events.received;
             self.delivery.add(match completed {
                 Ok(result) => result.map(|()| events)?,
-                Err(_) => Delivery { disordered: events.disordered, ..Delivery::default() },
+                Err(_) => Delivery {
+                    disordered: events.disordered,
+                    ..Delivery::default()
+                },
             });
         }
         self.seconds += start.elapsed().as_secs_f64();

@@ -26,8 +26,18 @@ struct Layout {
 
 pub(super) async fn fanout_key(target: &Target, size: Size) -> Result<Figures> {
     let streams = size.or_tiny(10, 2);
-    fanout(target, size, Layout { watchers: size.or_tiny(1_000, 20), streams, connections: streams }, 1, size.phase())
-        .await
+    fanout(
+        target,
+        size,
+        Layout {
+            watchers: size.or_tiny(1_000, 20),
+            streams,
+            connections: streams,
+        },
+        1,
+        size.phase(),
+    )
+    .await
 }
 
 pub(super) async fn fanout_range(target: &Target, size: Size, time: Duration) -> Result<Figures> {
@@ -35,24 +45,69 @@ pub(super) async fn fanout_range(target: &Target, size: Size, time: Duration) ->
         target.yield_to_generator()?;
     }
     let (watchers, streams, connections) = size.or_tiny((10_000, 100, 10), (50, 5, 2));
-    fanout(target, size, Layout { watchers, streams, connections }, 100, time).await
+    fanout(
+        target,
+        size,
+        Layout {
+            watchers,
+            streams,
+            connections,
+        },
+        100,
+        time,
+    )
+    .await
 }
 
 /// Measures connections with `streams` each, of one watcher each.
-pub(super) async fn fanout_streams(target: &Target, size: Size, connections: usize, streams: usize) -> Result<Figures> {
+pub(super) async fn fanout_streams(
+    target: &Target,
+    size: Size,
+    connections: usize,
+    streams: usize,
+) -> Result<Figures> {
     let streams = size.or_tiny(streams, 5) * connections;
-    fanout(target, size, Layout { watchers: streams, streams, connections }, 1, size.phase()).await
+    fanout(
+        target,
+        size,
+        Layout {
+            watchers: streams,
+            streams,
+            connections,
+        },
+        1,
+        size.phase(),
+    )
+    .await
 }
 
 /// Measures one writer whose puts match every watcher: of a single key, or of a range of several `keys`.
-async fn fanout(target: &Target, size: Size, layout: Layout, keys: u64, time: Duration) -> Result<Figures> {
+async fn fanout(
+    target: &Target,
+    size: Size,
+    layout: Layout,
+    keys: u64,
+    time: Duration,
+) -> Result<Figures> {
     let keys = Keys::new("fanout/", keys);
-    let watch = if keys.count() == 1 { watch_key(keys.get(0)) } else { watch_all(&keys, 0) };
+    let watch = if keys.count() == 1 {
+        watch_key(keys.get(0))
+    } else {
+        watch_all(&keys, 0)
+    };
     let writers = writers(target, 1, &keys, pace(target, "puts per second")).await?;
     writers.run(Until::Elapsed(size.warm_up())).await?;
     let mut streams = Streams::open(target.endpoints(), layout.connections, layout.streams).await?;
     streams.create(layout.watchers, |_| watch.clone()).await?;
-    cost_of_events(target, size, &writers, &streams, layout.watchers as u64, time).await
+    cost_of_events(
+        target,
+        size,
+        &writers,
+        &streams,
+        layout.watchers as u64,
+        time,
+    )
+    .await
 }
 
 /// Measures 500 watchers of previous values on one stream, and 400 puts of 4 KB per second. Each put matches 20
@@ -66,13 +121,25 @@ pub(super) async fn prev_kv(target: &Target, size: Size) -> Result<Figures> {
     writers.run(Until::Count(keys.count())).await?;
     let mut streams = Streams::open(target.endpoints(), 1, 1).await?;
     let watch = |index: u64| {
-        let watch = if index.is_multiple_of(2) { watch_key } else { watch_prefix };
-        WatchCreateRequest { prev_kv: true, ..watch(keys.get(index / MATCHING)) }
+        let watch = if index.is_multiple_of(2) {
+            watch_key
+        } else {
+            watch_prefix
+        };
+        WatchCreateRequest {
+            prev_kv: true,
+            ..watch(keys.get(index / MATCHING))
+        }
     };
     streams.create(WATCHERS as usize, watch).await?;
-    let mut figures = cost_of_events(target, size, &writers, &streams, MATCHING, size.phase()).await?;
+    let mut figures =
+        cost_of_events(target, size, &writers, &streams, MATCHING, size.phase()).await?;
     let seen = streams.seen();
-    figures.exactly("events without previous value", seen.events.received - seen.with_prev, 0);
+    figures.exactly(
+        "events without previous value",
+        seen.events.received - seen.with_prev,
+        0,
+    );
     Ok(figures)
 }
 
@@ -83,22 +150,42 @@ pub(super) async fn large_delete(target: &Target, size: Size) -> Result<Figures>
     let deleted = keys.count() / 20;
     let order = shuffled(0..keys.count());
     let fill = Work::fill_in_order(&keys, move |index| order[index as usize]);
-    Clients::connect(target.endpoints(), 8).await?.run(&fill, Until::Count(keys.count() / PUTS_PER_FILL)).await?;
+    Clients::connect(target.endpoints(), 8)
+        .await?
+        .run(&fill, Until::Count(keys.count() / PUTS_PER_FILL))
+        .await?;
     target.idle_for(size.rest()).await?;
     let mut streams = Streams::open(target.endpoints(), WATCHERS, WATCHERS).await?;
-    streams.create(WATCHERS, |_| WatchCreateRequest { prev_kv: true, ..watch_all(&keys, 0) }).await?;
+    streams
+        .create(WATCHERS, |_| WatchCreateRequest {
+            prev_kv: true,
+            ..watch_all(&keys, 0)
+        })
+        .await?;
     let delete = async {
-        let request = DeleteRangeRequest { key: keys.get(0), range_end: keys.get(deleted), prev_kv: false };
+        let request = DeleteRangeRequest {
+            key: keys.get(0),
+            range_end: keys.get(deleted),
+            prev_kv: false,
+        };
         streams.call("KV/DeleteRange")?.send::<()>(&request).await?;
         streams.expect(deleted * WATCHERS as u64).await
     };
     let ((), used) = target.measure(delete).await?;
     let mut figures = Figures::default();
     figures.push(DELETE_CPU, Unit::Micros, used.per(1));
-    figures.push("delete to last event", Unit::Seconds, used.elapsed.as_secs_f64());
+    figures.push(
+        "delete to last event",
+        Unit::Seconds,
+        used.elapsed.as_secs_f64(),
+    );
     figures.usage(&used);
     let seen = streams.seen();
-    figures.exactly("events without previous value", seen.events.received - seen.with_prev, 0);
+    figures.exactly(
+        "events without previous value",
+        seen.events.received - seen.with_prev,
+        0,
+    );
     figures.delivery(seen.events);
     Ok(figures)
 }
@@ -112,12 +199,23 @@ async fn cost_of_events(
     fanout: u64,
     time: Duration,
 ) -> Result<Figures> {
-    deliver(target, writers, Until::Elapsed(size.warm_up()), streams, fanout).await?;
+    deliver(
+        target,
+        writers,
+        Until::Elapsed(size.warm_up()),
+        streams,
+        fanout,
+    )
+    .await?;
     let (done, used) = deliver(target, writers, Until::Elapsed(time), streams, fanout).await?;
     let events = done.calls * fanout;
     let mut figures = Figures::default();
     figures.push(CPU, Unit::Micros, used.per(events));
-    figures.push("events per second", Unit::PerSecond, events as f64 / used.elapsed.as_secs_f64());
+    figures.push(
+        "events per second",
+        Unit::PerSecond,
+        events as f64 / used.elapsed.as_secs_f64(),
+    );
     figures.puts(&done);
     figures.latency("event", &streams.seen().latency);
     figures.usage(&used);
@@ -132,7 +230,9 @@ pub(super) async fn progress(target: &Target, size: Size) -> Result<Figures> {
     let keys = Keys::new("progress/", 1_000);
     let writers = writers(target, 32, &keys, pace(target, "puts per second")).await?;
     let mut streams = Streams::open(target.endpoints(), connections, clients).await?;
-    streams.create(clients, |index| watch_key(keys.get(index))).await?;
+    streams
+        .create(clients, |index| watch_key(keys.get(index)))
+        .await?;
     streams.time_events();
     let load = async {
         let requests = async {
@@ -153,7 +253,9 @@ pub(super) async fn progress(target: &Target, size: Size) -> Result<Figures> {
         let lost = streams.lost_progress_requests().await;
         let rounds = done.calls / keys.count();
         let rest = done.calls % keys.count();
-        streams.expect(rounds * clients as u64 + rest.min(clients as u64)).await?;
+        streams
+            .expect(rounds * clients as u64 + rest.min(clients as u64))
+            .await?;
         Ok((done, sent, lost))
     };
     let ((done, sent, lost), used) = target.measure(load).await?;

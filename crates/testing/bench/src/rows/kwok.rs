@@ -61,12 +61,26 @@ struct ControlPlane {
 
 impl ControlPlane {
     async fn start(target: &Target) -> Result<ControlPlane> {
-        let programs = std::env::var_os(PROGRAMS).with_context(|| format!("{PROGRAMS} is not set"))?;
-        let directory = target.certificates.as_ref().context("this row needs TLS")?.directory().to_owned();
+        let programs =
+            std::env::var_os(PROGRAMS).with_context(|| format!("{PROGRAMS} is not set"))?;
+        let directory = target
+            .certificates
+            .as_ref()
+            .context("this row needs TLS")?
+            .directory()
+            .to_owned();
         let address = SocketAddr::from((Ipv4Addr::LOCALHOST, free_port()));
-        let api_server = Endpoint { address, ..target.endpoint().clone() };
+        let api_server = Endpoint {
+            address,
+            ..target.endpoint().clone()
+        };
         let programs = fs::canonicalize(programs)?;
-        let mut plane = ControlPlane { programs, directory, api_server, components: Vec::new() };
+        let mut plane = ControlPlane {
+            programs,
+            directory,
+            api_server,
+            components: Vec::new(),
+        };
         plane.write_settings()?;
 
         // With a compaction every minute instead of every five, the measured minute gets its share of that work.
@@ -84,17 +98,23 @@ impl ControlPlane {
         plane.spawn("kube-apiserver", &flags)?;
         plane.until("/api/v1/namespaces/default", |_| true).await?;
         // The default limits of 20 and 50 requests per second would set the pace, instead of the machine.
-        let flags = "--kubeconfig=kubeconfig --secure-port=0 --leader-elect=false --kube-api-qps=500";
+        let flags =
+            "--kubeconfig=kubeconfig --secure-port=0 --leader-elect=false --kube-api-qps=500";
         plane.spawn("kube-scheduler", flags)?;
         // While all pods start at once, KWOK may be late with the leases of nodes.
         // The default directory for plugins would be created in /usr.
-        let flags = format!("{flags} --node-monitor-grace-period=1h --flex-volume-plugin-dir=plugins");
+        let flags =
+            format!("{flags} --node-monitor-grace-period=1h --flex-volume-plugin-dir=plugins");
         plane.spawn("kube-controller-manager", &flags)?;
         // Like a kubelet, KWOK renews a node's lease after a quarter of these 40 seconds.
         let flags = "--kubeconfig=kubeconfig --config=stages.yaml --manage-all-nodes --cidr=10.0.0.0/16 \
                      --node-lease-duration-seconds=40 --v=warn";
         plane.spawn("kwok", flags)?;
-        plane.until("/api/v1/namespaces/default/serviceaccounts/default", |_| true).await?;
+        plane
+            .until("/api/v1/namespaces/default/serviceaccounts/default", |_| {
+                true
+            })
+            .await?;
         Ok(plane)
     }
 
@@ -111,12 +131,18 @@ impl ControlPlane {
             "rules": [{"level": "Metadata", "verbs": ["create", "update", "patch", "delete"]}],
         });
         fs::write(self.directory.join("kubeconfig"), kubeconfig.to_string())?;
-        fs::write(self.directory.join("audit-policy"), audit_policy.to_string())?;
+        fs::write(
+            self.directory.join("audit-policy"),
+            audit_policy.to_string(),
+        )?;
         // By default, all nodes report their status together every ten minutes. That burst could hit the measurement of
         // one server and miss the other. Random delays of up to ten minutes spread the reports, at a kubelet's rate.
         let stages = fs::read_to_string(self.programs.join("stages.yaml"))?;
         let shortest_delay = "durationMilliseconds: 600000";
-        ensure!(stages.contains(shortest_delay), "KWOK's stages.yaml no longer has `{shortest_delay}`");
+        ensure!(
+            stages.contains(shortest_delay),
+            "KWOK's stages.yaml no longer has `{shortest_delay}`"
+        );
         let stages = stages.replace(shortest_delay, "durationMilliseconds: 1000");
         fs::write(self.directory.join("stages.yaml"), stages)?;
         Ok(())
@@ -125,11 +151,17 @@ impl ControlPlane {
     fn spawn(&mut self, name: &'static str, flags: &str) -> Result<()> {
         let mut command = Command::new(self.programs.join(name));
         // KWOK would also read settings from the user's home.
-        command.args(flags.split(' ')).current_dir(&self.directory).env_clear().env("HOME", &self.directory);
+        command
+            .args(flags.split(' '))
+            .current_dir(&self.directory)
+            .env_clear()
+            .env("HOME", &self.directory);
         command.stdin(Stdio::null());
         command.stdout(File::create(self.directory.join(format!("{name}.out")))?);
         command.stderr(File::create(self.directory.join(format!("{name}.log")))?);
-        let child = command.spawn().with_context(|| format!("cannot start {name}"))?;
+        let child = command
+            .spawn()
+            .with_context(|| format!("cannot start {name}"))?;
         self.components.push(Component { name, child });
         Ok(())
     }
@@ -145,17 +177,27 @@ impl ControlPlane {
             for Component { name, child } in &mut self.components {
                 if let Some(status) = child.try_wait()? {
                     let log = fs::read_to_string(self.directory.join(format!("{name}.log")))?;
-                    bail!("{name} has ended with {status}: {}", log.lines().last().unwrap_or_default());
+                    bail!(
+                        "{name} has ended with {status}: {}",
+                        log.lines().last().unwrap_or_default()
+                    );
                 }
             }
-            ensure!(Instant::now() < deadline, "{path} is not ready after {PATIENCE:?}: {object:?}");
+            ensure!(
+                Instant::now() < deadline,
+                "{path} is not ready after {PATIENCE:?}: {object:?}"
+            );
             sleep(Duration::from_millis(200)).await;
         }
     }
 
     async fn request(&self, method: Method, path: &str, object: &Value) -> Result<Value> {
         let connection = Connection::open(&self.api_server, Protocol::Json).await?;
-        connection.method(path)?.json(method, object).await.with_context(|| path.to_owned())
+        connection
+            .method(path)?
+            .json(method, object)
+            .await
+            .with_context(|| path.to_owned())
     }
 
     async fn add_nodes(&mut self, count: u32) -> Result<()> {
@@ -170,14 +212,18 @@ impl ControlPlane {
         }
         for number in 0..count {
             // A node is tainted until it is ready.
-            self.until(&format!("{NODES}/node-{number}"), |node| node["spec"]["taints"].is_null()).await?;
+            self.until(&format!("{NODES}/node-{number}"), |node| {
+                node["spec"]["taints"].is_null()
+            })
+            .await?;
         }
         Ok(())
     }
 
     async fn add_deployments(&mut self, count: u32, replicas: u32) -> Result<()> {
         for number in 0..count {
-            self.request(Method::POST, DEPLOYMENTS, &deployment(number, replicas)).await?;
+            self.request(Method::POST, DEPLOYMENTS, &deployment(number, replicas))
+                .await?;
         }
         self.until_available(count).await
     }
@@ -186,7 +232,12 @@ impl ControlPlane {
     async fn delete(&self, pods: &[Value]) -> Result<()> {
         let mut due = Instant::now();
         for pod in pods {
-            self.request(Method::DELETE, &format!("{PODS}/{}", name_of(pod)?), &json!({})).await?;
+            self.request(
+                Method::DELETE,
+                &format!("{PODS}/{}", name_of(pod)?),
+                &json!({}),
+            )
+            .await?;
             due += DELETION_INTERVAL;
             sleep_until(due).await;
         }
@@ -203,9 +254,11 @@ impl ControlPlane {
     }
 
     async fn until_available(&mut self, deployments: u32) -> Result<()> {
-        let is_available = |object: &Value| object["status"]["availableReplicas"] == object["spec"]["replicas"];
+        let is_available =
+            |object: &Value| object["status"]["availableReplicas"] == object["spec"]["replicas"];
         for number in 0..deployments {
-            self.until(&format!("{DEPLOYMENTS}/app-{number}"), is_available).await?;
+            self.until(&format!("{DEPLOYMENTS}/app-{number}"), is_available)
+                .await?;
         }
         Ok(())
     }
@@ -216,7 +269,9 @@ impl ControlPlane {
 }
 
 fn name_of(pod: &Value) -> Result<&str> {
-    pod["metadata"]["name"].as_str().context("a pod has no name")
+    pod["metadata"]["name"]
+        .as_str()
+        .context("a pod has no name")
 }
 
 fn deployment(number: u32, replicas: u32) -> Value {
@@ -250,10 +305,21 @@ fn audited(log: &Path, period: &Range<Timestamp>) -> Result<Writes> {
     let mut writes = Writes::default();
     for line in BufReader::new(File::open(log)?).lines() {
         let event: Value = serde_json::from_str(&line?)?;
-        let time = |field| event[field].as_str().unwrap_or_default().parse::<Timestamp>();
+        let time = |field| {
+            event[field]
+                .as_str()
+                .unwrap_or_default()
+                .parse::<Timestamp>()
+        };
         let received = time("requestReceivedTimestamp")?;
         if period.contains(&received) {
-            writes.latency.record(0, time("stageTimestamp")?.duration_since(received).as_nanos().try_into()?);
+            writes.latency.record(
+                0,
+                time("stageTimestamp")?
+                    .duration_since(received)
+                    .as_nanos()
+                    .try_into()?,
+            );
             writes.failed += u64::from(event["responseStatus"]["code"].as_u64() >= Some(500));
             writes.renewals += u32::from(event["objectRef"]["resource"] == "leases");
         }
@@ -272,9 +338,19 @@ pub(super) async fn run(target: &Target, size: Size) -> Result<Figures> {
 
     let mut plane = ControlPlane::start(target).await?;
     plane.add_nodes(nodes).await?;
-    let ((), starting) = target.measure(plane.add_deployments(deployments, replicas)).await?;
-    let list = plane.request(Method::GET, &format!("{PODS}?limit={}", warm_up + measured), &Value::Null).await?;
-    let pods = list["items"].as_array().and_then(|pods| pods.split_at_checked(warm_up));
+    let ((), starting) = target
+        .measure(plane.add_deployments(deployments, replicas))
+        .await?;
+    let list = plane
+        .request(
+            Method::GET,
+            &format!("{PODS}?limit={}", warm_up + measured),
+            &Value::Null,
+        )
+        .await?;
+    let pods = list["items"]
+        .as_array()
+        .and_then(|pods| pods.split_at_checked(warm_up));
     let (first_pods, measured_pods) = pods.context("pods are missing")?;
     plane.catch_up(&first_pods[0]).await?;
     plane.delete(&first_pods[1..]).await?;
@@ -286,16 +362,40 @@ pub(super) async fn run(target: &Target, size: Size) -> Result<Figures> {
     plane.until_available(deployments).await?;
     let audit_log = plane.directory.join("kube-apiserver.out");
     drop(plane);
-    let Writes { latency, failed, renewals } = audited(&audit_log, &period)?;
+    let Writes {
+        latency,
+        failed,
+        renewals,
+    } = audited(&audit_log, &period)?;
 
     let mut figures = Figures::default();
-    figures.push("server CPU per started pod", Unit::Micros, starting.per((deployments * replicas).into()));
-    figures.push("time to start all pods", Unit::Seconds, starting.elapsed.as_secs_f64());
+    figures.push(
+        "server CPU per started pod",
+        Unit::Micros,
+        starting.per((deployments * replicas).into()),
+    );
+    figures.push(
+        "time to start all pods",
+        Unit::Seconds,
+        starting.elapsed.as_secs_f64(),
+    );
     figures.usage(&used);
-    figures.ratio("API server CPUs", api_server_cpu.as_secs_f64(), used.elapsed.as_secs_f64());
-    figures.push("writes per second", Unit::PerSecond, latency.count() as f64 / used.elapsed.as_secs_f64());
+    figures.ratio(
+        "API server CPUs",
+        api_server_cpu.as_secs_f64(),
+        used.elapsed.as_secs_f64(),
+    );
+    figures.push(
+        "writes per second",
+        Unit::PerSecond,
+        latency.count() as f64 / used.elapsed.as_secs_f64(),
+    );
     // On a machine that keeps up, this is about a tenth of the number of nodes.
-    figures.push("lease renewals per second", Unit::PerSecond, f64::from(renewals) / used.elapsed.as_secs_f64());
+    figures.push(
+        "lease renewals per second",
+        Unit::PerSecond,
+        f64::from(renewals) / used.elapsed.as_secs_f64(),
+    );
     figures.percentiles("write", &latency);
     figures.exactly("failed writes", failed, 0);
     Ok(figures)

@@ -31,13 +31,22 @@ async fn warm_streams(target: &Target, size: Size, count: usize) -> Result<(Stre
     let keys = Keys::new("warm/", 1);
     let mut streams = Streams::open(target.endpoints(), size.or_tiny(10, 2), count).await?;
     streams.create(count, |_| watch_key(keys.get(0))).await?;
-    writers(target, 1, &keys, Pace::Closed).await?.run(Until::Count(10)).await?;
+    writers(target, 1, &keys, Pace::Closed)
+        .await?
+        .run(Until::Count(10))
+        .await?;
     streams.expect(10 * count as u64).await?;
     Ok((streams, settled(target, size).await?))
 }
 
 /// Returns the figures for `count` idle things, which have increased the server's memory from `before` to `after`.
-fn idle(name: &str, things: &str, count: usize, [before, after]: [f64; 2], streams: &Streams) -> Figures {
+fn idle(
+    name: &str,
+    things: &str,
+    count: usize,
+    [before, after]: [f64; 2],
+    streams: &Streams,
+) -> Figures {
     let mut figures = Figures::default();
     figures.push(name, Unit::Bytes, (after - before) / count as f64);
     figures.push(things, Unit::Count, count as f64);
@@ -48,17 +57,35 @@ fn idle(name: &str, things: &str, count: usize, [before, after]: [f64; 2], strea
 
 pub(super) async fn watchers(target: &Target, size: Size, kind: Distinct) -> Result<Figures> {
     // etcd needs gigabytes and minutes for a million.
-    let count = size.pick(1_000, 50_000, if target.is_stentor { 1_000_000 } else { 200_000 });
+    let count = size.pick(
+        1_000,
+        50_000,
+        if target.is_stentor {
+            1_000_000
+        } else {
+            200_000
+        },
+    );
     let keys = Keys::new("idle/", count as u64);
     let (mut streams, before) = warm_streams(target, size, size.or_tiny(100, 5)).await?;
-    let ((), used) = target.measure(streams.create(count, |index| kind.watch(&keys, index))).await?;
+    let ((), used) = target
+        .measure(streams.create(count, |index| kind.watch(&keys, index)))
+        .await?;
     let after = settled(target, size).await?;
     let mut figures = idle(WATCHER, "watchers", count, [before, after], &streams);
     if count == 1_000_000 {
         figures.push(MILLION, Unit::Bytes, after - before);
     }
-    figures.push("server CPU per create", Unit::Micros, used.per(count as u64));
-    figures.push("creates per second", Unit::PerSecond, count as f64 / used.elapsed.as_secs_f64());
+    figures.push(
+        "server CPU per create",
+        Unit::Micros,
+        used.per(count as u64),
+    );
+    figures.push(
+        "creates per second",
+        Unit::PerSecond,
+        count as f64 / used.elapsed.as_secs_f64(),
+    );
     Ok(figures)
 }
 
@@ -66,9 +93,15 @@ pub(super) async fn watchers(target: &Target, size: Size, kind: Distinct) -> Res
 pub(super) async fn new_watchers(target: &Target, size: Size) -> Result<Figures> {
     let keys = Keys::new("idle/", size.or_tiny(200_000, 1_000));
     let mut streams = Streams::open(target.endpoints(), 10, 100).await?;
-    let ((), used) = target.measure(streams.create(keys.count() as usize, |index| watch_key(keys.get(index)))).await?;
+    let ((), used) = target
+        .measure(streams.create(keys.count() as usize, |index| watch_key(keys.get(index))))
+        .await?;
     let mut figures = Figures::default();
-    figures.push("server CPU per watcher", Unit::Micros, used.per(keys.count()));
+    figures.push(
+        "server CPU per watcher",
+        Unit::Micros,
+        used.per(keys.count()),
+    );
     figures.usage(&used);
     Ok(figures)
 }
@@ -80,8 +113,16 @@ pub(super) async fn streams(target: &Target, size: Size) -> Result<Figures> {
     let keys = Keys::new("idle/", count as u64);
     let (mut streams, before) = warm_streams(target, size, warm).await?;
     streams.add(count).await?;
-    streams.create(warm + count, |index| watch_key(keys.get(index))).await?;
-    Ok(idle(STREAM, "streams", count, [before, settled(target, size).await?], &streams))
+    streams
+        .create(warm + count, |index| watch_key(keys.get(index)))
+        .await?;
+    Ok(idle(
+        STREAM,
+        "streams",
+        count,
+        [before, settled(target, size).await?],
+        &streams,
+    ))
 }
 
 /// Connections with one idle watcher each.
@@ -89,9 +130,23 @@ pub(super) async fn connections(target: &Target, size: Size) -> Result<Figures> 
     let count = size.or_tiny(1_000, 20);
     let keys = Keys::new("idle/", count as u64);
     let (_warm, before) = warm_streams(target, size, size.or_tiny(10, 2)).await?;
-    let mut streams = Streams::open_with(target.endpoints(), count, count, Protocol::GrpcWithSmallWindows).await?;
-    streams.create(count, |index| watch_key(keys.get(index))).await?;
-    Ok(idle(CONNECTION, "connections", count, [before, settled(target, size).await?], &streams))
+    let mut streams = Streams::open_with(
+        target.endpoints(),
+        count,
+        count,
+        Protocol::GrpcWithSmallWindows,
+    )
+    .await?;
+    streams
+        .create(count, |index| watch_key(keys.get(index)))
+        .await?;
+    Ok(idle(
+        CONNECTION,
+        "connections",
+        count,
+        [before, settled(target, size).await?],
+        &streams,
+    ))
 }
 
 /// Writes without, then with streams that don't read, each on its own connection. At the end these resume, and must
@@ -101,10 +156,26 @@ pub(super) async fn slow_streams(target: &Target, size: Size) -> Result<Figures>
     let healthy_count = size.or_tiny(10, 2);
     let keys = Keys::new("slow/", 1_000);
     let puts = size.pick(200, 4_000, 100_000);
-    let writers = Writers::connect(target.endpoints(), 8, Work::puts(&keys, 1_024), Pace::Closed).await?;
+    let writers = Writers::connect(
+        target.endpoints(),
+        8,
+        Work::puts(&keys, 1_024),
+        Pace::Closed,
+    )
+    .await?;
     let mut healthy = Streams::open(target.endpoints(), healthy_count, healthy_count).await?;
-    healthy.create(healthy_count, |_| watch_all(&keys, 0)).await?;
-    let write = || deliver(target, &writers, Until::Count(puts), &healthy, healthy_count as u64);
+    healthy
+        .create(healthy_count, |_| watch_all(&keys, 0))
+        .await?;
+    let write = || {
+        deliver(
+            target,
+            &writers,
+            Until::Count(puts),
+            &healthy,
+            healthy_count as u64,
+        )
+    };
     // Any load fills buffers and caches at first.
     for _ in 0..3 {
         write().await?;
@@ -116,16 +187,30 @@ pub(super) async fn slow_streams(target: &Target, size: Size) -> Result<Figures>
         let (done, used) = write().await?;
         figures.latency(&format!("event {name}"), &healthy.seen().latency);
         figures.latency(&format!("put {name}"), &done.latency);
-        figures.push(format!("server CPU per put {name}"), Unit::Micros, used.per(done.calls));
+        figures.push(
+            format!("server CPU per put {name}"),
+            Unit::Micros,
+            used.per(done.calls),
+        );
         anyhow::Ok(used.resident - before)
     };
-    let mut slow = Streams::open_with(target.endpoints(), slow_count, 0, Protocol::GrpcWithSmallWindows).await?;
+    let mut slow = Streams::open_with(
+        target.endpoints(),
+        slow_count,
+        0,
+        Protocol::GrpcWithSmallWindows,
+    )
+    .await?;
     let alone = growth("alone").await?;
     slow.add(slow_count).await?;
     slow.create(slow_count, |_| watch_all(&keys, 0)).await?;
     slow.pause(true);
     let beside = growth("beside slow").await?;
-    figures.push(SLOW_STREAM, Unit::Bytes, ((beside - alone) / slow_count as f64).max(0.0));
+    figures.push(
+        SLOW_STREAM,
+        Unit::Bytes,
+        ((beside - alone) / slow_count as f64).max(0.0),
+    );
     figures.push("server RSS", Unit::Bytes, target.resident()?);
     slow.pause(false);
     slow.expect(puts * slow_count as u64).await?;
@@ -141,11 +226,16 @@ pub(super) async fn after_puts(target: &Target, size: Size) -> Result<Figures> {
     let mut figures = Figures::default();
     figures.push("server RSS, empty", Unit::Bytes, target.resident()?);
     let work = Work::scattered_puts(&keys);
-    let writers = Writers::connect(target.endpoints(), size.or_tiny(100, 5), work, Pace::Closed).await?;
+    let writers =
+        Writers::connect(target.endpoints(), size.or_tiny(100, 5), work, Pace::Closed).await?;
     writers.run(Until::Count(keys.count())).await?;
     figures.push(AFTER_PUTS, Unit::Bytes, target.resident()?);
     figures.push(WITH_FILES, Unit::Bytes, target.resident_with_files()?);
-    figures.push("server RSS, settled", Unit::Bytes, settled(target, size).await?);
+    figures.push(
+        "server RSS, settled",
+        Unit::Bytes,
+        settled(target, size).await?,
+    );
     Ok(figures)
 }
 
@@ -172,9 +262,20 @@ pub(super) fn with_peak<T>(
 /// the history of the last period.
 pub(super) async fn steady_writes(target: &Target, size: Size) -> Result<Figures> {
     let keys = Keys::new("steady/", size.or_tiny(20_000, 50));
-    let writers = Writers::connect(target.endpoints(), 16, Work::puts(&keys, 2_048), Pace::Open(2_000.0)).await?;
+    let writers = Writers::connect(
+        target.endpoints(),
+        16,
+        Work::puts(&keys, 2_048),
+        Pace::Open(2_000.0),
+    )
+    .await?;
     let mut streams = Streams::open(target.endpoints(), 1, 1).await?;
-    streams.create(1, |_| WatchCreateRequest { prev_kv: true, ..watch_all(&keys, 0) }).await?;
+    streams
+        .create(1, |_| WatchCreateRequest {
+            prev_kv: true,
+            ..watch_all(&keys, 0)
+        })
+        .await?;
     let compact = streams.call("KV/Compact")?;
     let periods = async {
         let mut compactable = None;
@@ -182,7 +283,12 @@ pub(super) async fn steady_writes(target: &Target, size: Size) -> Result<Figures
             let done = writers.run(Until::Count(keys.count())).await?;
             streams.expect(done.calls).await?;
             if let Some(revision) = compactable.replace(done.revision) {
-                compact.send::<()>(&CompactionRequest { revision, physical: true }).await?;
+                compact
+                    .send::<()>(&CompactionRequest {
+                        revision,
+                        physical: true,
+                    })
+                    .await?;
             }
         }
         Ok(())
@@ -220,18 +326,36 @@ pub(super) async fn concurrent_lists(target: &Target, size: Size) -> Result<Figu
                 call.receive(request, count).await.map(|()| total)
             });
         }
-        lists.join_all().await.into_iter().collect::<Result<Vec<usize>>>()
+        lists
+            .join_all()
+            .await
+            .into_iter()
+            .collect::<Result<Vec<usize>>>()
     };
-    let ((beside, (sizes, peak)), used) = target.measure(writers.during(with_peak(target, lists))).await?;
+    let ((beside, (sizes, peak)), used) = target
+        .measure(writers.during(with_peak(target, lists)))
+        .await?;
     let mut figures = Figures::default();
     figures.push(GROWTH, Unit::Bytes, (peak - idle).max(0.0));
-    figures.ratio(SLOWDOWN, beside.latency.micros(99.0), alone.latency.micros(99.0));
+    figures.ratio(
+        SLOWDOWN,
+        beside.latency.micros(99.0),
+        alone.latency.micros(99.0),
+    );
     figures.percentiles("put, alone", &alone.latency);
     figures.percentiles("put, beside lists", &beside.latency);
     figures.push("size of a list", Unit::Bytes, sizes[0] as f64);
-    figures.push("all lists took", Unit::Micros, used.elapsed.as_secs_f64() * 1e6);
+    figures.push(
+        "all lists took",
+        Unit::Micros,
+        used.elapsed.as_secs_f64() * 1e6,
+    );
     figures.usage(&used);
     let least = keys.count() as usize * (keys.get(0).len() + VALUE_SIZE);
-    figures.exactly("wrong responses", sizes.iter().filter(|size| **size < least).count() as u64, 0);
+    figures.exactly(
+        "wrong responses",
+        sizes.iter().filter(|size| **size < least).count() as u64,
+        0,
+    );
     Ok(figures)
 }

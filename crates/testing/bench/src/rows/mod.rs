@@ -41,7 +41,8 @@ pub(crate) use table::ROWS;
 /// Required idle time of the server between the phases of a row.
 const SHORT_REST: Duration = Duration::from_millis(100);
 
-type Measure = for<'a> fn(&'a mut Target, Size) -> Pin<Box<dyn Future<Output = Result<Figures>> + 'a>>;
+type Measure =
+    for<'a> fn(&'a mut Target, Size) -> Pin<Box<dyn Future<Output = Result<Figures>> + 'a>>;
 
 pub(crate) struct Row {
     pub(crate) name: &'static str,
@@ -58,7 +59,9 @@ pub(crate) struct Row {
 
 impl Row {
     pub(crate) fn named(name: &str) -> Result<&'static Row> {
-        ROWS.iter().find(|row| row.name == name).with_context(|| format!("there is no row {name}"))
+        ROWS.iter()
+            .find(|row| row.name == name)
+            .with_context(|| format!("there is no row {name}"))
     }
 
     /// Returns whether it needs programs other than the servers, and therefore has a suite of its own.
@@ -68,7 +71,11 @@ impl Row {
 
     /// Returns the name of the program that the goals refer to.
     fn peer_name(&self) -> &'static str {
-        if self.setup == Setup::Postgres { "kine" } else { "etcd" }
+        if self.setup == Setup::Postgres {
+            "kine"
+        } else {
+            "etcd"
+        }
     }
 }
 
@@ -94,7 +101,11 @@ impl Benchmark for Row {
         let figures = tokio::time::timeout(limit, (self.measure)(target, size)).await;
         let mut figures = figures.with_context(|| format!("not finished after {limit:?}"))??;
         if !target.is_accounted() {
-            let is_of_process = |name: &str| ["server CPU", "CPU per", "RSS"].iter().any(|part| name.contains(part));
+            let is_of_process = |name: &str| {
+                ["server CPU", "CPU per", "RSS"]
+                    .iter()
+                    .any(|part| name.contains(part))
+            };
             figures.0.retain(|figure| !is_of_process(&figure.name));
         }
         Ok(figures)
@@ -114,7 +125,14 @@ pub(crate) fn goals(outcomes: &[Outcome], size: Size) -> Result<Table> {
                 None => "not measured",
             };
             let goal_cells = [goal.1.describe(row.peer_name()), status.to_owned()];
-            table.0.push([&[outcome.row.clone()][..], &cells(outcome, goal.0), &goal_cells].concat());
+            table.0.push(
+                [
+                    &[outcome.row.clone()][..],
+                    &cells(outcome, goal.0),
+                    &goal_cells,
+                ]
+                .concat(),
+            );
         }
     }
     Ok(table)
@@ -127,13 +145,24 @@ fn pace(target: &Target, rate: &str) -> Pace {
 
 /// Connects writers to the first member that put the keys in order, with values of the usual size.
 async fn writers(target: &Target, count: usize, keys: &Keys, pace: Pace) -> Result<Writers> {
-    Writers::connect(&target.endpoints()[..1], count, Work::puts(keys, VALUE_SIZE), pace).await
+    Writers::connect(
+        &target.endpoints()[..1],
+        count,
+        Work::puts(keys, VALUE_SIZE),
+        pace,
+    )
+    .await
 }
 
 /// Puts every key once, and waits for the server's background work.
 async fn fill(target: &Target, size: Size, keys: &Keys) -> Result<()> {
     let clients = Clients::connect_with(&target.endpoints()[..1], 8, 8, Protocol::Grpc).await?;
-    clients.run(&Work::fill(keys), Until::Count(keys.count().div_ceil(PUTS_PER_FILL))).await?;
+    clients
+        .run(
+            &Work::fill(keys),
+            Until::Count(keys.count().div_ceil(PUTS_PER_FILL)),
+        )
+        .await?;
     target.idle_for(size.rest()).await
 }
 
@@ -144,7 +173,10 @@ fn history_keys() -> Keys {
 
 /// Writes revisions as fast as possible, and waits for the server's background work. Returns the last revision.
 async fn history(target: &Target, size: Size, clients: usize, revisions: u64) -> Result<i64> {
-    let done = writers(target, clients, &history_keys(), Pace::Closed).await?.run(Until::Count(revisions)).await?;
+    let done = writers(target, clients, &history_keys(), Pace::Closed)
+        .await?
+        .run(Until::Count(revisions))
+        .await?;
     target.idle_for(size.rest()).await?;
     Ok(done.revision)
 }

@@ -25,7 +25,15 @@ pub(super) async fn swap(target: &mut Target, size: Size, members: usize) -> Res
     let count = size.or_tiny(100, 6);
     let clients = Clients::connect_with(target.endpoints(), count, 6, Protocol::Grpc).await?;
     let (work, _) = swaps(&clients, "/registry/pods/", size.or_tiny(3_000, 200)).await?;
-    let load = async { clients.start(&work, super::pace(target, RATE), Until::Elapsed(size.long_phase(15))).await };
+    let load = async {
+        clients
+            .start(
+                &work,
+                super::pace(target, RATE),
+                Until::Elapsed(size.long_phase(15)),
+            )
+            .await
+    };
     let (done, used) = target.measure(load).await?;
     let in_database = used.database.as_secs_f64() * 1e6 / done.calls.max(1) as f64;
     let mut figures = Figures::default();
@@ -53,20 +61,30 @@ pub(super) async fn events(target: &mut Target, size: Size) -> Result<Figures> {
     let (other_work, _) = swaps(&other_writers, "/registry/leases/", count).await?;
     let mut streams = Streams::open(second, 1, 1).await?;
     // "From now on" would include earlier writes on a member that has not seen them yet.
-    let newest = other_writers.run(&other_work, Until::Count(1)).await?.revision;
+    let newest = other_writers
+        .run(&other_work, Until::Count(1))
+        .await?
+        .revision;
     streams.create(1, |_| watch_all(&keys, newest + 1)).await?;
 
     let pace = Pace::Open(200.0);
     let deliver = async || {
         streams.time_events();
-        let done = writers.start(&work, pace, Until::Elapsed(size.long_phase(10))).await?.all_right()?;
+        let done = writers
+            .start(&work, pace, Until::Elapsed(size.long_phase(10)))
+            .await?
+            .all_right()?;
         streams.expect(done.calls).await?;
         Ok(done)
     };
     let mut figures = Figures::default();
     let done = deliver().await?;
     figures.latency("event on a member without writes", &streams.seen().latency);
-    other_writers.during(&other_work, pace, deliver()).await?.0.all_right()?;
+    other_writers
+        .during(&other_work, pace, deliver())
+        .await?
+        .0
+        .all_right()?;
     figures.latency("event on a member with writes", &streams.seen().latency);
     figures.latency("swap", &done.latency);
     figures.delivery(streams.seen().events);

@@ -37,13 +37,27 @@ impl<'a> Puts<'a> {
     async fn connect(source: &'a Target, size: Size, rate: f64) -> Result<Puts<'a>> {
         let keys = Keys::new("relay/", 100);
         let writers = writers(source, 4, &keys, Pace::Open(rate)).await?;
-        Ok(Puts { source, size, keys, writers, rate, delivery: Delivery::default() })
+        Ok(Puts {
+            source,
+            size,
+            keys,
+            writers,
+            rate,
+            delivery: Delivery::default(),
+        })
     }
 
     /// Measures with this number of watchers at `serving`.
     async fn measure(&mut self, serving: &Target, watchers: usize) -> Result<Phase> {
-        let mut streams = Streams::open(serving.endpoints(), watchers.clamp(1, 10), watchers.clamp(1, 100)).await?;
-        streams.create(watchers, |_| watch_all(&self.keys, 0)).await?;
+        let mut streams = Streams::open(
+            serving.endpoints(),
+            watchers.clamp(1, 10),
+            watchers.clamp(1, 100),
+        )
+        .await?;
+        streams
+            .create(watchers, |_| watch_all(&self.keys, 0))
+            .await?;
         let write = |time: Duration| {
             let puts = Until::Count((time.as_secs_f64() * self.rate).ceil() as u64);
             deliver(serving, &self.writers, puts, &streams, watchers as u64)
@@ -54,7 +68,11 @@ impl<'a> Puts<'a> {
         self.delivery.add(seen.events);
         let source_cpu = at_source.per(done.calls);
         let serving_cpu = at_serving.per(done.calls);
-        Ok(Phase { source_cpu, serving_cpu, latency: seen.latency.clone() })
+        Ok(Phase {
+            source_cpu,
+            serving_cpu,
+            latency: seen.latency.clone(),
+        })
     }
 
     fn finish(self, mut figures: Figures) -> Result<Figures> {
@@ -74,11 +92,23 @@ pub(super) async fn cost(source: &Target, size: Size) -> Result<Figures> {
     let relayed = puts.measure(&source.start_relay()?, watchers).await?;
     let direct = puts.measure(source, watchers).await?.source_cpu;
     let mut figures = Figures::default();
-    figures.ratio(SHARE, (relayed.source_cpu - alone).max(0.0), (direct - alone).max(1.0));
+    figures.ratio(
+        SHARE,
+        (relayed.source_cpu - alone).max(0.0),
+        (direct - alone).max(1.0),
+    );
     figures.push("source CPU per put, none watching", Unit::Micros, alone);
-    figures.push("source CPU per put, relayed", Unit::Micros, relayed.source_cpu);
+    figures.push(
+        "source CPU per put, relayed",
+        Unit::Micros,
+        relayed.source_cpu,
+    );
     figures.push("source CPU per put, direct", Unit::Micros, direct);
-    figures.push("relay CPU per event", Unit::Micros, relayed.serving_cpu / watchers as f64);
+    figures.push(
+        "relay CPU per event",
+        Unit::Micros,
+        relayed.serving_cpu / watchers as f64,
+    );
     figures.push("watchers", Unit::Count, watchers as f64);
     puts.finish(figures)
 }
@@ -91,7 +121,11 @@ pub(super) async fn latency(source: &Target, size: Size) -> Result<Figures> {
     let mut figures = Figures::default();
     figures.latency("direct event", &direct.latency);
     figures.latency("relayed event", &relayed.latency);
-    figures.push(ADDED, Unit::Micros, (relayed.latency.micros(50.0) - direct.latency.micros(50.0)).max(0.0));
+    figures.push(
+        ADDED,
+        Unit::Micros,
+        (relayed.latency.micros(50.0) - direct.latency.micros(50.0)).max(0.0),
+    );
     figures.push("relay CPU per put", Unit::Micros, relayed.serving_cpu);
     puts.finish(figures)
 }
@@ -103,14 +137,28 @@ pub(super) async fn memory(source: &Target, size: Size) -> Result<Figures> {
     let relay = source.start_relay()?;
     let mut streams = Streams::open(relay.endpoints(), 10, 100).await?;
     let empty = relay.resident()?;
-    streams.create(watchers as usize, |index| watch_key(keys.get(index))).await?;
+    streams
+        .create(watchers as usize, |index| watch_key(keys.get(index)))
+        .await?;
     let idle = settled(&relay, size).await?;
     fill(source, size, &keys).await?;
     streams.expect(watchers).await?;
     let mut figures = Figures::default();
-    figures.push(if size == Size::Full { MEMORY } else { "relay RSS" }, Unit::Bytes, settled(&relay, size).await?);
+    figures.push(
+        if size == Size::Full {
+            MEMORY
+        } else {
+            "relay RSS"
+        },
+        Unit::Bytes,
+        settled(&relay, size).await?,
+    );
     figures.push("relay RSS, empty", Unit::Bytes, empty);
-    figures.push("RSS per idle watcher", Unit::Bytes, (idle - empty) / watchers as f64);
+    figures.push(
+        "RSS per idle watcher",
+        Unit::Bytes,
+        (idle - empty) / watchers as f64,
+    );
     figures.push("watchers", Unit::Count, watchers as f64);
     figures.delivery(streams.seen().events);
     Ok(figures)

@@ -26,8 +26,17 @@ struct Replays {
 
 impl Replays {
     /// Returns the medians of the elapsed time and of the server's CPU time per event, in microseconds.
-    async fn measure(&mut self, target: &mut Target, revisions: u64, from: Place, times: u64) -> Result<(f64, f64)> {
-        let watch = watch_all(&history_keys(), self.last_revision - revisions.cast_signed() + 1);
+    async fn measure(
+        &mut self,
+        target: &mut Target,
+        revisions: u64,
+        from: Place,
+        times: u64,
+    ) -> Result<(f64, f64)> {
+        let watch = watch_all(
+            &history_keys(),
+            self.last_revision - revisions.cast_signed() + 1,
+        );
         let events = revisions * self.streams as u64;
         let mut elapsed = Vec::new();
         let mut cpu = Vec::new();
@@ -61,16 +70,32 @@ async fn flush(target: &mut Target, size: Size) -> Result<()> {
 pub(super) async fn catchup(target: &mut Target, size: Size) -> Result<Figures> {
     let revisions = size.pick(200, 5_000, 20_000);
     let last_revision = history(target, size, 32, revisions).await?;
-    let mut replays = Replays { streams: size.or_tiny(20, 3), last_revision, delivery: Delivery::default() };
+    let mut replays = Replays {
+        streams: size.or_tiny(20, 3),
+        last_revision,
+        delivery: Delivery::default(),
+    };
     let mut figures = Figures::default();
     for (from, name) in [(Place::Memory, "memory"), (Place::Disk, "disk")] {
         if from == Place::Disk {
             flush(target, size).await?;
         }
         let (elapsed, cpu) = replays.measure(target, revisions, from, 1).await?;
-        figures.push(format!("events per second from {name}"), Unit::PerSecond, 1e6 / elapsed);
-        figures.push(format!("server CPU per event from {name}"), Unit::Micros, cpu);
-        figures.push(format!("server RSS, from {name}"), Unit::Bytes, target.resident()?);
+        figures.push(
+            format!("events per second from {name}"),
+            Unit::PerSecond,
+            1e6 / elapsed,
+        );
+        figures.push(
+            format!("server CPU per event from {name}"),
+            Unit::Micros,
+            cpu,
+        );
+        figures.push(
+            format!("server RSS, from {name}"),
+            Unit::Bytes,
+            target.resident()?,
+        );
     }
     figures.delivery(replays.delivery);
     Ok(figures)
@@ -81,7 +106,11 @@ pub(super) async fn catchup(target: &mut Target, size: Size) -> Result<Figures> 
 pub(super) async fn length(target: &mut Target, size: Size) -> Result<Figures> {
     let lengths = size.pick::<&[u64]>(&[100, 500], &[4_000, 40_000], &[10_000, 100_000, 1_000_000]);
     let longest = lengths[lengths.len() - 1];
-    let mut replays = Replays { streams: 1, last_revision: 0, delivery: Delivery::default() };
+    let mut replays = Replays {
+        streams: 1,
+        last_revision: 0,
+        delivery: Delivery::default(),
+    };
     let mut figures = Figures::default();
     let mut push = |name: String, (elapsed, cpu)| {
         figures.push(format!("time per event {name}"), Unit::Micros, elapsed);
@@ -94,12 +123,19 @@ pub(super) async fn length(target: &mut Target, size: Size) -> Result<Figures> {
         written = length;
         // A short replay is too quick to measure only once.
         let times = (longest / length / 2).clamp(3, 15);
-        push(format!("of {length}"), replays.measure(target, length, Place::Memory, times).await?);
+        push(
+            format!("of {length}"),
+            replays
+                .measure(target, length, Place::Memory, times)
+                .await?,
+        );
     }
     flush(target, size).await?;
     let mut costs = Vec::new();
     for &length in lengths {
-        let measured = replays.measure(target, length, Place::Disk, size.or_tiny(3, 1)).await?;
+        let measured = replays
+            .measure(target, length, Place::Disk, size.or_tiny(3, 1))
+            .await?;
         costs.push(push(format!("of {length} from disk"), measured));
     }
     figures.ratio(GROWTH, costs[costs.len() - 1], costs[0]);

@@ -40,11 +40,19 @@ async fn write(
     let transactions = (numbers.end - numbers.start) / together;
     let request = move |turn: Turn| {
         let first = numbers.start + turn.number * together;
-        let put = |number| RequestOp { request: Some(Request::RequestPut(put(key(number), 1_024, turn))) };
-        TxnRequest { success: (first..first + together).map(put).collect(), ..Default::default() }
+        let put = |number| RequestOp {
+            request: Some(Request::RequestPut(put(key(number), 1_024, turn))),
+        };
+        TxnRequest {
+            success: (first..first + together).map(put).collect(),
+            ..Default::default()
+        }
     };
     let clients = Clients::connect(target.endpoints(), 8).await?;
-    Ok(clients.run(&Work::new("KV/Txn", request), Until::Count(transactions)).await?.revision)
+    Ok(clients
+        .run(&Work::new("KV/Txn", request), Until::Count(transactions))
+        .await?
+        .revision)
 }
 
 async fn write_elsewhere(target: &Target, numbers: Range<u64>) -> Result<i64> {
@@ -55,11 +63,20 @@ async fn write_elsewhere(target: &Target, numbers: Range<u64>) -> Result<i64> {
 /// Puts one key for each agent. Returns the last revision.
 async fn assign(endpoints: &[Endpoint], agents: &Keys) -> Result<i64> {
     let clients = Clients::connect(endpoints, 64).await?;
-    Ok(clients.run(&Work::puts(agents, VALUE_SIZE), Until::Count(agents.count())).await?.revision)
+    Ok(clients
+        .run(
+            &Work::puts(agents, VALUE_SIZE),
+            Until::Count(agents.count()),
+        )
+        .await?
+        .revision)
 }
 
 fn resume(prefix: Bytes, start_revision: i64) -> WatchCreateRequest {
-    WatchCreateRequest { start_revision, ..watch_prefix(prefix) }
+    WatchCreateRequest {
+        start_revision,
+        ..watch_prefix(prefix)
+    }
 }
 
 /// Returns the server's CPU time in microseconds, from connecting until the watchers have all `events`. Each has its
@@ -72,7 +89,8 @@ async fn cpu(
 ) -> Result<(f64, Delivery)> {
     target.idle_for(SHORT_REST).await?;
     let work = async {
-        let mut streams = Streams::open(target.endpoints(), watchers as usize, watchers as usize).await?;
+        let mut streams =
+            Streams::open(target.endpoints(), watchers as usize, watchers as usize).await?;
         streams.create(watchers as usize, watch).await?;
         streams.expect(events).await?;
         Ok(streams)
@@ -92,14 +110,25 @@ pub(super) async fn cost(target: &Target, size: Size) -> Result<Figures> {
     let count = size.or_tiny(500, 10);
     let agents = Keys::new("task/", count);
     assign(target.endpoints(), &agents).await?;
-    let watch = |agent| resume(agents.get(agent), first + (last - first) * agent as i64 / count as i64);
+    let watch = |agent| {
+        resume(
+            agents.get(agent),
+            first + (last - first) * agent as i64 / count as i64,
+        )
+    };
     let (micros, mut delivery) = cpu(target, count, watch, count).await?;
     figures.push(SPREAD, Unit::Micros, micros);
 
     // The index helps least if every change concerns somebody.
     let count = size.or_tiny(BUSY_PREFIXES, 20);
     let events = count * changes / BUSY_PREFIXES;
-    let (micros, busy) = cpu(target, count, |agent| resume(format!("other/{agent}/").into(), first), events).await?;
+    let (micros, busy) = cpu(
+        target,
+        count,
+        |agent| resume(format!("other/{agent}/").into(), first),
+        events,
+    )
+    .await?;
     figures.push(BUSY, Unit::Micros, micros / events as f64);
     delivery.add(busy);
     figures.delivery(delivery);
@@ -110,8 +139,15 @@ pub(super) async fn cost(target: &Target, size: Size) -> Result<Figures> {
 pub(super) async fn one_range(target: &Target, size: Size) -> Result<Figures> {
     let changes: u64 = size.pick(2_000, 20_000, 200_000);
     let watchers: u64 = size.or_tiny(500, 10);
-    let [shared, inside, outside] = ["shared/", "shared/", "beside/"].map(|prefix| Keys::new(prefix, changes));
-    let key = move |number: u64| if number.is_multiple_of(10) { inside.get(number) } else { outside.get(number) };
+    let [shared, inside, outside] =
+        ["shared/", "shared/", "beside/"].map(|prefix| Keys::new(prefix, changes));
+    let key = move |number: u64| {
+        if number.is_multiple_of(10) {
+            inside.get(number)
+        } else {
+            outside.get(number)
+        }
+    };
     let last = write(target, 0..changes, 10, key).await?;
     target.idle_for(size.rest()).await?;
     let missed = |watcher: u64| (watcher + 1) * (changes / 10) / watchers;
@@ -146,15 +182,24 @@ pub(super) async fn fleet(target: &mut Target, size: Size) -> Result<Figures> {
     let reconnect = async {
         let count = agents.count() as usize;
         let mut streams = Streams::open(endpoints, count, count).await?;
-        streams.create(count, |agent| resume(agents.get(agent), FIRST)).await?;
+        streams
+            .create(count, |agent| resume(agents.get(agent), FIRST))
+            .await?;
         assign(endpoints, &agents).await?;
         streams.expect(2 * agents.count()).await?;
         Ok(streams)
     };
     let puts = Work::puts(&Keys::new("meanwhile/", 100), VALUE_SIZE);
-    let (done, streams) = Clients::connect(endpoints, 1).await?.during(&puts, Pace::Open(200.0), reconnect).await?;
+    let (done, streams) = Clients::connect(endpoints, 1)
+        .await?
+        .during(&puts, Pace::Open(200.0), reconnect)
+        .await?;
     let mut figures = Figures::default();
-    figures.push(LAST_EVENT, Unit::Seconds, (streams.seen().last_event - start) as f64 / 1e9);
+    figures.push(
+        LAST_EVENT,
+        Unit::Seconds,
+        (streams.seen().last_event - start) as f64 / 1e9,
+    );
     figures.push(SLOWEST_PUT, Unit::Micros, done.latency.micros(100.0));
     figures.exactly("puts refused or wrong", done.refused + done.wrong, 0);
     figures.delivery(streams.seen().events);

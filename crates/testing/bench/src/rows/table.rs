@@ -1,8 +1,8 @@
 //! All rows with their loads and goals.
 
 use super::{
-    Measure, Row, auth, calls, capacity, cluster, compacted, disturbance, events, kubernetes, kwok, memory, postgres,
-    relay, replay, resume, sweep,
+    Measure, Row, auth, calls, capacity, cluster, compacted, disturbance, events, kubernetes, kwok,
+    memory, postgres, relay, replay, resume, sweep,
 };
 use crate::goals::Goal;
 use crate::goals::Limit::{AtLeast, AtMost, AtMostOr, TimesAtLeast, TimesAtMost};
@@ -15,19 +15,50 @@ const PER_SWAP: &str = "server CPU per swap";
 const PER_EVENT: &str = events::CPU;
 
 const OTHER_PUTS: &[Goal] = &[Goal(PER_PUT, TimesAtMost(0.5))];
-const GETS: &[Goal] = &[Goal(PER_GET, TimesAtMost(1.0 / 3.0)), Goal("gets per second", TimesAtLeast(1.5))];
+const GETS: &[Goal] = &[
+    Goal(PER_GET, TimesAtMost(1.0 / 3.0)),
+    Goal("gets per second", TimesAtLeast(1.5)),
+];
 const OTHER_GETS: &[Goal] = &[Goal(PER_GET, TimesAtMost(0.5))];
 const STREAMS: &[Goal] = &[Goal(PER_EVENT, TimesAtMost(0.25))];
-const SMALL_STORE: &[Goal] = &[Goal(memory::AFTER_PUTS, TimesAtMost(1.0)), Goal(memory::WITH_FILES, TimesAtMost(1.0))];
-const FLEET: &[Goal] = &[Goal(resume::LAST_EVENT, AtMost(3.0)), Goal(resume::SLOWEST_PUT, AtMost(100_000.0))];
+const SMALL_STORE: &[Goal] = &[
+    Goal(memory::AFTER_PUTS, TimesAtMost(1.0)),
+    Goal(memory::WITH_FILES, TimesAtMost(1.0)),
+];
+const FLEET: &[Goal] = &[
+    Goal(resume::LAST_EVENT, AtMost(3.0)),
+    Goal(resume::SLOWEST_PUT, AtMost(100_000.0)),
+];
 
 /// Creates a row of the suite `quick`.
-const fn quick(name: &'static str, load: &'static str, measure: Measure, goals: &'static [Goal]) -> Row {
-    Row { name, load, measure, goals, setup: Setup::Single, is_quick: true, has_peer: true, is_closed_loop: false }
+const fn quick(
+    name: &'static str,
+    load: &'static str,
+    measure: Measure,
+    goals: &'static [Goal],
+) -> Row {
+    Row {
+        name,
+        load,
+        measure,
+        goals,
+        setup: Setup::Single,
+        is_quick: true,
+        has_peer: true,
+        is_closed_loop: false,
+    }
 }
 
-const fn row(name: &'static str, load: &'static str, measure: Measure, goals: &'static [Goal]) -> Row {
-    Row { is_quick: false, ..quick(name, load, measure, goals) }
+const fn row(
+    name: &'static str,
+    load: &'static str,
+    measure: Measure,
+    goals: &'static [Goal],
+) -> Row {
+    Row {
+        is_quick: false,
+        ..quick(name, load, measure, goals)
+    }
 }
 
 impl Row {
@@ -36,11 +67,17 @@ impl Row {
     }
 
     const fn closed_loop(self) -> Row {
-        Row { is_closed_loop: true, ..self }
+        Row {
+            is_closed_loop: true,
+            ..self
+        }
     }
 
     const fn without_peer(self) -> Row {
-        Row { has_peer: false, ..self }
+        Row {
+            has_peer: false,
+            ..self
+        }
     }
 }
 

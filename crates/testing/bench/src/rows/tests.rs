@@ -20,9 +20,19 @@ fn stentor() -> std::path::PathBuf {
 fn faults(row: &Row, binary: &Path) -> Vec<String> {
     let name = row.name;
     let stentor = stentor();
-    let run = async { row.run(&mut Target::start(binary, row.setup, &stentor).await?, Size::Tiny).await };
+    let run = async {
+        row.run(
+            &mut Target::start(binary, row.setup, &stentor).await?,
+            Size::Tiny,
+        )
+        .await
+    };
     let figures = block_on(run).unwrap_or_else(|error| panic!("{name}: {error:#}"));
-    let of_goals = row.goals.iter().map(|goal| goal.0).filter(|figure| !figure.contains("1,000,000"));
+    let of_goals = row
+        .goals
+        .iter()
+        .map(|goal| goal.0)
+        .filter(|figure| !figure.contains("1,000,000"));
     for figure in of_goals.chain(page::figures_of(row)) {
         assert!(figures.get(figure).is_some(), "{name} has no {figure}");
     }
@@ -31,7 +41,11 @@ fn faults(row: &Row, binary: &Path) -> Vec<String> {
         "{name}: {figures:?}"
     );
     let names: BTreeSet<_> = figures.0.iter().map(|figure| &figure.name).collect();
-    assert_eq!(names.len(), figures.0.len(), "{name} has a duplicate figure");
+    assert_eq!(
+        names.len(),
+        figures.0.len(),
+        "{name} has a duplicate figure"
+    );
     figures.faults()
 }
 
@@ -41,23 +55,33 @@ fn every_row_runs() {
     // Rows mostly wait, and the last ones longest.
     let rows = Mutex::new(ROWS.iter().rev().filter(|row| !row.needs_programs()));
     let next = || rows.lock().unwrap().next();
-    let run = || std::iter::from_fn(next).for_each(|row| assert_eq!(faults(row, &stentor()), [""; 0], "{}", row.name));
+    let run = || {
+        std::iter::from_fn(next)
+            .for_each(|row| assert_eq!(faults(row, &stentor()), [""; 0], "{}", row.name))
+    };
     std::thread::scope(|scope| (0..8).for_each(|_| drop(scope.spawn(run))));
 }
 
 #[test]
 fn rows_run_on_postgresql() {
     if programs::postgresql_or_skip().is_some() {
-        on_postgresql().for_each(|row| assert_eq!(faults(row, &stentor()), [""; 0], "{}", row.name));
+        on_postgresql()
+            .for_each(|row| assert_eq!(faults(row, &stentor()), [""; 0], "{}", row.name));
     }
 }
 
 #[test]
 fn rows_run_on_kine() {
-    let Some(kine) = programs::third_party_or_skip("STENTOR_TEST_KINE") else { return };
+    let Some(kine) = programs::third_party_or_skip("STENTOR_TEST_KINE") else {
+        return;
+    };
     if programs::postgresql_or_skip().is_some() {
         for row in on_postgresql() {
-            block_on(async { row.run(&mut Target::on_database(&kine, true)?, Size::Tiny).await }).expect(row.name);
+            block_on(async {
+                row.run(&mut Target::on_database(&kine, true)?, Size::Tiny)
+                    .await
+            })
+            .expect(row.name);
         }
     }
 }
@@ -78,11 +102,20 @@ fn on_postgresql() -> impl Iterator<Item = &'static Row> {
 #[test]
 #[cfg_attr(not(target_os = "linux"), ignore = "reads /proc")]
 fn rows_run_on_etcd() {
-    let Some(etcd) = programs::third_party_or_skip("STENTOR_TEST_ETCD_35") else { return };
+    let Some(etcd) = programs::third_party_or_skip("STENTOR_TEST_ETCD_35") else {
+        return;
+    };
     std::thread::scope(|scope| {
-        for name in
-            ["kubernetes", "put-tls", "put-gateway", "put-auth", "list", "catchup", "relay-latency", "cluster-get"]
-        {
+        for name in [
+            "kubernetes",
+            "put-tls",
+            "put-gateway",
+            "put-auth",
+            "list",
+            "catchup",
+            "relay-latency",
+            "cluster-get",
+        ] {
             scope.spawn(|| faults(Row::named(name).unwrap(), &etcd));
         }
     });
@@ -91,17 +124,34 @@ fn rows_run_on_etcd() {
 #[test]
 #[cfg_attr(not(target_os = "linux"), ignore = "reads /proc")]
 fn comparisons_have_both_sides_and_evaluate_every_goal() {
-    let subject = Subject { server: Some(stentor()), ..Subject::default() };
-    let mut driver = Driver::new(subject, Peer { peer: Some(stentor()), kine: None }, Size::Tiny).unwrap();
+    let subject = Subject {
+        server: Some(stentor()),
+        ..Subject::default()
+    };
+    let mut driver = Driver::new(
+        subject,
+        Peer {
+            peer: Some(stentor()),
+            kine: None,
+        },
+        Size::Tiny,
+    )
+    .unwrap();
     driver.rounds = 2;
     let compare = async { Ok(driver.measure(Row::named("fanout-key")?).await) };
     let outcome = block_on(compare).unwrap();
     assert_eq!(outcome.failures, [""; 0]);
     assert!(outcome.peer.find(events::CPU).unwrap().spread.is_some());
-    let [full, equal] = ["puts per second", "puts per second, at equal rates"].map(|name| outcome.peer.get(name));
-    assert!(full.is_some() && equal.is_some() && outcome.peer.get("event p50, at full load").is_some());
+    let [full, equal] =
+        ["puts per second", "puts per second, at equal rates"].map(|name| outcome.peer.get(name));
+    assert!(
+        full.is_some() && equal.is_some() && outcome.peer.get("event p50, at full load").is_some()
+    );
     let goals = super::goals(&[outcome], Size::Full).unwrap().aligned();
-    assert!(goals.contains(events::CPU) && !goals.contains("not measured"), "{goals}");
+    assert!(
+        goals.contains(events::CPU) && !goals.contains("not measured"),
+        "{goals}"
+    );
 }
 
 #[test]
@@ -112,7 +162,12 @@ fn running_servers_are_measured_but_never_restarted() {
         let mut running = Target::running(started.endpoint().address, None);
         let figures = Row::named("put-1")?.run(&mut running, Size::Tiny).await?;
         assert!(figures.get("put p50").is_some() && figures.get("server CPU per put").is_none());
-        assert!(Row::named("restart")?.run(&mut running, Size::Tiny).await.is_err());
+        assert!(
+            Row::named("restart")?
+                .run(&mut running, Size::Tiny)
+                .await
+                .is_err()
+        );
         Ok(())
     };
     block_on(test).unwrap();
@@ -124,13 +179,31 @@ fn wrong_responses_and_failed_calls_end_a_load() {
     let test = async {
         let keys = Keys::new("k", 1);
         let stentor = stentor();
-        let call = async |endpoint, work| Clients::connect(&[endpoint], 1).await?.run(&work, Until::Count(1)).await;
+        let call = async |endpoint, work| {
+            Clients::connect(&[endpoint], 1)
+                .await?
+                .run(&work, Until::Count(1))
+                .await
+        };
         for setup in [Setup::Tls, Setup::Auth] {
             let target = Target::start(&stentor, setup, &stentor).await?;
-            let error = call(target.endpoint().clone(), Work::gets(&keys)).await.err();
-            assert!(error.is_some_and(|error| error.to_string().contains("were wrong")), "the key doesn't exist");
-            let anonymous = Endpoint { tls: None, token: None, ..target.endpoint().clone() };
-            assert!(call(anonymous, Work::puts(&keys, VALUE_SIZE)).await.is_err());
+            let error = call(target.endpoint().clone(), Work::gets(&keys))
+                .await
+                .err();
+            assert!(
+                error.is_some_and(|error| error.to_string().contains("were wrong")),
+                "the key doesn't exist"
+            );
+            let anonymous = Endpoint {
+                tls: None,
+                token: None,
+                ..target.endpoint().clone()
+            };
+            assert!(
+                call(anonymous, Work::puts(&keys, VALUE_SIZE))
+                    .await
+                    .is_err()
+            );
         }
         Ok(())
     };

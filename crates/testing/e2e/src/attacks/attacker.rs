@@ -67,7 +67,11 @@ impl Call {
     pub(super) fn new(endpoint: Endpoint) -> Call {
         Call {
             // The few connections of the metrics port are safe only from other addresses.
-            addresses: if endpoint.port == Port::Metrics { &ADDRESSES[1..] } else { &ADDRESSES },
+            addresses: if endpoint.port == Port::Metrics {
+                &ADDRESSES[1..]
+            } else {
+                &ADDRESSES
+            },
             endpoint,
             query: String::new(),
             headers: BTreeMap::from([("host", "localhost".to_owned())]),
@@ -94,9 +98,21 @@ impl Call {
 
     /// Returns the request line and the headers in HTTP/1.1, followed by `rest`.
     pub(super) fn head(&self, rest: &str) -> Bytes {
-        let verb = if self.endpoint.protocol == Protocol::Json { "POST" } else { "GET" };
-        let headers: String = self.headers.iter().map(|(name, value)| format!("{name}: {value}\r\n")).collect();
-        format!("{verb} {}{} HTTP/1.1\r\n{headers}{rest}", self.endpoint.path, self.query).into()
+        let verb = if self.endpoint.protocol == Protocol::Json {
+            "POST"
+        } else {
+            "GET"
+        };
+        let headers: String = self
+            .headers
+            .iter()
+            .map(|(name, value)| format!("{name}: {value}\r\n"))
+            .collect();
+        format!(
+            "{verb} {}{} HTTP/1.1\r\n{headers}{rest}",
+            self.endpoint.path, self.query
+        )
+        .into()
     }
 }
 
@@ -145,8 +161,14 @@ impl Event {
 
     /// Reads the head of a response in HTTP/1.1, where an error of gRPC has the HTTP status 200.
     fn of_head(head: &str) -> Result<Event> {
-        let status = head.strip_prefix("HTTP/1.1 ").and_then(|rest| rest.get(..3)).context("no status line")?;
-        let grpc_status = head.lines().find_map(|line| line.strip_prefix("grpc-status:")).filter(|_| status == "200");
+        let status = head
+            .strip_prefix("HTTP/1.1 ")
+            .and_then(|rest| rest.get(..3))
+            .context("no status line")?;
+        let grpc_status = head
+            .lines()
+            .find_map(|line| line.strip_prefix("grpc-status:"))
+            .filter(|_| status == "200");
         Ok(Event::of_status(grpc_status.unwrap_or(status).trim()))
     }
 }
@@ -160,17 +182,37 @@ pub struct Attacker {
 impl Attacker {
     /// Starts all calls of an attack on the current runtime.
     pub fn start(attack: &Attack, victim: &Victim) -> Attacker {
-        let mut attacker = Attacker { callers: Vec::new(), tasks: JoinSet::new() };
+        let mut attacker = Attacker {
+            callers: Vec::new(),
+            tasks: JoinSet::new(),
+        };
         for call in (attack.calls)(victim) {
-            let Some(&port) = victim.ports.get(&call.endpoint.port) else { continue };
+            let Some(&port) = victim.ports.get(&call.endpoint.port) else {
+                continue;
+            };
             let is_grpc = call.endpoint.protocol == Protocol::Grpc;
-            let connections = if is_grpc { call.copies.min(call.connections) } else { call.copies };
+            let connections = if is_grpc {
+                call.copies.min(call.connections)
+            } else {
+                call.copies
+            };
             let streams = call.copies / connections;
-            let caller = Arc::new(Caller { call, events: Mutex::default(), bytes: AtomicUsize::new(0) });
+            let caller = Arc::new(Caller {
+                call,
+                events: Mutex::default(),
+                bytes: AtomicUsize::new(0),
+            });
             for n in 0..connections {
-                let delay = if is_grpc { Duration::ZERO } else { caller.call.stagger * n as u32 };
-                let from = caller.call.addresses[attacker.tasks.len() % caller.call.addresses.len()];
-                attacker.tasks.spawn(caller.clone().run(from, port, streams, delay));
+                let delay = if is_grpc {
+                    Duration::ZERO
+                } else {
+                    caller.call.stagger * n as u32
+                };
+                let from =
+                    caller.call.addresses[attacker.tasks.len() % caller.call.addresses.len()];
+                attacker
+                    .tasks
+                    .spawn(caller.clone().run(from, port, streams, delay));
             }
             attacker.callers.push(caller);
         }
@@ -179,7 +221,10 @@ impl Attacker {
 
     /// Returns the number of bytes sent and received so far.
     pub fn bytes(&self) -> usize {
-        self.callers.iter().map(|caller| caller.bytes.load(Relaxed)).sum()
+        self.callers
+            .iter()
+            .map(|caller| caller.bytes.load(Relaxed))
+            .sum()
     }
 
     /// Returns whether any call has arrived.
@@ -190,13 +235,22 @@ impl Attacker {
     /// Describes the calls that haven't arrived yet.
     pub fn missing(&self) -> Vec<String> {
         let missing = self.callers.iter().filter(|caller| !caller.has_arrived());
-        missing.map(|caller| format!("{}: {:?}", caller.call.endpoint, caller.events.lock())).collect()
+        missing
+            .map(|caller| format!("{}: {:?}", caller.call.endpoint, caller.events.lock()))
+            .collect()
     }
 
     /// Returns an error if the server has served a call that it must refuse.
     pub fn check_refusals(&self) -> Result<()> {
-        for caller in self.callers.iter().filter(|caller| caller.call.proof == Proof::Refused) {
-            ensure!(!caller.events.lock().contains(&Event::Served), "the server has served a call that it must refuse");
+        for caller in self
+            .callers
+            .iter()
+            .filter(|caller| caller.call.proof == Proof::Refused)
+        {
+            ensure!(
+                !caller.events.lock().contains(&Event::Served),
+                "the server has served a call that it must refuse"
+            );
         }
         Ok(())
     }
@@ -211,9 +265,18 @@ impl fmt::Display for Attacker {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let mut events = BTreeMap::new();
         for caller in &self.callers {
-            caller.events.lock().iter().for_each(|event| *events.entry(*event).or_insert(0) += 1);
+            caller
+                .events
+                .lock()
+                .iter()
+                .for_each(|event| *events.entry(*event).or_insert(0) += 1);
         }
-        write!(f, "{} calls moved {} MiB: {events:?}", self.callers.len(), self.bytes() >> 20)
+        write!(
+            f,
+            "{} calls moved {} MiB: {events:?}",
+            self.callers.len(),
+            self.bytes() >> 20
+        )
     }
 }
 
@@ -242,14 +305,18 @@ impl Caller {
 
     fn has_arrived(&self) -> bool {
         let is_root = self.call.has_valid_token && self.call.headers.contains_key("authorization");
-        self.events.lock().iter().any(|event| match (self.call.proof, event) {
-            (Proof::Connected, _) => *event == Event::Connected,
-            (Proof::Sent, _) => *event == Event::Sent,
-            (_, Event::Served) | (Proof::Valid | Proof::Noticed, Event::Shortage) => true,
-            (Proof::Noticed, Event::BodyRead) | (Proof::Noticed | Proof::Refused, Event::Refused(_)) => true,
-            (Proof::Noticed, Event::Unauthenticated) => !is_root,
-            _ => false,
-        })
+        self.events
+            .lock()
+            .iter()
+            .any(|event| match (self.call.proof, event) {
+                (Proof::Connected, _) => *event == Event::Connected,
+                (Proof::Sent, _) => *event == Event::Sent,
+                (_, Event::Served) | (Proof::Valid | Proof::Noticed, Event::Shortage) => true,
+                (Proof::Noticed, Event::BodyRead)
+                | (Proof::Noticed | Proof::Refused, Event::Refused(_)) => true,
+                (Proof::Noticed, Event::Unauthenticated) => !is_root,
+                _ => false,
+            })
     }
 
     fn note(&self, event: Event) {
@@ -273,7 +340,9 @@ impl Caller {
 
     /// Cancels a call at its timeout, which is not an error.
     async fn until_timeout(&self, call: impl Future<Output = Result<()>>) -> Result<()> {
-        timeout(self.call.timeout.unwrap_or(Duration::MAX), call).await.unwrap_or(Ok(()))
+        timeout(self.call.timeout.unwrap_or(Duration::MAX), call)
+            .await
+            .unwrap_or(Ok(()))
     }
 
     async fn http1(&self, mut socket: TcpStream) -> Result<()> {
@@ -292,7 +361,10 @@ impl Caller {
             loop {
                 let mut head = String::new();
                 while !head.ends_with("\r\n\r\n") {
-                    ensure!(reader.read_line(&mut head).await? > 0, "closed without a response");
+                    ensure!(
+                        reader.read_line(&mut head).await? > 0,
+                        "closed without a response"
+                    );
                 }
                 let event = Event::of_head(&head)?;
                 self.note(event);
@@ -300,7 +372,10 @@ impl Caller {
                     break;
                 }
             }
-            ensure!(self.has_arrived(), "refused, so the call must be made again");
+            ensure!(
+                self.has_arrived(),
+                "refused, so the call must be made again"
+            );
             self.stall_unless_reading().await;
             loop {
                 let length = reader.fill_buf().await?.len();
@@ -317,10 +392,14 @@ impl Caller {
 
     async fn http2(&self, socket: TcpStream, streams: usize) -> Result<()> {
         let mut builder = h2::client::Builder::new();
-        builder.initial_connection_window_size(1 << 20).initial_window_size(if self.call.reads { 1 << 20 } else { 1 });
+        builder
+            .initial_connection_window_size(1 << 20)
+            .initial_window_size(if self.call.reads { 1 << 20 } else { 1 });
         let (sender, connection) = builder.handshake(socket).await?;
         let turns = Semaphore::new(if self.call.is_sequential { 1 } else { streams });
-        let calls = join_all((0..streams).map(|n| self.repeat_stream(&sender, &turns, self.call.stagger * n as u32)));
+        let calls = join_all(
+            (0..streams).map(|n| self.repeat_stream(&sender, &turns, self.call.stagger * n as u32)),
+        );
         let connection = async {
             // The calls still receive what has arrived before the end.
             drop(connection.await);
@@ -332,11 +411,19 @@ impl Caller {
         }
     }
 
-    async fn repeat_stream(&self, sender: &SendRequest<Bytes>, turns: &Semaphore, delay: Duration) -> Result<()> {
+    async fn repeat_stream(
+        &self,
+        sender: &SendRequest<Bytes>,
+        turns: &Semaphore,
+        delay: Duration,
+    ) -> Result<()> {
         wait(delay).await;
         loop {
-            self.until_timeout(self.stream(sender.clone(), turns)).await?;
-            let Some(pause) = self.call.repeat else { return Ok(()) };
+            self.until_timeout(self.stream(sender.clone(), turns))
+                .await?;
+            let Some(pause) = self.call.repeat else {
+                return Ok(());
+            };
             sleep(pause).await;
         }
     }
@@ -344,13 +431,20 @@ impl Caller {
     async fn stream(&self, sender: SendRequest<Bytes>, turns: &Semaphore) -> Result<()> {
         let turn = turns.acquire().await?;
         let mut head = http::Request::post(format!("http://localhost{}", self.call.endpoint.path));
-        for (name, value) in self.call.headers.iter().filter(|(name, _)| **name != "host") {
+        for (name, value) in self
+            .call
+            .headers
+            .iter()
+            .filter(|(name, _)| **name != "host")
+        {
             head = head.header(*name, value);
         }
         let head = head.header("content-type", "application/grpc").body(())?;
         let (response, mut body) = sender.ready().await?.send_request(head, false)?;
         // Sending fails whenever the server responds early.
-        join(self.send(&mut body), self.receive(response, turn)).await.1
+        join(self.send(&mut body), self.receive(response, turn))
+            .await
+            .1
     }
 
     async fn send(&self, body: &mut SendStream<Bytes>) -> Result<()> {
@@ -360,7 +454,9 @@ impl Caller {
             while !rest.is_empty() {
                 body.reserve_capacity(rest.len());
                 while body.capacity() == 0 {
-                    poll_fn(|cx| body.poll_capacity(cx)).await.context("the stream has ended")??;
+                    poll_fn(|cx| body.poll_capacity(cx))
+                        .await
+                        .context("the stream has ended")??;
                 }
                 let length = body.capacity().min(rest.len());
                 sent += length;
@@ -386,8 +482,15 @@ impl Caller {
             self.bytes.fetch_add(length, Relaxed);
             body.flow_control().release_capacity(length)?;
         }
-        let last = if head.headers.contains_key("grpc-status") { Some(head.headers) } else { body.trailers().await? };
-        let status = last.as_ref().and_then(|last| last.get("grpc-status")).context("no status")?;
+        let last = if head.headers.contains_key("grpc-status") {
+            Some(head.headers)
+        } else {
+            body.trailers().await?
+        };
+        let status = last
+            .as_ref()
+            .and_then(|last| last.get("grpc-status"))
+            .context("no status")?;
         self.note(Event::of_status(status.to_str()?));
         Ok(())
     }
@@ -413,9 +516,21 @@ mod tests {
     #[test]
     fn refusals_in_http1_are_recognized() {
         let event = |head| Event::of_head(head).unwrap();
-        assert_eq!(event("HTTP/1.1 200 OK\r\ncontent-type: application/grpc\r\n\r\n"), Event::Served);
-        assert_eq!(event("HTTP/1.1 200 OK\r\ngrpc-status: 0\r\n\r\n"), Event::Served);
-        assert_eq!(event("HTTP/1.1 200 OK\r\ngrpc-status: 12\r\n\r\n"), Event::Refused(12));
-        assert_eq!(event("HTTP/1.1 505 HTTP Version Not Supported\r\n\r\n"), Event::Refused(505));
+        assert_eq!(
+            event("HTTP/1.1 200 OK\r\ncontent-type: application/grpc\r\n\r\n"),
+            Event::Served
+        );
+        assert_eq!(
+            event("HTTP/1.1 200 OK\r\ngrpc-status: 0\r\n\r\n"),
+            Event::Served
+        );
+        assert_eq!(
+            event("HTTP/1.1 200 OK\r\ngrpc-status: 12\r\n\r\n"),
+            Event::Refused(12)
+        );
+        assert_eq!(
+            event("HTTP/1.1 505 HTTP Version Not Supported\r\n\r\n"),
+            Event::Refused(505)
+        );
     }
 }

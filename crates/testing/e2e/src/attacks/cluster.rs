@@ -13,7 +13,8 @@ use stentor_proto::etcdserverpb::range_request::{SortOrder, SortTarget};
 use stentor_proto::etcdserverpb::request_op::Request;
 use stentor_proto::etcdserverpb::watch_request::RequestUnion;
 use stentor_proto::etcdserverpb::{
-    DeleteRangeRequest, LeaseGrantRequest, RangeRequest, RequestOp, TxnRequest, WatchCreateRequest, WatchRequest,
+    DeleteRangeRequest, LeaseGrantRequest, RangeRequest, RequestOp, TxnRequest, WatchCreateRequest,
+    WatchRequest,
 };
 use stentor_proto::grpc::framing::Prefix;
 use stentor_proto::peerpb::{MessagesRequest, RaftMessage, Sender};
@@ -46,9 +47,19 @@ pub(crate) async fn fill(client: &Client) -> Result<i64> {
     let mut revision = 0;
     for first in (0..KEYS).step_by(PUTS_PER_TXN) {
         // Random values can't be compressed.
-        let mut value = || (0..VALUE_BYTES / 8).flat_map(|_| random.next().to_le_bytes()).collect();
-        let writes = (first..first + PUTS_PER_TXN).map(|n| (format!("bulk/{n:06}"), Some(value()))).collect();
-        (revision, _) = perform(client.channel.clone(), &ClientRequest::unconditional_txn(writes)).await?;
+        let mut value = || {
+            (0..VALUE_BYTES / 8)
+                .flat_map(|_| random.next().to_le_bytes())
+                .collect()
+        };
+        let writes = (first..first + PUTS_PER_TXN)
+            .map(|n| (format!("bulk/{n:06}"), Some(value())))
+            .collect();
+        (revision, _) = perform(
+            client.channel.clone(),
+            &ClientRequest::unconditional_txn(writes),
+        )
+        .await?;
     }
     Ok(revision)
 }
@@ -56,17 +67,30 @@ pub(crate) async fn fill(client: &Client) -> Result<i64> {
 /// Opens more TCP connections than a server has file descriptors, and sends nothing.
 pub(super) fn idle_connections() -> Call {
     let call = tcp(Port::Client, "");
-    Call { copies: OPEN_FILES as usize + 100, stagger: Duration::from_millis(1), proof: Proof::Connected, ..call }
+    Call {
+        copies: OPEN_FILES as usize + 100,
+        stagger: Duration::from_millis(1),
+        proof: Proof::Connected,
+        ..call
+    }
 }
 
 /// Sends the first bytes of a ClientHello of 512 bytes.
 pub(super) fn half_handshakes() -> Call {
-    Call { copies: 300, ..tcp(Port::Tls, vec![22, 3, 1, 2, 0, 1, 0, 1, 252, 3, 3]) }
+    Call {
+        copies: 300,
+        ..tcp(Port::Tls, vec![22, 3, 1, 2, 0, 1, 0, 1, 252, 3, 3])
+    }
 }
 
 /// Repeatedly sends plain HTTP to a TLS port. A server that logs each failure would fill its disk.
 pub(super) fn failed_handshakes() -> Call {
-    Call { copies: 4, timeout: millis(1_000), repeat: millis(1), ..tcp(Port::Tls, "GET / HTTP/1.1\r\n\r\n") }
+    Call {
+        copies: 4,
+        timeout: millis(1_000),
+        repeat: millis(1),
+        ..tcp(Port::Tls, "GET / HTTP/1.1\r\n\r\n")
+    }
 }
 
 /// Sends deletes as gRPC over HTTP/1.1, like a web page that uses DNS rebinding.
@@ -78,28 +102,58 @@ pub(super) fn grpc_over_http1() -> Call {
         body.len()
     );
     let call = tcp(Port::Client, [head.as_bytes(), &body].concat());
-    Call { timeout: millis(1_000), repeat: millis(20), proof: Proof::Refused, ..call }
+    Call {
+        timeout: millis(1_000),
+        repeat: millis(20),
+        proof: Proof::Refused,
+        ..call
+    }
 }
 
 /// Sends transactions that sort all values 600 times. They also write, so every member applies them in order.
 pub(super) fn sorting_transactions() -> Call {
     // The responses are small, but the server has to read all values.
-    let reads = txn(vec![Request::RequestRange(RangeRequest { keys_only: true, ..sorted(1) }); 120]);
+    let reads = txn(vec![
+        Request::RequestRange(RangeRequest {
+            keys_only: true,
+            ..sorted(1)
+        });
+        120
+    ]);
     let mut requests = vec![Request::RequestDeleteRange(delete_nothing())];
     requests.extend(vec![Request::RequestTxn(reads); 5]);
-    Call { copies: 2, timeout: millis(2_000), repeat: millis(0), ..grpc(TXN, &txn(requests)) }
+    Call {
+        copies: 2,
+        timeout: millis(2_000),
+        repeat: millis(0),
+        ..grpc(TXN, &txn(requests))
+    }
 }
 
 /// Sorts all values 50 times per second, without waiting for the responses.
 pub(super) fn sorted_ranges() -> Call {
     let call = grpc("/etcdserverpb.KV/Range", &sorted(1));
-    Call { copies: 250, connections: 1, stagger: Duration::from_millis(20), ..call }
+    Call {
+        copies: 250,
+        connections: 1,
+        stagger: Duration::from_millis(20),
+        ..call
+    }
 }
 
 /// Grants leases as fast as the server responds. Their TTL is short, so that they expire soon after the attack.
 pub(super) fn lease_grants() -> Call {
-    let call = grpc("/etcdserverpb.Lease/LeaseGrant", &LeaseGrantRequest { ttl: 10, id: 0 });
-    Call { copies: 64, connections: 64, repeat: millis(0), proof: Proof::Served, ..call }
+    let call = grpc(
+        "/etcdserverpb.Lease/LeaseGrant",
+        &LeaseGrantRequest { ttl: 10, id: 0 },
+    );
+    Call {
+        copies: 64,
+        connections: 64,
+        repeat: millis(0),
+        proof: Proof::Served,
+        ..call
+    }
 }
 
 /// Sends Raft messages in the name of another member: one with the maximum term, and two with an index beyond the end
@@ -108,75 +162,169 @@ pub(super) fn forged_messages(peer: &Peer) -> [Call; 3] {
     // Message types in eraftpb.
     const APPEND_RESPONSE: u32 = 4;
     const HEARTBEAT: u32 = 8;
-    let message =
-        RaftMessage { to: peer.sender.to, from: peer.sender.member_id, term: peer.term, ..Default::default() };
+    let message = RaftMessage {
+        to: peer.sender.to,
+        from: peer.sender.member_id,
+        term: peer.term,
+        ..Default::default()
+    };
     let forged = [
-        RaftMessage { kind: HEARTBEAT, term: u64::MAX, ..message.clone() },
-        RaftMessage { kind: HEARTBEAT, commit: u64::MAX / 2, ..message.clone() },
-        RaftMessage { kind: APPEND_RESPONSE, index: u64::MAX / 2, ..message },
+        RaftMessage {
+            kind: HEARTBEAT,
+            term: u64::MAX,
+            ..message.clone()
+        },
+        RaftMessage {
+            kind: HEARTBEAT,
+            commit: u64::MAX / 2,
+            ..message.clone()
+        },
+        RaftMessage {
+            kind: APPEND_RESPONSE,
+            index: u64::MAX / 2,
+            ..message
+        },
     ];
     forged.map(|message| {
-        let first = MessagesRequest { sender: Some(peer.sender), ..Default::default() };
-        let second = MessagesRequest { messages: vec![message], ..Default::default() };
+        let first = MessagesRequest {
+            sender: Some(peer.sender),
+            ..Default::default()
+        };
+        let second = MessagesRequest {
+            messages: vec![message],
+            ..Default::default()
+        };
         let mut call = grpc("/stentor.peer.v1.Peer/Messages", &first);
         call.endpoint.port = Port::Peer;
         call.pieces.push(framed(&second.encode_to_vec()).into());
-        Call { timeout: millis(1_000), repeat: millis(100), proof: Proof::Noticed, ..call }
+        Call {
+            timeout: millis(1_000),
+            repeat: millis(100),
+            proof: Proof::Noticed,
+            ..call
+        }
     })
 }
 
 /// Sends 1,400 requests of almost the maximum size on one connection, each without its last byte.
 pub(super) fn unfinished_messages() -> Call {
     const BYTES: usize = 1_400_000;
-    let pieces = vec![Prefix::encode(BYTES as u32).to_vec().into(), vec![0; BYTES - 1].into()];
+    let pieces = vec![
+        Prefix::encode(BYTES as u32).to_vec().into(),
+        vec![0; BYTES - 1].into(),
+    ];
     let call = grpc("/etcdserverpb.KV/Put", &());
-    Call { pieces, is_complete: false, copies: 1_400, connections: 1, repeat: millis(100), ..call }
+    Call {
+        pieces,
+        is_complete: false,
+        copies: 1_400,
+        connections: 1,
+        repeat: millis(100),
+        ..call
+    }
 }
 
 /// Requests all values 20 times in one transaction, which is 1.3 GB, and doesn't read the response.
 pub(super) fn large_responses() -> Call {
     let call = grpc(TXN, &txn(vec![Request::RequestRange(sorted(0)); 20]));
-    Call { reads: false, copies: 2, timeout: millis(2_000), repeat: millis(500), ..call }
+    Call {
+        reads: false,
+        copies: 2,
+        timeout: millis(2_000),
+        repeat: millis(500),
+        ..call
+    }
 }
 
 /// Creates watchers with a start key of one megabyte, each on its own stream.
 pub(super) fn huge_watch_keys() -> Call {
-    let create = WatchCreateRequest { key: vec![b'w'; 1_000_000].into(), range_end: "x".into(), ..Default::default() };
-    let request = WatchRequest { request_union: Some(RequestUnion::CreateRequest(create)) };
+    let create = WatchCreateRequest {
+        key: vec![b'w'; 1_000_000].into(),
+        range_end: "x".into(),
+        ..Default::default()
+    };
+    let request = WatchRequest {
+        request_union: Some(RequestUnion::CreateRequest(create)),
+    };
     let call = grpc("/etcdserverpb.Watch/Watch", &request);
-    Call { is_complete: false, copies: 2_000, connections: 4, stagger: Duration::from_millis(5), ..call }
+    Call {
+        is_complete: false,
+        copies: 2_000,
+        connections: 4,
+        stagger: Duration::from_millis(5),
+        ..call
+    }
 }
 
 /// Makes a relay forward transactions with responses of 3 MB, and doesn't read them. Each exceeds the flow-control window
 /// of a stream, and together they exceed that of the relay's connection to its source.
 pub(super) fn unread_responses() -> Call {
     let range_end = format!("bulk/{:06}", 3_000_000 / VALUE_BYTES).into();
-    let read = RangeRequest { key: "bulk/".into(), range_end, ..Default::default() };
+    let read = RangeRequest {
+        key: "bulk/".into(),
+        range_end,
+        ..Default::default()
+    };
     // A relay forwards whatever may write.
-    let call = grpc(TXN, &txn(vec![Request::RequestDeleteRange(delete_nothing()), Request::RequestRange(read)]));
-    Call { reads: false, copies: 200, connections: 10, is_sequential: true, ..call }
+    let call = grpc(
+        TXN,
+        &txn(vec![
+            Request::RequestDeleteRange(delete_nothing()),
+            Request::RequestRange(read),
+        ]),
+    );
+    Call {
+        reads: false,
+        copies: 200,
+        connections: 10,
+        is_sequential: true,
+        ..call
+    }
 }
 
 /// Returns a call that sends these bytes on a new connection, from the address of the well-behaved client.
 fn tcp(port: Port, bytes: impl Into<Bytes>) -> Call {
     let call = Call::new(Endpoint::get(port, "/"));
-    Call { pieces: vec![bytes.into()], addresses: &ADDRESSES[..1], proof: Proof::Sent, ..call }
+    Call {
+        pieces: vec![bytes.into()],
+        addresses: &ADDRESSES[..1],
+        proof: Proof::Sent,
+        ..call
+    }
 }
 
 /// Returns a complete gRPC call to the client port.
 fn grpc(path: &str, request: &impl Message) -> Call {
-    let endpoint = Endpoint { protocol: Protocol::Grpc, ..Endpoint::get(Port::Client, path) };
-    Call { endpoint, is_complete: true, ..tcp(Port::Client, framed(&request.encode_to_vec())) }
+    let endpoint = Endpoint {
+        protocol: Protocol::Grpc,
+        ..Endpoint::get(Port::Client, path)
+    };
+    Call {
+        endpoint,
+        is_complete: true,
+        ..tcp(Port::Client, framed(&request.encode_to_vec()))
+    }
 }
 
 fn txn(requests: Vec<Request>) -> TxnRequest {
-    let success = requests.into_iter().map(|request| RequestOp { request: Some(request) }).collect();
-    TxnRequest { success, ..TxnRequest::default() }
+    let success = requests
+        .into_iter()
+        .map(|request| RequestOp {
+            request: Some(request),
+        })
+        .collect();
+    TxnRequest {
+        success,
+        ..TxnRequest::default()
+    }
 }
 
 /// Returns a write that changes nothing, since its key doesn't exist.
 fn delete_nothing() -> DeleteRangeRequest {
-    DeleteRangeRequest { key: "none".into(), ..DeleteRangeRequest::default() }
+    DeleteRangeRequest {
+        key: "none".into(),
+        ..DeleteRangeRequest::default()
+    }
 }
 
 /// Returns a request that sorts all pairs by value and returns the first `limit`, or all if that is 0.

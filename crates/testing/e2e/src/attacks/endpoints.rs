@@ -43,7 +43,13 @@ pub(super) struct Endpoint {
 
 impl Endpoint {
     pub(super) fn get(port: Port, path: &str) -> Endpoint {
-        Endpoint { port, protocol: Protocol::Get, path: path.to_owned(), method: None, client_streams: false }
+        Endpoint {
+            port,
+            protocol: Protocol::Get,
+            path: path.to_owned(),
+            method: None,
+            client_streams: false,
+        }
     }
 
     /// Returns the path of the gRPC method behind the endpoint.
@@ -54,7 +60,11 @@ impl Endpoint {
 
 impl fmt::Display for Endpoint {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{:?} {:.60} on the {:?} port", self.protocol, self.path, self.port)
+        write!(
+            f,
+            "{:?} {:.60} on the {:?} port",
+            self.protocol, self.path, self.port
+        )
     }
 }
 
@@ -66,7 +76,13 @@ pub(super) fn all() -> Vec<Endpoint> {
     for method in METHODS {
         let client_streams = method.kind.client_streams();
         let mut add = |protocol, path| {
-            all.push(Endpoint { port: Port::Client, protocol, path, method: Some(method), client_streams });
+            all.push(Endpoint {
+                port: Port::Client,
+                protocol,
+                path,
+                method: Some(method),
+                client_streams,
+            });
         };
         add(Protocol::Grpc, method.path.to_owned());
         for path in method.json_paths {
@@ -78,9 +94,16 @@ pub(super) fn all() -> Vec<Endpoint> {
     }
     all.extend([EVENTS, "/ui/"].map(|path| Endpoint::get(Port::Client, path)));
     for port in [Port::Client, Port::Metrics] {
-        all.extend(["/metrics", "/health", "/livez", "/readyz", "/version"].map(|path| Endpoint::get(port, path)));
+        all.extend(
+            ["/metrics", "/health", "/livez", "/readyz", "/version"]
+                .map(|path| Endpoint::get(port, path)),
+        );
     }
-    let peer = DESCRIPTORS.file.iter().find(|file| file.package() == "stentor.peer.v1").unwrap();
+    let peer = DESCRIPTORS
+        .file
+        .iter()
+        .find(|file| file.package() == "stentor.peer.v1")
+        .unwrap();
     for service in &peer.service {
         all.extend(service.method.iter().map(|method| Endpoint {
             port: Port::Peer,

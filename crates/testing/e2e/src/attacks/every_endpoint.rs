@@ -50,7 +50,10 @@ fn gzip(message: &[u8]) -> Vec<u8> {
 
 /// Returns the calls of an attack on all endpoints.
 pub(super) fn on_each(victim: &Victim, attack: fn(Call) -> Vec<Call>) -> Vec<Call> {
-    endpoints::all().into_iter().flat_map(|endpoint| attack(empty_call(endpoint, &victim.token))).collect()
+    endpoints::all()
+        .into_iter()
+        .flat_map(|endpoint| attack(empty_call(endpoint, &victim.token)))
+        .collect()
 }
 
 fn empty_call(endpoint: Endpoint, token: &str) -> Call {
@@ -71,44 +74,79 @@ fn empty_call(endpoint: Endpoint, token: &str) -> Call {
 
 /// Returns complete calls with the most expensive requests. A stream has each request `repeats` times.
 fn with_costs(call: Call, repeats: usize) -> Vec<(Call, Cost)> {
-    let repeats = if call.endpoint.client_streams { repeats } else { 1 };
+    let repeats = if call.endpoint.client_streams {
+        repeats
+    } else {
+        1
+    };
     match (call.endpoint.method, call.endpoint.protocol) {
         (Some(method), _) => {
             let requests = requests::expensive(method).into_iter();
-            requests.map(|request| (whole(&call, &request.json, repeats), request.cost)).collect()
+            requests
+                .map(|request| (whole(&call, &request.json, repeats), request.cost))
+                .collect()
         }
         (None, Protocol::Get) => {
-            let cost = if call.endpoint.path == EVENTS { Cost::Response } else { Cost::Work };
+            let cost = if call.endpoint.path == EVENTS {
+                Cost::Response
+            } else {
+                Cost::Work
+            };
             vec![(whole(&call, "", 1), cost)]
         }
-        (None, _) => vec![(whole(&call, &requests::plain(&call.endpoint.path), repeats), Cost::Other)],
+        (None, _) => vec![(
+            whole(&call, &requests::plain(&call.endpoint.path), repeats),
+            Cost::Other,
+        )],
     }
 }
 
 /// Sends the most expensive requests, and reads their responses.
 pub(super) fn expensive(call: Call) -> Vec<Call> {
-    let calls = with_costs(call, 1).into_iter().map(|(call, cost)| match cost {
-        Cost::Response | Cost::Work => Call { proof: Proof::Served, copies: quick_or_full(1, 4), ..call },
-        Cost::Apply => Call { proof: Proof::Served, copies: quick_or_full(6, 48), ..call },
-        Cost::Other => Call { copies: quick_or_full(1, 2), ..call },
-    });
+    let calls = with_costs(call, 1)
+        .into_iter()
+        .map(|(call, cost)| match cost {
+            Cost::Response | Cost::Work => Call {
+                proof: Proof::Served,
+                copies: quick_or_full(1, 4),
+                ..call
+            },
+            Cost::Apply => Call {
+                proof: Proof::Served,
+                copies: quick_or_full(6, 48),
+                ..call
+            },
+            Cost::Other => Call {
+                copies: quick_or_full(1, 2),
+                ..call
+            },
+        });
     calls.collect()
 }
 
 /// Sends the most expensive requests, and doesn't read their responses.
 pub(super) fn stalled(mut call: Call) -> Vec<Call> {
     // Some of these wait for their turn. The error at their deadline shows that they have arrived.
-    if call
-        .endpoint
-        .method
-        .is_some_and(|method| method.service.ends_with(".KV") || method.service.ends_with(".History"))
-    {
+    if call.endpoint.method.is_some_and(|method| {
+        method.service.ends_with(".KV") || method.service.ends_with(".History")
+    }) {
         call.headers.insert("grpc-timeout", "7S".to_owned());
     }
-    let calls = with_costs(call, quick_or_full(10, 100)).into_iter().map(|(call, cost)| match cost {
-        Cost::Response => Call { reads: false, proof: Proof::Valid, copies: quick_or_full(6, 20), ..call },
-        _ => Call { reads: false, ..call },
-    });
+    let calls =
+        with_costs(call, quick_or_full(10, 100))
+            .into_iter()
+            .map(|(call, cost)| match cost {
+                Cost::Response => Call {
+                    reads: false,
+                    proof: Proof::Valid,
+                    copies: quick_or_full(6, 20),
+                    ..call
+                },
+                _ => Call {
+                    reads: false,
+                    ..call
+                },
+            });
     calls.collect()
 }
 
@@ -121,21 +159,58 @@ pub(super) fn unfinished(call: Call) -> Vec<Call> {
             let prefix = Prefix::encode(7 * MESSAGE_BYTES as u32).to_vec().into();
             (once(prefix).chain(repeat_n(almost_all, 7)).collect(), 2)
         }
-        Protocol::Grpc => (vec![Prefix::encode(MESSAGE_BYTES as u32).to_vec().into(), almost_all], 2),
-        // The server responds to `expect` when it begins to read the body.
-        Protocol::Json => (
-            vec![call.head(&format!("expect: 100-continue\r\ncontent-length: {MESSAGE_BYTES}\r\n\r\n")), almost_all],
+        Protocol::Grpc => (
+            vec![
+                Prefix::encode(MESSAGE_BYTES as u32).to_vec().into(),
+                almost_all,
+            ],
             2,
         ),
-        Protocol::WebSocket => (vec![call.head(UPGRADE), frame_header(true, MESSAGE_BYTES), almost_all], 8),
+        // The server responds to `expect` when it begins to read the body.
+        Protocol::Json => (
+            vec![
+                call.head(&format!(
+                    "expect: 100-continue\r\ncontent-length: {MESSAGE_BYTES}\r\n\r\n"
+                )),
+                almost_all,
+            ],
+            2,
+        ),
+        Protocol::WebSocket => (
+            vec![
+                call.head(UPGRADE),
+                frame_header(true, MESSAGE_BYTES),
+                almost_all,
+            ],
+            8,
+        ),
         // The response to the first request shows that the server reads the connection.
-        Protocol::Get => (vec![Bytes::from(VERSION), call.head("padding: x"), PADDING.slice(..HEADER_BYTES)], 8),
+        Protocol::Get => (
+            vec![
+                Bytes::from(VERSION),
+                call.head("padding: x"),
+                PADDING.slice(..HEADER_BYTES),
+            ],
+            8,
+        ),
     };
-    let mut calls = vec![Call { pieces, copies: copies * quick_or_full(1, 2), ..call.clone() }];
+    let mut calls = vec![Call {
+        pieces,
+        copies: copies * quick_or_full(1, 2),
+        ..call.clone()
+    }];
     if call.endpoint.client_streams && call.endpoint.protocol == Protocol::Grpc {
         let request = requests::plain(call.endpoint.grpc_path());
-        let call = whole(&call.with_header("padding", &"x".repeat(HEADER_BYTES)), &request, 1);
-        calls.push(Call { is_complete: false, copies: quick_or_full(50, 20_000), ..call });
+        let call = whole(
+            &call.with_header("padding", &"x".repeat(HEADER_BYTES)),
+            &request,
+            1,
+        );
+        calls.push(Call {
+            is_complete: false,
+            copies: quick_or_full(50, 20_000),
+            ..call
+        });
     }
     calls
 }
@@ -147,18 +222,35 @@ pub(super) fn announced(mut call: Call) -> Vec<Call> {
         let (start, copies) = match call.endpoint.protocol {
             Protocol::Grpc => (Prefix::encode(bytes as u32).to_vec().into(), 50),
             Protocol::Json => (call.head(&format!("content-length: {bytes}\r\n\r\n")), 1),
-            Protocol::WebSocket => ([call.head(UPGRADE), frame_header(true, bytes)].concat().into(), 1),
+            Protocol::WebSocket => (
+                [call.head(UPGRADE), frame_header(true, bytes)]
+                    .concat()
+                    .into(),
+                1,
+            ),
             Protocol::Get => (call.head("padding: x"), 1),
         };
-        let pieces = once(start).chain(repeat_n(PADDING.slice(..1), trickled)).collect();
-        Call { pieces, copies, pause: Some(Duration::from_secs(1)), proof: Proof::Sent, ..call.clone() }
+        let pieces = once(start)
+            .chain(repeat_n(PADDING.slice(..1), trickled))
+            .collect();
+        Call {
+            pieces,
+            copies,
+            pause: Some(Duration::from_secs(1)),
+            proof: Proof::Sent,
+            ..call.clone()
+        }
     };
     [(60_000, 0), (MESSAGE_BYTES, 100)].map(announce).into()
 }
 
 /// Sends small requests that are large when they are decoded or served.
 pub(super) fn growing(call: Call) -> Vec<Call> {
-    if call.endpoint.method.is_none_or(|method| method.name != "Txn") {
+    if call
+        .endpoint
+        .method
+        .is_none_or(|method| method.name != "Txn")
+    {
         return Vec::new();
     }
     let repeated = |op: &str, times| format!(r#"{{"success":[{}]}}"#, vec![op; times].join(","));
@@ -171,11 +263,18 @@ pub(super) fn growing(call: Call) -> Vec<Call> {
         ..whole(&call, &repeated(&get("large/1"), 128), 1)
     }];
     // The first is valid, and the second has too many operations.
-    for json in [nested(nested(repeated(&get("w"), 32), 32), 32), repeated("{}", 500_000)] {
+    for json in [
+        nested(nested(repeated(&get("w"), 32), 32), 32),
+        repeated("{}", 500_000),
+    ] {
         let mut call = whole(&call, &json, 1);
         if call.endpoint.protocol == Protocol::Grpc {
             let pieces = vec![gzip(&message(call.endpoint.grpc_path(), &json)).into()];
-            call = Call { pieces, copies: 50, ..call.with_header("grpc-encoding", "gzip") };
+            call = Call {
+                pieces,
+                copies: 50,
+                ..call.with_header("grpc-encoding", "gzip")
+            };
         }
         calls.push(call.clone());
         call.headers.remove("authorization");
@@ -197,7 +296,9 @@ pub(super) fn endless(call: Call) -> Vec<Call> {
     };
     let request = encode(&call.endpoint, &requests::plain(call.endpoint.grpc_path()));
     let piece = Bytes::from(request.repeat(PIECE_BYTES / request.len()));
-    let chunk = |data: &[u8]| Bytes::from([format!("{:x}\r\n", data.len()).as_bytes(), data, b"\r\n"].concat());
+    let chunk = |data: &[u8]| {
+        Bytes::from([format!("{:x}\r\n", data.len()).as_bytes(), data, b"\r\n"].concat())
+    };
     let chunked = "expect: 100-continue\r\ntransfer-encoding: chunked\r\n\r\n";
     let send = |call: &Call, start: Vec<Bytes>, piece, count| Call {
         pieces: start.into_iter().chain(repeat_n(piece, count)).collect(),
@@ -227,12 +328,22 @@ pub(super) fn endless(call: Call) -> Vec<Call> {
             let fragment = [&[0], &first[1..]].concat();
             vec![
                 send(&call, vec![call.head(UPGRADE)], messages.into(), count),
-                send(&call, vec![call.head(UPGRADE), first], fragment.into(), beyond_limit),
+                send(
+                    &call,
+                    vec![call.head(UPGRADE), first],
+                    fragment.into(),
+                    beyond_limit,
+                ),
             ]
         }
         Protocol::Get => {
             let start = vec![Bytes::from(VERSION), call.head("padding: x")];
-            vec![send(&call, start, PADDING.slice(..PIECE_BYTES), beyond_limit)]
+            vec![send(
+                &call,
+                start,
+                PADDING.slice(..PIECE_BYTES),
+                beyond_limit,
+            )]
         }
     };
     // Each request of a stream may be refused, and the refusal recorded.
@@ -248,16 +359,36 @@ pub(super) fn endless(call: Call) -> Vec<Call> {
 pub(super) fn long(call: Call) -> Vec<Call> {
     let header = "x".repeat(HEADER_BYTES);
     let path = call.endpoint.grpc_path();
-    let bad_token = Call { has_valid_token: false, ..call.with_header("authorization", &header) };
+    let bad_token = Call {
+        has_valid_token: false,
+        ..call.with_header("authorization", &header)
+    };
     let with_headers = [bad_token, call.with_header("user-agent", &header)];
     let mut calls = Vec::from(with_headers.map(|call| whole(&call, &requests::plain(path), 1)));
     if call.endpoint.protocol == Protocol::Get {
         calls.extend(["origin", "host"].map(|name| whole(&call.with_header(name, &header), "", 1)));
-        let queries = [format!("?key={header}"), format!("?rev={header}"), format!("/{header}")];
-        calls.extend(queries.map(|query| whole(&Call { query, ..call.clone() }, "", 1)));
+        let queries = [
+            format!("?key={header}"),
+            format!("?rev={header}"),
+            format!("/{header}"),
+        ];
+        calls.extend(queries.map(|query| {
+            whole(
+                &Call {
+                    query,
+                    ..call.clone()
+                },
+                "",
+                1,
+            )
+        }));
     } else {
         let text = "x".repeat(quick_or_full(40_000, 690_000));
-        calls.extend(requests::with_text(path, &text).iter().map(|json| whole(&call, json, 1)));
+        calls.extend(
+            requests::with_text(path, &text)
+                .iter()
+                .map(|json| whole(&call, json, 1)),
+        );
     }
     calls
 }
@@ -265,11 +396,20 @@ pub(super) fn long(call: Call) -> Vec<Call> {
 /// Opens more connections than a port allows.
 pub(super) fn crowd() -> Vec<Call> {
     let mut calls = Vec::new();
-    for (port, connections) in [(Port::Client, CROWD), (Port::Metrics, CROWD / 10), (Port::Peer, CROWD / 10)] {
+    for (port, connections) in [
+        (Port::Client, CROWD),
+        (Port::Metrics, CROWD / 10),
+        (Port::Peer, CROWD / 10),
+    ] {
         // Connections that send nothing, one byte, or one request.
         for sent in ["", "G", VERSION] {
             let call = Call::new(Endpoint::get(port, "/version"));
-            calls.push(Call { pieces: vec![sent.into()], copies: connections / 3, proof: Proof::Connected, ..call });
+            calls.push(Call {
+                pieces: vec![sent.into()],
+                copies: connections / 3,
+                proof: Proof::Connected,
+                ..call
+            });
         }
     }
     calls
@@ -285,12 +425,22 @@ fn whole(call: &Call, json: &str, repeats: usize) -> Call {
     let pieces = match call.endpoint.protocol {
         Protocol::Grpc => vec![body],
         Protocol::Json => {
-            vec![call.head(&format!("connection: close\r\ncontent-length: {}\r\n\r\n", body.len())), body]
+            vec![
+                call.head(&format!(
+                    "connection: close\r\ncontent-length: {}\r\n\r\n",
+                    body.len()
+                )),
+                body,
+            ]
         }
         Protocol::WebSocket => vec![call.head(UPGRADE), frame_header(true, body.len()), body],
         Protocol::Get => vec![call.head("connection: close\r\n\r\n")],
     };
-    Call { pieces, is_complete: true, ..call.clone() }
+    Call {
+        pieces,
+        is_complete: true,
+        ..call.clone()
+    }
 }
 
 fn encode(endpoint: &Endpoint, json: &str) -> Vec<u8> {
@@ -303,5 +453,9 @@ fn encode(endpoint: &Endpoint, json: &str) -> Vec<u8> {
 /// Returns the header of a WebSocket frame with text. Its mask of zeros leaves the text as it is.
 fn frame_header(is_last: bool, length: usize) -> Bytes {
     let first = if is_last { 0x81 } else { 0x01 };
-    once(first).chain([0xff]).chain((length as u64).to_be_bytes()).chain([0; 4]).collect()
+    once(first)
+        .chain([0xff])
+        .chain((length as u64).to_be_bytes())
+        .chain([0; 4])
+        .collect()
 }

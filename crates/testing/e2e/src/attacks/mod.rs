@@ -1,7 +1,10 @@
 //! Malicious and faulty clients. An [`Attack`] is a list of calls, and an [`Attacker`] sends them to one server.
 //!
 //! The test in `tests/endpoints` and the [soak test](crate::chaos::soak) each run the attacks of their [`Scope`].
-#![allow(clippy::unwrap_used, reason = "the attacks build their own requests, and a panic fails the test")]
+#![allow(
+    clippy::unwrap_used,
+    reason = "the attacks build their own requests, and a panic fails the test"
+)]
 
 mod attacker;
 pub(crate) mod cluster;
@@ -59,26 +62,68 @@ pub struct Victim {
 
 /// Every attack.
 pub static ATTACKS: [Attack; 21] = [
-    attack("expensive", Scope::Endpoints, |victim| on_each(victim, every_endpoint::expensive)),
-    attack("stalled", Scope::Endpoints, |victim| on_each(victim, every_endpoint::stalled)),
-    attack("unfinished", Scope::Endpoints, |victim| on_each(victim, every_endpoint::unfinished)),
-    attack("announced", Scope::Endpoints, |victim| on_each(victim, every_endpoint::announced)),
-    attack("growing", Scope::Endpoints, |victim| on_each(victim, every_endpoint::growing)),
-    attack("endless", Scope::Endpoints, |victim| on_each(victim, every_endpoint::endless)),
-    attack("long", Scope::Endpoints, |victim| on_each(victim, every_endpoint::long)),
+    attack("expensive", Scope::Endpoints, |victim| {
+        on_each(victim, every_endpoint::expensive)
+    }),
+    attack("stalled", Scope::Endpoints, |victim| {
+        on_each(victim, every_endpoint::stalled)
+    }),
+    attack("unfinished", Scope::Endpoints, |victim| {
+        on_each(victim, every_endpoint::unfinished)
+    }),
+    attack("announced", Scope::Endpoints, |victim| {
+        on_each(victim, every_endpoint::announced)
+    }),
+    attack("growing", Scope::Endpoints, |victim| {
+        on_each(victim, every_endpoint::growing)
+    }),
+    attack("endless", Scope::Endpoints, |victim| {
+        on_each(victim, every_endpoint::endless)
+    }),
+    attack("long", Scope::Endpoints, |victim| {
+        on_each(victim, every_endpoint::long)
+    }),
     attack("crowd", Scope::Endpoints, |_| every_endpoint::crowd()),
-    attack("idle-connections", Scope::Cluster, |_| vec![cluster::idle_connections()]),
-    attack("half-handshakes", Scope::Cluster, |_| vec![cluster::half_handshakes()]),
-    attack("failed-handshakes", Scope::Cluster, |_| vec![cluster::failed_handshakes()]),
-    attack("grpc-over-http1", Scope::Cluster, |_| vec![cluster::grpc_over_http1()]),
-    attack("sorting-transactions", Scope::Cluster, |_| vec![cluster::sorting_transactions()]),
-    attack("sorted-ranges", Scope::Cluster, |_| vec![cluster::sorted_ranges()]),
-    attack("lease-grants", Scope::Cluster, |_| vec![cluster::lease_grants()]),
-    attack("forged-messages", Scope::Cluster, |victim| victim.peer.iter().flat_map(cluster::forged_messages).collect()),
-    attack("unfinished-messages", Scope::LeaderAndRelay, |_| vec![cluster::unfinished_messages()]),
-    attack("large-responses", Scope::LeaderAndRelay, |_| vec![cluster::large_responses()]),
-    attack("huge-watch-keys", Scope::LeaderAndRelay, |_| vec![cluster::huge_watch_keys()]),
-    attack("unread-responses", Scope::Relay, |_| vec![cluster::unread_responses()]),
+    attack("idle-connections", Scope::Cluster, |_| {
+        vec![cluster::idle_connections()]
+    }),
+    attack("half-handshakes", Scope::Cluster, |_| {
+        vec![cluster::half_handshakes()]
+    }),
+    attack("failed-handshakes", Scope::Cluster, |_| {
+        vec![cluster::failed_handshakes()]
+    }),
+    attack("grpc-over-http1", Scope::Cluster, |_| {
+        vec![cluster::grpc_over_http1()]
+    }),
+    attack("sorting-transactions", Scope::Cluster, |_| {
+        vec![cluster::sorting_transactions()]
+    }),
+    attack("sorted-ranges", Scope::Cluster, |_| {
+        vec![cluster::sorted_ranges()]
+    }),
+    attack("lease-grants", Scope::Cluster, |_| {
+        vec![cluster::lease_grants()]
+    }),
+    attack("forged-messages", Scope::Cluster, |victim| {
+        victim
+            .peer
+            .iter()
+            .flat_map(cluster::forged_messages)
+            .collect()
+    }),
+    attack("unfinished-messages", Scope::LeaderAndRelay, |_| {
+        vec![cluster::unfinished_messages()]
+    }),
+    attack("large-responses", Scope::LeaderAndRelay, |_| {
+        vec![cluster::large_responses()]
+    }),
+    attack("huge-watch-keys", Scope::LeaderAndRelay, |_| {
+        vec![cluster::huge_watch_keys()]
+    }),
+    attack("unread-responses", Scope::Relay, |_| {
+        vec![cluster::unread_responses()]
+    }),
     attack("full-disk", Scope::Disks, |_| Vec::new()),
 ];
 
@@ -91,5 +136,8 @@ const fn attack(name: &'static str, scope: Scope, calls: fn(&Victim) -> Vec<Call
 /// # Errors
 /// The URL doesn't end with a port.
 pub fn port_of(url: &str) -> Result<u16> {
-    url.rsplit(':').next().and_then(|port| port.parse().ok()).with_context(|| format!("no port in {url}"))
+    url.rsplit(':')
+        .next()
+        .and_then(|port| port.parse().ok())
+        .with_context(|| format!("no port in {url}"))
 }

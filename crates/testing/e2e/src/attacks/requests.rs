@@ -7,7 +7,9 @@ use stentor_harness::settings::quick_or_full;
 use stentor_proto::etcdserverpb::kv_client::KvClient;
 use stentor_proto::etcdserverpb::lease_client::LeaseClient;
 use stentor_proto::etcdserverpb::request_op::Request;
-use stentor_proto::etcdserverpb::{DeleteRangeRequest, LeaseGrantRequest, PutRequest, RequestOp, TxnRequest};
+use stentor_proto::etcdserverpb::{
+    DeleteRangeRequest, LeaseGrantRequest, PutRequest, RequestOp, TxnRequest,
+};
 use stentor_proto::grpc::{Method, framing};
 use tonic::transport::Channel;
 
@@ -25,20 +27,53 @@ pub async fn fill(channel: Channel) {
     let mut kv = KvClient::new(channel.clone());
     for is_deleted in [true, false] {
         for n in 0..LARGE_VALUES {
-            kv.put(put(&format!("large/{n}"), vec![b'v'; 640 << 10])).await.unwrap();
+            kv.put(put(&format!("large/{n}"), vec![b'v'; 640 << 10]))
+                .await
+                .unwrap();
         }
         if is_deleted {
-            let all = DeleteRangeRequest { key: "large/".into(), range_end: "large0".into(), prev_kv: false };
-            let header = kv.delete_range(all).await.unwrap().into_inner().header.unwrap();
+            let all = DeleteRangeRequest {
+                key: "large/".into(),
+                range_end: "large0".into(),
+                prev_kv: false,
+            };
+            let header = kv
+                .delete_range(all)
+                .await
+                .unwrap()
+                .into_inner()
+                .header
+                .unwrap();
             assert_eq!(header.revision, LARGE_REVISION as i64);
         }
     }
-    for (lease, prefix, batches) in [(1, "many", quick_or_full(40, 470)), (2, "doomed", quick_or_full(10, 200))] {
-        LeaseClient::new(channel.clone()).lease_grant(LeaseGrantRequest { id: lease, ttl: 3600 }).await.unwrap();
+    for (lease, prefix, batches) in [
+        (1, "many", quick_or_full(40, 470)),
+        (2, "doomed", quick_or_full(10, 200)),
+    ] {
+        LeaseClient::new(channel.clone())
+            .lease_grant(LeaseGrantRequest {
+                id: lease,
+                ttl: 3600,
+            })
+            .await
+            .unwrap();
         for batch in 0..batches {
-            let puts = (0..128).map(|n| PutRequest { lease, ..put(&format!("{prefix}/{batch}/{n}"), "v") });
-            let success = puts.map(|put| RequestOp { request: Some(Request::RequestPut(put)) }).collect();
-            kv.txn(TxnRequest { success, ..TxnRequest::default() }).await.unwrap();
+            let puts = (0..128).map(|n| PutRequest {
+                lease,
+                ..put(&format!("{prefix}/{batch}/{n}"), "v")
+            });
+            let success = puts
+                .map(|put| RequestOp {
+                    request: Some(Request::RequestPut(put)),
+                })
+                .collect();
+            kv.txn(TxnRequest {
+                success,
+                ..TxnRequest::default()
+            })
+            .await
+            .unwrap();
         }
     }
 }
@@ -63,48 +98,102 @@ pub(super) enum Cost {
 
 /// Returns the most expensive requests of a method.
 pub(super) fn expensive(method: &Method) -> Vec<Expensive> {
-    let range = |name| format!(r#""key":{},"range_end":{}"#, base64(&format!("{name}/")), base64(&format!("{name}0")));
+    let range = |name| {
+        format!(
+            r#""key":{},"range_end":{}"#,
+            base64(&format!("{name}/")),
+            base64(&format!("{name}0"))
+        )
+    };
     let (large, many, one) = (range("large"), range("many"), base64("large/0"));
-    let request = |cost, fields: &str| Expensive { json: format!("{{{fields}}}"), cost };
+    let request = |cost, fields: &str| Expensive {
+        json: format!("{{{fields}}}"),
+        cost,
+    };
     let (cost, fields) = match (method.service.rsplit('.').next().unwrap(), method.name) {
         ("KV", "Txn") => {
             let write = format!(r#"{{"request_put":{{"key":"{SHORT}"}}}}"#);
-            let compares = vec![format!(r#"{{{many},"target":"MOD","result":"GREATER","mod_revision":1}}"#); 16];
+            let compares =
+                vec![
+                    format!(r#"{{{many},"target":"MOD","result":"GREATER","mod_revision":1}}"#);
+                    16
+                ];
             return vec![
-                request(Cost::Apply, &format!(r#""compare":[{}],"success":[{write}]"#, compares.join(","))),
+                request(
+                    Cost::Apply,
+                    &format!(r#""compare":[{}],"success":[{write}]"#, compares.join(",")),
+                ),
                 // Because it writes, a relay forwards it.
-                request(Cost::Response, &format!(r#""success":[{write},{{"request_range":{{{large}}}}}]"#)),
+                request(
+                    Cost::Response,
+                    &format!(r#""success":[{write},{{"request_range":{{{large}}}}}]"#),
+                ),
             ];
         }
-        ("KV", "Range") => (Cost::Response, format!(r#"{large},"sort_target":"VALUE","sort_order":"DESCEND""#)),
+        ("KV", "Range") => (
+            Cost::Response,
+            format!(r#"{large},"sort_target":"VALUE","sort_order":"DESCEND""#),
+        ),
         ("KV", "RangeStream") => (Cost::Response, large),
-        ("KV", "Put") => (Cost::Work, format!(r#""key":{one},"ignore_value":true,"prev_kv":true"#)),
-        ("KV", "DeleteRange") => (Cost::Apply, format!(r#"{},"prev_kv":true"#, range("doomed"))),
+        ("KV", "Put") => (
+            Cost::Work,
+            format!(r#""key":{one},"ignore_value":true,"prev_kv":true"#),
+        ),
+        ("KV", "DeleteRange") => (
+            Cost::Apply,
+            format!(r#"{},"prev_kv":true"#, range("doomed")),
+        ),
         ("KV", "Compact") => (Cost::Other, r#""revision":2,"physical":true"#.to_owned()),
         ("Watch", _) => (
             Cost::Response,
-            format!(r#""create_request":{{{large},"start_revision":{LARGE_REVISION},"prev_kv":true}}"#),
+            format!(
+                r#""create_request":{{{large},"start_revision":{LARGE_REVISION},"prev_kv":true}}"#
+            ),
         ),
         ("Lease", "LeaseRevoke") => (Cost::Other, r#""ID":2"#.to_owned()),
-        ("Lease", "LeaseTimeToLive" | "LeaseKeepAlive") => (Cost::Work, r#""ID":1,"keys":true"#.to_owned()),
+        ("Lease", "LeaseTimeToLive" | "LeaseKeepAlive") => {
+            (Cost::Work, r#""ID":1,"keys":true"#.to_owned())
+        }
         ("Maintenance", "Snapshot") => (Cost::Response, String::new()),
         ("Maintenance", "Hash" | "HashKV" | "Defragment") => (Cost::Work, String::new()),
-        ("Auth", "Authenticate") => (Cost::Other, r#""name":"root","password":"wrong""#.to_owned()),
+        ("Auth", "Authenticate") => (
+            Cost::Other,
+            r#""name":"root","password":"wrong""#.to_owned(),
+        ),
         // Every key below the name counts as a client in the queue.
-        ("Lock", "Lock") | ("Election", "Campaign") => (Cost::Other, format!(r#""name":{}"#, base64("many"))),
-        ("Election", "Leader" | "Observe") => (Cost::Response, format!(r#""name":{}"#, base64("large"))),
+        ("Lock", "Lock") | ("Election", "Campaign") => {
+            (Cost::Other, format!(r#""name":{}"#, base64("many")))
+        }
+        ("Election", "Leader" | "Observe") => {
+            (Cost::Response, format!(r#""name":{}"#, base64("large")))
+        }
         ("Introspection", "Top") => (Cost::Work, r#""exact":true"#.to_owned()),
         ("History", "Versions") => (Cost::Response, format!(r#""key":{one}"#)),
         ("History", "RangeAt") => (Cost::Response, large),
-        ("History", "Diff") => (Cost::Response, format!(r#"{large},"from":{{"revision":{LARGE_REVISION}}}"#)),
+        ("History", "Diff") => (
+            Cost::Response,
+            format!(r#"{large},"from":{{"revision":{LARGE_REVISION}}}"#),
+        ),
         ("History", "Changes") => {
             return vec![
-                request(Cost::Response, &format!(r#"{large},"start":{{"revision":3}},"prev_kv":true"#)),
-                request(Cost::Work, &format!(r#"{many},"newest_first":true,"limit":1"#)),
+                request(
+                    Cost::Response,
+                    &format!(r#"{large},"start":{{"revision":3}},"prev_kv":true"#),
+                ),
+                request(
+                    Cost::Work,
+                    &format!(r#"{many},"newest_first":true,"limit":1"#),
+                ),
             ];
         }
-        ("History", "Browse") => (Cost::Work, format!(r#""prefix":{},"limit":100000"#, base64("many/"))),
-        ("History", "Search") => (Cost::Work, format!(r#"{large},"text":"{SHORT}","in_values":true"#)),
+        ("History", "Browse") => (
+            Cost::Work,
+            format!(r#""prefix":{},"limit":100000"#, base64("many/")),
+        ),
+        ("History", "Search") => (
+            Cost::Work,
+            format!(r#"{large},"text":"{SHORT}","in_values":true"#),
+        ),
         ("Introspection", "Queues") => (Cost::Work, String::new()),
         // One request of these methods costs as much as another.
         ("Auth" | "Cluster" | "Relay" | "Health" | "ServerReflection", _)
@@ -113,7 +202,12 @@ pub(super) fn expensive(method: &Method) -> Vec<Expensive> {
         | ("Lock", "Unlock")
         | ("Election", "Proclaim" | "Resign")
         | ("Introspection", "Watchers" | "Replication" | "Diagnostics" | "Leases" | "Descent")
-        | ("History", "Resolve") => return vec![Expensive { json: plain(method.path), cost: Cost::Other }],
+        | ("History", "Resolve") => {
+            return vec![Expensive {
+                json: plain(method.path),
+                cost: Cost::Other,
+            }];
+        }
         _ => panic!("add the most expensive request of {} here", method.path),
     };
     vec![request(cost, &fields)]
@@ -122,50 +216,86 @@ pub(super) fn expensive(method: &Method) -> Vec<Expensive> {
 /// Returns a small request for the method at `path`.
 pub(super) fn plain(path: &str) -> String {
     match input_type(path) {
-        Some(_) => with_text(path, SHORT).into_iter().next().unwrap_or_else(|| "{}".to_owned()),
+        Some(_) => with_text(path, SHORT)
+            .into_iter()
+            .next()
+            .unwrap_or_else(|| "{}".to_owned()),
         None => "etcdserverpb.KV".to_owned(),
     }
 }
 
 /// Returns one request for each field of text or bytes, at any depth, in which this field has the value `text`.
 pub(super) fn with_text(path: &str, text: &str) -> Vec<String> {
-    let Some(input) = input_type(path) else { return vec![text.to_owned()] };
-    templates(&[input]).iter().map(|template| template.replace('@', text)).collect()
+    let Some(input) = input_type(path) else {
+        return vec![text.to_owned()];
+    };
+    templates(&[input])
+        .iter()
+        .map(|template| template.replace('@', text))
+        .collect()
 }
 
 /// Returns the name of a method's request, unless the method is one of gRPC itself.
 fn input_type(path: &str) -> Option<&'static str> {
     DESCRIPTORS.file.iter().find_map(|file| {
-        let (service, name) = path.strip_prefix(&format!("/{}.", file.package()))?.split_once('/')?;
+        let (service, name) = path
+            .strip_prefix(&format!("/{}.", file.package()))?
+            .split_once('/')?;
         let service = file.service.iter().find(|known| known.name() == service)?;
-        Some(service.method.iter().find(|method| method.name() == name)?.input_type())
+        Some(
+            service
+                .method
+                .iter()
+                .find(|method| method.name() == name)?
+                .input_type(),
+        )
     })
 }
 
 /// Returns objects of the last of these nested types, each of which has `@` in another field.
 fn templates(types: &[&str]) -> Vec<String> {
     let (package, name) = types.last().unwrap()[1..].rsplit_once('.').unwrap();
-    let files = DESCRIPTORS.file.iter().filter(|file| file.package() == package);
-    let fields = &files.flat_map(|file| &file.message_type).find(|message| message.name() == name).unwrap().field;
-    let is_text = |field: &FieldDescriptorProto| matches!(field.r#type(), Type::String | Type::Bytes);
+    let files = DESCRIPTORS
+        .file
+        .iter()
+        .filter(|file| file.package() == package);
+    let fields = &files
+        .flat_map(|file| &file.message_type)
+        .find(|message| message.name() == name)
+        .unwrap()
+        .field;
+    let is_text =
+        |field: &FieldDescriptorProto| matches!(field.r#type(), Type::String | Type::Bytes);
     let pair = |field: &FieldDescriptorProto, value: &str| match field.label() {
         Label::Repeated => format!(r#""{}":[{value}]"#, field.name()),
         _ => format!(r#""{}":{value}"#, field.name()),
     };
     // Without its other texts, a request would be refused before the long one is used.
     let is_needed = |field: &FieldDescriptorProto| {
-        is_text(field) && field.oneof_index.is_none() && !["range_end", "hashedPassword"].contains(&field.name())
+        is_text(field)
+            && field.oneof_index.is_none()
+            && !["range_end", "hashedPassword"].contains(&field.name())
     };
     let mut all = Vec::new();
     for field in fields {
         let values = match field.r#type() {
             _ if is_text(field) => vec![r#""@""#.to_owned()],
-            Type::Message if !types.contains(&field.type_name()) => templates(&[types, &[field.type_name()]].concat()),
+            Type::Message if !types.contains(&field.type_name()) => {
+                templates(&[types, &[field.type_name()]].concat())
+            }
             _ => continue,
         };
-        let others = fields.iter().filter(|other| *other != field && is_needed(other));
-        let others: String = others.map(|other| pair(other, &format!(r#""{SHORT}""#)) + ",").collect();
-        all.extend(values.iter().map(|value| format!("{{{others}{}}}", pair(field, value))));
+        let others = fields
+            .iter()
+            .filter(|other| *other != field && is_needed(other));
+        let others: String = others
+            .map(|other| pair(other, &format!(r#""{SHORT}""#)) + ",")
+            .collect();
+        all.extend(
+            values
+                .iter()
+                .map(|value| format!("{{{others}{}}}", pair(field, value))),
+        );
     }
     all
 }
@@ -174,9 +304,14 @@ fn templates(types: &[&str]) -> Vec<String> {
 pub(super) fn message(path: &str, json: &str) -> Vec<u8> {
     let mut message = Vec::new();
     if let Some(method) = stentor_proto::json::schema::Method::at(path) {
-        stentor_proto::json::from_json::convert(method.input, json.as_bytes(), &mut message).unwrap();
+        stentor_proto::json::from_json::convert(method.input, json.as_bytes(), &mut message)
+            .unwrap();
     } else {
-        let field = if path.starts_with("/grpc.health.") { 1 } else { 4 };
+        let field = if path.starts_with("/grpc.health.") {
+            1
+        } else {
+            4
+        };
         prost::encoding::string::encode(field, &json.to_owned(), &mut message);
     }
     message

@@ -73,16 +73,30 @@ impl Database {
         let postgres = Postgres::start_with_standby(programs, &SETTINGS)?;
         create_journal(server, &postgres.url(), "default")?;
         let addresses = postgres.addresses();
-        let links_of_member = |_| addresses.iter().map(|address| Proxy::start(address)).collect();
+        let links_of_member = |_| {
+            addresses
+                .iter()
+                .map(|address| Proxy::start(address))
+                .collect()
+        };
         let links = (0..MEMBERS).map(links_of_member).collect::<Result<_>>()?;
-        let database = Database { postgres: Arc::new(Mutex::new(postgres)), addresses, links };
+        let database = Database {
+            postgres: Arc::new(Mutex::new(postgres)),
+            addresses,
+            links,
+        };
         (0..MEMBERS).for_each(|member| database.heal(member));
         Ok(database)
     }
 
     /// Returns the URL at which a member reaches the database.
     pub(super) fn url(&self, member: usize) -> String {
-        Postgres::url_of(&self.links[member].iter().map(Proxy::endpoint).collect::<Vec<_>>())
+        Postgres::url_of(
+            &self.links[member]
+                .iter()
+                .map(Proxy::endpoint)
+                .collect::<Vec<_>>(),
+        )
     }
 
     /// Sets the mode of a member's links to both servers.
@@ -97,8 +111,14 @@ impl Database {
 
     /// Returns the link of a member to the primary.
     pub(super) async fn link(&self, member: usize) -> Result<&Proxy> {
-        let primary = self.with(|postgres| Ok(postgres.primary().address())).await?;
-        let primary = self.addresses.iter().position(|address| *address == primary).context("an unknown primary")?;
+        let primary = self
+            .with(|postgres| Ok(postgres.primary().address()))
+            .await?;
+        let primary = self
+            .addresses
+            .iter()
+            .position(|address| *address == primary)
+            .context("an unknown primary")?;
         Ok(&self.links[member][primary])
     }
 
@@ -167,7 +187,10 @@ impl Database {
                 self.with(cut_standby_off).await?;
                 let until = Instant::now() + lasts;
                 loop {
-                    self.with(|postgres| postgres.sql(&format!("SELECT pg_cancel_backend(pid) {WAITING}"))).await?;
+                    self.with(|postgres| {
+                        postgres.sql(&format!("SELECT pg_cancel_backend(pid) {WAITING}"))
+                    })
+                    .await?;
                     sleep(POLL_INTERVAL).await;
                     if Instant::now() >= until {
                         return self.with(fail_over).await;
@@ -187,9 +210,16 @@ impl Database {
     async fn depose(&self, lasts: Duration, member: usize, load: &Shared) -> Result<()> {
         let former = self.link(member).await?;
         // Without a standby, the new primary has to commit alone. It has one again before the next fault.
-        self.with(|postgres| postgres.promote().and_then(|()| postgres.set_synchronous(false))).await?;
+        self.with(|postgres| {
+            postgres
+                .promote()
+                .and_then(|()| postgres.set_synchronous(false))
+        })
+        .await?;
         former.set(Mode::Down);
-        load.put_until_acknowledged(member, "/deposed").await.context("the new primary")?;
+        load.put_until_acknowledged(member, "/deposed")
+            .await
+            .context("the new primary")?;
         sleep(lasts).await;
         self.with(Postgres::rebuild_standby).await?;
         self.heal(member);
@@ -205,7 +235,9 @@ fn kill(postgres: &mut Postgres) -> Result<()> {
 /// Disconnects the standby, and waits until a commit waits for it.
 fn cut_standby_off(postgres: &mut Postgres) -> Result<()> {
     postgres.cut_replication()?;
-    postgres.primary().wait_until(&format!("SELECT count(*) > 0 {WAITING}"))
+    postgres
+        .primary()
+        .wait_until(&format!("SELECT count(*) > 0 {WAITING}"))
 }
 
 fn fail_over(postgres: &mut Postgres) -> Result<()> {

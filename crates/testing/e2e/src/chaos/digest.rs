@@ -19,14 +19,23 @@ fn value(value: &mut Bytes) {
     }
     let mut crc = flate2::Crc::new();
     crc.update(value);
-    *value = [&value[..KEPT_BYTES], &crc.amount().to_le_bytes(), &crc.sum().to_le_bytes()].concat().into();
+    *value = [
+        &value[..KEPT_BYTES],
+        &crc.amount().to_le_bytes(),
+        &crc.sum().to_le_bytes(),
+    ]
+    .concat()
+    .into();
 }
 
 pub(super) fn request(request: &ClientRequest) -> ClientRequest {
     let mut request = request.clone();
     match &mut request {
         ClientRequest::Put { value: put, .. } => value(put),
-        ClientRequest::Txn { writes, .. } => writes.iter_mut().filter_map(|(_, put)| put.as_mut()).for_each(value),
+        ClientRequest::Txn { writes, .. } => writes
+            .iter_mut()
+            .filter_map(|(_, put)| put.as_mut())
+            .for_each(value),
         ClientRequest::Delete(_) | ClientRequest::Read { .. } | ClientRequest::Revoke(_) => {}
     }
     request
@@ -43,7 +52,11 @@ pub(super) fn pairs(pairs: &mut Pairs) {
 }
 
 pub(super) fn events(events: &mut [Event]) {
-    for kv in events.iter_mut().flat_map(|event| [&mut event.kv, &mut event.prev_kv]).flatten() {
+    for kv in events
+        .iter_mut()
+        .flat_map(|event| [&mut event.kv, &mut event.prev_kv])
+        .flatten()
+    {
         kv.key = Bytes::copy_from_slice(&kv.key);
         value(&mut kv.value);
     }
@@ -60,8 +73,13 @@ mod tests {
             bytes
         };
         let large = stentor_checks::workload::value(7, 4_000);
-        assert!(digest(large.clone()).starts_with(b"7.") && digest(large.clone()).len() < SMALL_BYTES);
-        assert_ne!(digest(large.clone()), digest([&large[..3_999], b"x"].concat().into()));
+        assert!(
+            digest(large.clone()).starts_with(b"7.") && digest(large.clone()).len() < SMALL_BYTES
+        );
+        assert_ne!(
+            digest(large.clone()),
+            digest([&large[..3_999], b"x"].concat().into())
+        );
         assert_eq!(digest(large.slice(..SMALL_BYTES)), large[..SMALL_BYTES]);
     }
 }

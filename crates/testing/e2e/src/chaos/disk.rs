@@ -20,7 +20,11 @@ pub fn enter_mount_namespace(arguments: impl IntoIterator<Item = OsString>) -> R
             return Ok(());
         }
     };
-    let failed = Command::new("unshare").args(flags).arg(std::env::current_exe()?).args(arguments).exec();
+    let failed = Command::new("unshare")
+        .args(flags)
+        .arg(std::env::current_exe()?)
+        .args(arguments)
+        .exec();
     Err(failed).context("cannot start unshare")
 }
 
@@ -32,8 +36,15 @@ impl Disk {
     pub(super) fn mount(at: &Path, size: &str) -> Result<Disk> {
         fs::create_dir(at)?;
         let size = format!("size={size}");
-        let mounted = Command::new("mount").args(["-t", "tmpfs", "-o", &size, "stentor-chaos"]).arg(at).status()?;
-        ensure!(mounted.success(), "cannot mount a disk at {}: {mounted}", at.display());
+        let mounted = Command::new("mount")
+            .args(["-t", "tmpfs", "-o", &size, "stentor-chaos"])
+            .arg(at)
+            .status()?;
+        ensure!(
+            mounted.success(),
+            "cannot mount a disk at {}: {mounted}",
+            at.display()
+        );
         Ok(Disk(at.to_path_buf()))
     }
 

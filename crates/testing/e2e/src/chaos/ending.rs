@@ -30,24 +30,45 @@ pub(super) fn load_effects(shared: &Shared) -> Vec<(&'static str, u64)> {
         ("revoked leases", count(&reached.revocations)),
         ("compactions", count(&reached.compactions)),
         ("resumed watch streams", count(&reached.resumed)),
-        ("progress notifications", count(&reached.progress_notifications)),
+        (
+            "progress notifications",
+            count(&reached.progress_notifications),
+        ),
     ]
 }
 
 /// Returns counters of effects other than faults.
 fn count_effects(shared: &Shared, testbed: &Testbed) -> Result<Vec<(&'static str, u64)>> {
     let mut effects = load_effects(shared);
-    effects.push(("leader changes", testbed.leaders.len().saturating_sub(1) as u64));
+    effects.push((
+        "leader changes",
+        testbed.leaders.len().saturating_sub(1) as u64,
+    ));
     effects.extend(match &testbed.database {
         None => [
-            ("messages dropped or delayed by links", testbed.processes.network().disruptions()),
-            ("snapshots received", testbed.logged("switched to the received store")?),
+            (
+                "messages dropped or delayed by links",
+                testbed.processes.network().disruptions(),
+            ),
+            (
+                "snapshots received",
+                testbed.logged("switched to the received store")?,
+            ),
             ("handed over", testbed.logged("transferred leadership to")?),
         ],
         Some(_) => [
-            ("sessions of lost members ended", testbed.logged("ended a session of PostgreSQL")?),
-            ("snapshots written", testbed.logged("wrote a snapshot to the database")?),
-            ("snapshots loaded", testbed.logged("loading a snapshot from the database")?),
+            (
+                "sessions of lost members ended",
+                testbed.logged("ended a session of PostgreSQL")?,
+            ),
+            (
+                "snapshots written",
+                testbed.logged("wrote a snapshot to the database")?,
+            ),
+            (
+                "snapshots loaded",
+                testbed.logged("loading a snapshot from the database")?,
+            ),
         ],
     });
     Ok(effects)
@@ -55,23 +76,41 @@ fn count_effects(shared: &Shared, testbed: &Testbed) -> Result<Vec<(&'static str
 
 /// Returns the expected situations that the run didn't reach.
 pub(super) fn missing(shared: &Shared, testbed: &Testbed) -> Result<Vec<&'static str>> {
-    let zero = count_effects(shared, testbed)?.into_iter().filter(|(_, count)| *count == 0);
+    let zero = count_effects(shared, testbed)?
+        .into_iter()
+        .filter(|(_, count)| *count == 0);
     Ok(zero.map(|(name, _)| name).collect())
 }
 
 /// Stops the load and compares all responses with what the members have published and contain.
 pub(super) async fn check(testbed: &Testbed, load: Load, mut report: Report) -> Result<Report> {
     let shared = load.finish().await?;
-    ensure!(testbed.logged("internal error")? == 0, "a member has violated an invariant: see the logs");
+    ensure!(
+        testbed.logged("internal error")? == 0,
+        "a member has violated an invariant: see the logs"
+    );
     check_observations(&shared, &mut report)?;
     let mut hashes = Vec::new();
     for member in &testbed.members {
-        check_content(&shared, &member.client, &mut report).await.context(member.name.clone())?;
-        let request = HashKvRequest { revision: shared.lock().log.revision };
-        let hash = member.client.maintenance.clone().hash_kv(request).await?.into_inner();
+        check_content(&shared, &member.client, &mut report)
+            .await
+            .context(member.name.clone())?;
+        let request = HashKvRequest {
+            revision: shared.lock().log.revision,
+        };
+        let hash = member
+            .client
+            .maintenance
+            .clone()
+            .hash_kv(request)
+            .await?
+            .into_inner();
         hashes.push((hash.hash, hash.compact_revision));
     }
-    ensure!(hashes.windows(2).all(|pair| pair[0] == pair[1]), "HashKV differs: {hashes:?}");
+    ensure!(
+        hashes.windows(2).all(|pair| pair[0] == pair[1]),
+        "HashKV differs: {hashes:?}"
+    );
     for (name, count) in count_effects(&shared, testbed)? {
         report.add(name, count as usize);
     }
@@ -82,21 +121,43 @@ pub(super) async fn check(testbed: &Testbed, load: Load, mut report: Report) -> 
 pub(super) fn check_observations(shared: &Shared, report: &mut Report) -> Result<()> {
     let state = shared.lock();
     for record in &state.records {
-        record.ledger.check(&state.log, !record.is_dropped).map_err(Error::msg).context("a watch")?;
+        record
+            .ledger
+            .check(&state.log, !record.is_dropped)
+            .map_err(Error::msg)
+            .context("a watch")?;
     }
     let Checked { wrong, expiries } = state.history.check(&state.log);
-    ensure!(wrong.is_empty(), "the responses to clients are not linearizable:\n{}", wrong.join("\n"));
+    ensure!(
+        wrong.is_empty(),
+        "the responses to clients are not linearizable:\n{}",
+        wrong.join("\n")
+    );
     ensure!(expiries > 0, "no lease has expired");
     report.add("expired leases", expiries as usize);
     report.add("operations", state.history.operations.len());
-    report.add("revisions", usize::try_from(state.log.revision - state.log.base)?);
+    report.add(
+        "revisions",
+        usize::try_from(state.log.revision - state.log.base)?,
+    );
     report.add("watches", state.records.len());
-    report.add("events received by watches", state.records.iter().map(|record| record.ledger.events()).sum());
+    report.add(
+        "events received by watches",
+        state
+            .records
+            .iter()
+            .map(|record| record.ledger.events())
+            .sum(),
+    );
     Ok(())
 }
 
 /// Compares the keys and the history of a server with the published history.
-pub(super) async fn check_content(shared: &Shared, client: &Client, report: &mut Report) -> Result<()> {
+pub(super) async fn check_content(
+    shared: &Shared,
+    client: &Client,
+    report: &mut Report,
+) -> Result<()> {
     let (revision, pairs) = client.read(&Keys::Prefix(ROOT.to_owned()), 0).await?;
     let begin = {
         let log = &shared.lock().log;
@@ -104,15 +165,25 @@ pub(super) async fn check_content(shared: &Shared, client: &Client, report: &mut
         log.compacted().max(log.base)
     };
     let replay = watch::replay(client, begin + 1, revision).await?;
-    ensure!(replay.live().count() == 1, "the replay of history was cancelled");
-    replay.check(&shared.lock().log, true).map_err(Error::msg).context("the replay of history")?;
+    ensure!(
+        replay.live().count() == 1,
+        "the replay of history was cancelled"
+    );
+    replay
+        .check(&shared.lock().log, true)
+        .map_err(Error::msg)
+        .context("the replay of history")?;
     report.add("events replayed at the end", replay.events());
     Ok(())
 }
 
 /// Checks that a server with these pairs at this revision has exactly what was published.
 fn compare_with_log(revision: i64, pairs: &Pairs, log: &Log) -> Result<()> {
-    ensure!(revision == log.revision, "the server is at revision {revision}, but {} was published", log.revision);
+    ensure!(
+        revision == log.revision,
+        "the server is at revision {revision}, but {} was published",
+        log.revision
+    );
     log.check_pairs(revision, pairs).map_err(Error::msg)
 }
 

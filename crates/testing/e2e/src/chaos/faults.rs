@@ -181,7 +181,13 @@ pub(super) async fn inject_at(
     lasts: Duration,
     rng: &mut StdRng,
 ) -> Result<()> {
-    let pick = |target| if matches!(target, FaultTarget::Leader) { leader } else { other };
+    let pick = |target| {
+        if matches!(target, FaultTarget::Leader) {
+            leader
+        } else {
+            other
+        }
+    };
     let pick_all = |target| match target {
         FaultTarget::Leader | FaultTarget::Other => vec![pick(target)],
         FaultTarget::Two => vec![leader, other],
@@ -192,10 +198,14 @@ pub(super) async fn inject_at(
             let target = pick_all(target);
             target.iter().for_each(|n| testbed.processes[*n].kill());
             if matches!(fault, Fault::Wipe(_)) {
-                target.iter().try_for_each(|n| std::fs::remove_dir_all(testbed.processes[*n].data_dir()))?;
+                target
+                    .iter()
+                    .try_for_each(|n| std::fs::remove_dir_all(testbed.processes[*n].data_dir()))?;
             }
             sleep(lasts).await;
-            target.iter().try_for_each(|n| testbed.processes.spawn(*n))?;
+            target
+                .iter()
+                .try_for_each(|n| testbed.processes.spawn(*n))?;
         }
         Fault::Pause(target) => {
             let member = &testbed.processes[pick(target)];
@@ -205,7 +215,10 @@ pub(super) async fn inject_at(
         }
         Fault::Stop => {
             let status = testbed.processes[leader].stop().await?;
-            ensure!(status.success(), "m{leader} has ended with {status} after SIGTERM");
+            ensure!(
+                status.success(),
+                "m{leader} has ended with {status} after SIGTERM"
+            );
             testbed.processes.spawn(leader)?;
         }
         Fault::FullDisk(target) => fill_disk(testbed, load, pick(target)).await?,
@@ -229,9 +242,20 @@ pub(super) async fn inject_at(
                 database.check_sessions().await?;
             }
         }
-        Fault::Vanish(most) => vanish(testbed, load, rng.random_range(0..MEMBERS), rng.random_range(1..=most)).await?,
+        Fault::Vanish(most) => {
+            vanish(
+                testbed,
+                load,
+                rng.random_range(0..MEMBERS),
+                rng.random_range(1..=most),
+            )
+            .await?
+        }
         Fault::Database(fault) => {
-            testbed.database()?.inject(fault, lasts, rng.random_range(0..MEMBERS), &load.shared).await?;
+            testbed
+                .database()?
+                .inject(fault, lasts, rng.random_range(0..MEMBERS), &load.shared)
+                .await?;
         }
         Fault::OneWay(_)
         | Fault::DisconnectPair
@@ -241,13 +265,18 @@ pub(super) async fn inject_at(
         | Fault::DisconnectAll => {
             let network = testbed.processes.network();
             let before = network.disruptions();
-            let between = if rng.random() { (leader, other) } else { (other, leader) };
+            let between = if rng.random() {
+                (leader, other)
+            } else {
+                (other, leader)
+            };
             for (from, to, mode) in directions(fault, between, pick) {
                 network.link(from, to).set(mode);
             }
             sleep(lasts).await;
             // The faults other than `OneWay` must have an effect.
-            let is_done = async || matches!(fault, Fault::OneWay(_)) || network.disruptions() > before;
+            let is_done =
+                async || matches!(fault, Fault::OneWay(_)) || network.disruptions() > before;
             until("the fault to affect a message", is_done).await?;
             network.heal();
         }
@@ -260,7 +289,12 @@ async fn until_cut(link: &Proxy) -> Result<()> {
 }
 
 /// Kills a member whose append lacks its last bytes. Each of the others must soon write again.
-async fn vanish(testbed: &mut Testbed, load: &Load, target: usize, lost_bytes: usize) -> Result<()> {
+async fn vanish(
+    testbed: &mut Testbed,
+    load: &Load,
+    target: usize,
+    lost_bytes: usize,
+) -> Result<()> {
     const KEY: &str = "/vanished";
     let write = |member| load.shared.put_until_acknowledged(member, KEY);
     let link = testbed.database()?.link(target).await?;
@@ -270,9 +304,12 @@ async fn vanish(testbed: &mut Testbed, load: &Load, target: usize, lost_bytes: u
         error = async { loop { if let Err(error) = write(target).await { break error } } } => return Err(error),
     }
     testbed.processes[target].kill();
-    let writes = async { tokio::try_join!(write((target + 1) % MEMBERS), write((target + 2) % MEMBERS)) };
+    let writes =
+        async { tokio::try_join!(write((target + 1) % MEMBERS), write((target + 2) % MEMBERS)) };
     let resumed = timeout(RESUME_TIME, writes).await;
-    resumed.with_context(|| format!("writes haven't resumed {RESUME_TIME:?} after the loss of m{target}"))??;
+    resumed.with_context(|| {
+        format!("writes haven't resumed {RESUME_TIME:?} after the loss of m{target}")
+    })??;
     testbed.processes.spawn(target)
 }
 
@@ -282,7 +319,9 @@ fn directions(
     (from, to): (usize, usize),
     pick: impl Fn(FaultTarget) -> usize,
 ) -> Vec<(usize, usize, Mode)> {
-    let all = (0..MEMBERS).flat_map(|from| (0..MEMBERS).map(move |to| (from, to))).filter(|(from, to)| from != to);
+    let all = (0..MEMBERS)
+        .flat_map(|from| (0..MEMBERS).map(move |to| (from, to)))
+        .filter(|(from, to)| from != to);
     let is_affected = |link: &(usize, usize)| match fault {
         Fault::OneWay(_) => *link == (from, to),
         Fault::DisconnectPair => *link == (from, to) || *link == (to, from),
@@ -291,8 +330,14 @@ fn directions(
         Fault::Isolate(target) => [link.0, link.1].contains(&pick(target)),
         _ => true,
     };
-    let mode = if let Fault::OneWay(mode) = fault { mode } else { Mode::Down };
-    all.filter(is_affected).map(|(from, to)| (from, to, mode)).collect()
+    let mode = if let Fault::OneWay(mode) = fault {
+        mode
+    } else {
+        Mode::Down
+    };
+    all.filter(is_affected)
+        .map(|(from, to)| (from, to, mode))
+        .collect()
 }
 
 /// Fills a disk. The member must report this and acknowledge no writes, while the others continue. Once there is space
@@ -303,7 +348,10 @@ async fn fill_disk(testbed: &mut Testbed, load: &Load, target: usize) -> Result<
     let deadline = Instant::now() + TIMEOUT;
     while testbed.full_disk_reports(target) == reports_before {
         testbed.is_alive(target)?;
-        ensure!(Instant::now() < deadline, "the member hasn't reported its full disk for {TIMEOUT:?}");
+        ensure!(
+            Instant::now() < deadline,
+            "the member hasn't reported its full disk for {TIMEOUT:?}"
+        );
         testbed.members[target].disk()?.fill()?;
         sleep(POLL_INTERVAL).await;
     }
@@ -311,9 +359,15 @@ async fn fill_disk(testbed: &mut Testbed, load: &Load, target: usize) -> Result<
         // The member may have freed some space since the last call.
         testbed.members[target].disk()?.fill()?;
         let response = load.shared.put(&testbed.members[target].client, KEY).await;
-        ensure!(response.is_err(), "the member has acknowledged a write although its disk is full");
+        ensure!(
+            response.is_err(),
+            "the member has acknowledged a write although its disk is full"
+        );
     }
-    load.shared.put_until_acknowledged((target + 1) % MEMBERS, KEY).await.context("beside a full disk")?;
+    load.shared
+        .put_until_acknowledged((target + 1) % MEMBERS, KEY)
+        .await
+        .context("beside a full disk")?;
     testbed.members[target].disk()?.free()?;
     let recovered = load.shared.put_until_acknowledged(target, KEY).await;
     testbed.is_alive(target)?;

@@ -37,7 +37,13 @@ async fn hold(shared: &Shared, name: &str, random: &mut Random) -> Result<Option
     let (id, ttl) = grant(shared, shared.client(random), random.between(1, 4) as i64).await?;
     for _ in 0..random.between(1, 2) {
         let key = leased_key(random);
-        shared.operate(&shared.client(random), name, |value| ClientRequest::Put { key, value, lease: id }).await?;
+        shared
+            .operate(&shared.client(random), name, |value| ClientRequest::Put {
+                key,
+                value,
+                lease: id,
+            })
+            .await?;
     }
     for _ in 0..random.below(6) {
         sleep(ttl.mul_f64(0.2) + random.millis(0, ttl.as_millis() as u64 / 3)).await;
@@ -49,7 +55,9 @@ async fn hold(shared: &Shared, name: &str, random: &mut Random) -> Result<Option
         }
     }
     if random.one_in(3) {
-        shared.operate(&shared.client(random), name, |_| ClientRequest::Revoke(id)).await?;
+        shared
+            .operate(&shared.client(random), name, |_| ClientRequest::Revoke(id))
+            .await?;
     }
     Ok(None)
 }
@@ -58,17 +66,30 @@ async fn grant(shared: &Shared, client: Client, ttl: i64) -> Result<(i64, Durati
     let renewed_at = shared.now();
     let granted = in_time(perform::grant(client.calls(), ttl)).await?;
     let ttl = Duration::from_secs(granted.ttl.unsigned_abs());
-    shared.lock().history.leases.insert(granted.id, LeaseLife { ttl, renewed_at, lineage: 0 });
+    shared.lock().history.leases.insert(
+        granted.id,
+        LeaseLife {
+            ttl,
+            renewed_at,
+            lineage: 0,
+        },
+    );
     Ok((granted.id, ttl))
 }
 
 /// Renews a lease. If it no longer exists, returns an error, with a violation if it had not expired.
-async fn renew(shared: &Shared, client: Client, id: i64) -> Result<Result<(), Option<String>>, Status> {
+async fn renew(
+    shared: &Shared,
+    client: Client,
+    id: i64,
+) -> Result<Result<(), Option<String>>, Status> {
     let renewed_at = shared.now();
     let renewed = in_time(perform::renew(client.calls(), id)).await?;
     let now = shared.now();
     let mut state = shared.lock();
-    let Some(life) = state.history.leases.get_mut(&id) else { return Ok(Err(None)) };
+    let Some(life) = state.history.leases.get_mut(&id) else {
+        return Ok(Err(None));
+    };
     if renewed.ttl <= 0 {
         return Ok(Err(expired_early(id, *life, now)));
     }
@@ -80,7 +101,8 @@ async fn renew(shared: &Shared, client: Client, id: i64) -> Result<Result<(), Op
 
 /// Returns a violation if a lease ended too early.
 fn expired_early(id: i64, life: LeaseLife, now: Duration) -> Option<String> {
-    (now < life.renewed_at + life.ttl).then(|| format!("lease {id:x} ended too early, at {now:?}: {life:?}"))
+    (now < life.renewed_at + life.ttl)
+        .then(|| format!("lease {id:x} ended too early, at {now:?}: {life:?}"))
 }
 
 /// Keeps one lease with a key alive, and grants another one if faults prevented renewals for too long.
@@ -92,7 +114,11 @@ pub(super) async fn keep_lease_alive(shared: Arc<Shared>, mut random: Random) ->
         kept = match kept {
             None => match grant(&shared, client.clone(), shared.settings.renewed_ttl).await {
                 Ok((id, _)) => {
-                    let put = |value| ClientRequest::Put { key: RENEWED_KEY.to_owned(), value, lease: id };
+                    let put = |value| ClientRequest::Put {
+                        key: RENEWED_KEY.to_owned(),
+                        value,
+                        lease: id,
+                    };
                     // Without a response the key may be attached.
                     let _ = shared.operate(&client, "kept", put).await;
                     Some(id)
@@ -117,14 +143,36 @@ pub(super) async fn check_other_leases_expire(shared: &Shared) -> Result<()> {
         let mut client = client.clone();
         loop {
             let requested_at = shared.now();
-            let leases = client.lease.lease_leases(LeaseLeasesRequest {}).await?.into_inner().leases;
+            let leases = client
+                .lease
+                .lease_leases(LeaseLeasesRequest {})
+                .await?
+                .into_inner()
+                .leases;
             let lives = shared.lock().history.leases.clone();
-            for (id, life) in lives.iter().filter(|(_, life)| requested_at < life.renewed_at + life.ttl) {
-                let to_live = LeaseTimeToLiveRequest { id: *id, keys: false };
-                let left = client.lease.lease_time_to_live(to_live).await?.into_inner().ttl;
+            for (id, life) in lives
+                .iter()
+                .filter(|(_, life)| requested_at < life.renewed_at + life.ttl)
+            {
+                let to_live = LeaseTimeToLiveRequest {
+                    id: *id,
+                    keys: false,
+                };
+                let left = client
+                    .lease
+                    .lease_time_to_live(to_live)
+                    .await?
+                    .into_inner()
+                    .ttl;
                 // The remaining time is in whole seconds, so it is 0 during the last second.
-                let wrong = (left < 0).then(|| expired_early(*id, *life, shared.now())).flatten();
-                ensure!(wrong.is_none() || was_revoked(shared, *id), "{}", wrong.unwrap_or_default());
+                let wrong = (left < 0)
+                    .then(|| expired_early(*id, *life, shared.now()))
+                    .flatten();
+                ensure!(
+                    wrong.is_none() || was_revoked(shared, *id),
+                    "{}",
+                    wrong.unwrap_or_default()
+                );
             }
             if leases.is_empty() {
                 break;
@@ -140,7 +188,12 @@ pub(super) async fn check_other_leases_expire(shared: &Shared) -> Result<()> {
 }
 
 fn was_revoked(shared: &Shared, lease: i64) -> bool {
-    shared.lock().history.operations.iter().any(|operation| operation.request == ClientRequest::Revoke(lease))
+    shared
+        .lock()
+        .history
+        .operations
+        .iter()
+        .any(|operation| operation.request == ClientRequest::Revoke(lease))
 }
 
 #[cfg(test)]
@@ -149,7 +202,11 @@ mod tests {
 
     #[test]
     fn leases_that_end_early_are_detected() {
-        let life = LeaseLife { ttl: Duration::from_secs(2), renewed_at: Duration::from_secs(5), lineage: 0 };
+        let life = LeaseLife {
+            ttl: Duration::from_secs(2),
+            renewed_at: Duration::from_secs(5),
+            lineage: 0,
+        };
         assert_eq!(expired_early(7, life, Duration::from_secs(7)), None);
         assert!(expired_early(7, life, Duration::from_millis(6_999)).is_some());
     }

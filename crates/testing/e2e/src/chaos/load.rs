@@ -90,7 +90,11 @@ pub(super) struct Settings {
 impl Default for Settings {
     fn default() -> Settings {
         // The TTL is longer than most faults.
-        Settings { compaction: Compaction::ByLoad, renewed_ttl: 20, max_pause_ms: 25 }
+        Settings {
+            compaction: Compaction::ByLoad,
+            renewed_ttl: 20,
+            max_pause_ms: 25,
+        }
     }
 }
 
@@ -117,7 +121,13 @@ pub(super) fn start(members: &[Client], log: Log, seed: u64) -> Load {
 }
 
 /// Like [`start`], but the programs call relays of the cluster, if there are any.
-pub(super) fn start_with(relays: &[Client], members: &[Client], log: Log, settings: Settings, seed: u64) -> Load {
+pub(super) fn start_with(
+    relays: &[Client],
+    members: &[Client],
+    log: Log,
+    settings: Settings,
+    seed: u64,
+) -> Load {
     let has_relays = !relays.is_empty();
     let mut random = Random::new(seed);
     let shared = Arc::new(Shared {
@@ -125,8 +135,14 @@ pub(super) fn start_with(relays: &[Client], members: &[Client], log: Log, settin
         members: members.to_vec(),
         has_relays,
         settings,
-        next: members.iter().map(|_| AtomicI64::new(log.revision + 1)).collect(),
-        state: Mutex::new(Observations { log, ..Observations::default() }),
+        next: members
+            .iter()
+            .map(|_| AtomicI64::new(log.revision + 1))
+            .collect(),
+        state: Mutex::new(Observations {
+            log,
+            ..Observations::default()
+        }),
         reached: Reached::default(),
         over: AtomicBool::new(false),
         begun: Instant::now(),
@@ -150,7 +166,12 @@ pub(super) fn start_with(relays: &[Client], members: &[Client], log: Log, settin
     if let Compaction::ByLoad = settings.compaction {
         compacter.spawn(compact(shared.clone(), random.fork()));
     }
-    Load { shared, tasks, watchers, compacter }
+    Load {
+        shared,
+        tasks,
+        watchers,
+        compacter,
+    }
 }
 
 impl Load {
@@ -201,7 +222,11 @@ impl Load {
                 self.watchers.shutdown().await;
                 return Ok(self.shared);
             }
-            ensure!(Instant::now() < deadline, "the newest revision is {newest}, but {}", missing.join(", "));
+            ensure!(
+                Instant::now() < deadline,
+                "the newest revision is {newest}, but {}",
+                missing.join(", ")
+            );
             sleep(POLL_INTERVAL).await;
         }
     }
@@ -238,31 +263,54 @@ impl Shared {
         let (at, request) = {
             let mut state = self.lock();
             let request = build(format!("{}.", state.history.operations.len()).into());
-            (state.history.record_request(name.to_owned(), digest::request(&request)), request)
+            (
+                state
+                    .history
+                    .record_request(name.to_owned(), digest::request(&request)),
+                request,
+            )
         };
         self.perform(client, at, &request).await
     }
 
     /// Puts a value through a client.
     pub(super) async fn put(&self, client: &Client, key: &str) -> Result<(), Status> {
-        self.operate(client, "put", |value| ClientRequest::Put { key: key.to_owned(), value, lease: 0 }).await
+        self.operate(client, "put", |value| ClientRequest::Put {
+            key: key.to_owned(),
+            value,
+            lease: 0,
+        })
+        .await
     }
 
     /// Repeats a put through a member until it is acknowledged, for at most [`TIMEOUT`].
     pub(super) async fn put_until_acknowledged(&self, member: usize, key: &str) -> Result<()> {
         let deadline = Instant::now() + TIMEOUT;
         while let Err(error) = self.put(&self.members[member], key).await {
-            ensure!(Instant::now() < deadline, "m{member} has accepted no write for {TIMEOUT:?}: {error}");
+            ensure!(
+                Instant::now() < deadline,
+                "m{member} has accepted no write for {TIMEOUT:?}: {error}"
+            );
             sleep(POLL_INTERVAL).await;
         }
         Ok(())
     }
 
-    async fn perform(&self, client: &Client, at: usize, request: &ClientRequest) -> Result<(), Status> {
+    async fn perform(
+        &self,
+        client: &Client,
+        at: usize,
+        request: &ClientRequest,
+    ) -> Result<(), Status> {
         let result = in_time(perform(client.calls(), request)).await;
         let (revision, mut response) = result.inspect_err(|_| count(&self.reached.failed_calls))?;
         count(match (request, &response) {
-            (ClientRequest::Read { serializable: true, .. }, _) => &self.reached.serializable_reads,
+            (
+                ClientRequest::Read {
+                    serializable: true, ..
+                },
+                _,
+            ) => &self.reached.serializable_reads,
             (ClientRequest::Read { .. }, _) => &self.reached.reads,
             (ClientRequest::Revoke(_), _) => &self.reached.revocations,
             (_, ClientResponse::Txn(Err(_))) => &self.reached.refused_txns,
@@ -275,11 +323,18 @@ impl Shared {
 
     /// Records the compaction that has cancelled a watcher, if the members compact by the clock. It must not be recent.
     pub(super) fn record_compaction(&self, revision: i64) -> Result<()> {
-        let Compaction::ByClock(retention) = self.settings.compaction else { return Ok(()) };
+        let Compaction::ByClock(retention) = self.settings.compaction else {
+            return Ok(());
+        };
         let log = &mut self.lock().log;
-        let age = log.first_seen(revision).map_or(Duration::ZERO, |seen| self.now().saturating_sub(seen));
+        let age = log
+            .first_seen(revision)
+            .map_or(Duration::ZERO, |seen| self.now().saturating_sub(seen));
         // The other half allows for the time that the event took to get here.
-        ensure!(age >= retention / 2, "revision {revision} was compacted after {age:?} instead of {retention:?}");
+        ensure!(
+            age >= retention / 2,
+            "revision {revision} was compacted after {age:?} instead of {retention:?}"
+        );
         log.compactions.insert(revision);
         Ok(())
     }
@@ -287,26 +342,41 @@ impl Shared {
     /// Returns a revision for a compaction, at least `kept` before the next one of every member's watcher; 0 if there is
     /// none.
     pub(super) fn compactable(&self, kept: i64) -> i64 {
-        let next = self.next.iter().map(|next| next.load(Ordering::SeqCst)).min().unwrap_or_default();
+        let next = self
+            .next
+            .iter()
+            .map(|next| next.load(Ordering::SeqCst))
+            .min()
+            .unwrap_or_default();
         let log = &self.lock().log;
         // In the events of the compacted revision itself, etcd omits previous values, and old versions omit deletions.
-        let is_safe =
-            |revision: &i64| !self.has_relays || log.at(*revision).iter().all(|change| change.before.is_none());
-        (1..=log.revision.min(next - kept)).rev().find(is_safe).unwrap_or(0)
+        let is_safe = |revision: &i64| {
+            !self.has_relays
+                || log
+                    .at(*revision)
+                    .iter()
+                    .all(|change| change.before.is_none())
+        };
+        (1..=log.revision.min(next - kept))
+            .rev()
+            .find(is_safe)
+            .unwrap_or(0)
     }
 
     /// Returns the watchers that have not received everything up to a revision.
     fn missing(&self, newest: i64) -> Vec<String> {
         let behind = |(n, next): (usize, &AtomicI64)| {
             let next = next.load(Ordering::SeqCst);
-            (next <= newest).then(|| format!("the watcher of member {n} is waiting for revision {next}"))
+            (next <= newest)
+                .then(|| format!("the watcher of member {n} is waiting for revision {next}"))
         };
         let mut missing: Vec<_> = self.next.iter().enumerate().filter_map(behind).collect();
         if missing.is_empty() {
             // The log is complete only now.
             let state = self.lock();
             let running = state.records.iter().filter(|record| !record.is_dropped);
-            missing.extend(running.filter_map(|record| record.ledger.check(&state.log, true).err()));
+            missing
+                .extend(running.filter_map(|record| record.ledger.check(&state.log, true).err()));
         }
         missing
     }
@@ -314,7 +384,9 @@ impl Shared {
 
 /// Returns the result of a call if it arrives in time.
 pub(super) async fn in_time<T>(call: impl Future<Output = Result<T, Status>>) -> Result<T, Status> {
-    timeout(RESPONSE_TIMEOUT, call).await.unwrap_or_else(|_| Err(Status::deadline_exceeded("no response")))
+    timeout(RESPONSE_TIMEOUT, call)
+        .await
+        .unwrap_or_else(|_| Err(Status::deadline_exceeded("no response")))
 }
 
 async fn program(shared: Arc<Shared>, number: u64, mut random: Random) -> Result<()> {
@@ -323,10 +395,17 @@ async fn program(shared: Arc<Shared>, number: u64, mut random: Random) -> Result
         let (at, request) = {
             let mut state = shared.lock();
             let request = workload.next(&state.log, state.history.operations.len());
-            (state.history.record_request(format!("p{number}"), request.clone()), request)
+            (
+                state
+                    .history
+                    .record_request(format!("p{number}"), request.clone()),
+                request,
+            )
         };
         // The write may have taken effect even without a response.
-        let _ = shared.perform(&shared.client(&mut random), at, &request).await;
+        let _ = shared
+            .perform(&shared.client(&mut random), at, &request)
+            .await;
         sleep(random.millis(0, shared.settings.max_pause_ms)).await;
     }
     Ok(())
@@ -338,10 +417,16 @@ async fn compact(shared: Arc<Shared>, mut random: Random) {
         sleep(COMPACT_EVERY).await;
         let revision = shared.compactable(UNCOMPACTED_REVISIONS);
         if revision > 0 {
-            let request = CompactionRequest { revision, physical: false };
+            let request = CompactionRequest {
+                revision,
+                physical: false,
+            };
             // The compaction may take effect later even without a response.
             shared.lock().log.compactions.insert(request.revision);
-            if in_time(shared.client(&mut random).kv.compact(request)).await.is_ok() {
+            if in_time(shared.client(&mut random).kv.compact(request))
+                .await
+                .is_ok()
+            {
                 count(&shared.reached.compactions);
             }
         }

@@ -15,7 +15,9 @@ use crate::watch;
 /// Watches everything on a member, starting with the first revision.
 pub(super) async fn watch(shared: Arc<Shared>, member: usize) -> Result<()> {
     loop {
-        watch_once(&shared, member).await.with_context(|| format!("the watcher of member {member}"))?;
+        watch_once(&shared, member)
+            .await
+            .with_context(|| format!("the watcher of member {member}"))?;
         count(&shared.reached.resumed);
         sleep(Duration::from_millis(50)).await;
     }
@@ -24,22 +26,32 @@ pub(super) async fn watch(shared: Arc<Shared>, member: usize) -> Result<()> {
 async fn watch_once(shared: &Shared, member: usize) -> Result<()> {
     let next = &shared.next[member];
     let create = watch::all_keys(next.load(Ordering::SeqCst));
-    let Ok(mut stream) = watch::open(&shared.members[member], create, false).await else { return Ok(()) };
+    let Ok(mut stream) = watch::open(&shared.members[member], create, false).await else {
+        return Ok(());
+    };
     while let Ok(Some(mut response)) = stream.message().await {
-        if response.compact_revision != 0 && matches!(shared.settings.compaction, Compaction::ByClock(_)) {
+        if response.compact_revision != 0
+            && matches!(shared.settings.compaction, Compaction::ByClock(_))
+        {
             // The member was away for longer than the retention. The others have published what it skips.
             shared.record_compaction(response.compact_revision)?;
             next.store(response.compact_revision, Ordering::SeqCst);
             return Ok(());
         }
         if response.canceled {
-            ensure!(response.compact_revision == 0, "a revision that the watcher needs was compacted: {response:?}");
+            ensure!(
+                response.compact_revision == 0,
+                "a revision that the watcher needs was compacted: {response:?}"
+            );
             return Ok(());
         }
         digest::events(&mut response.events);
         let now = shared.now();
         let mut state = shared.lock();
-        let after = state.log.publish_from(next.load(Ordering::SeqCst), &response.events, now).map_err(Error::msg)?;
+        let after = state
+            .log
+            .publish_from(next.load(Ordering::SeqCst), &response.events, now)
+            .map_err(Error::msg)?;
         next.store(after, Ordering::SeqCst);
         state.history.record_revision(after - 1);
     }

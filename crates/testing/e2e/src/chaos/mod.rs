@@ -85,7 +85,11 @@ impl Options {
 pub async fn run(options: &Options) -> Result<()> {
     for Part { seconds, seed } in parts(options.seconds, options.seed) {
         println!("seed {seed}, {seconds} seconds:");
-        let part = Options { seconds, seed, ..options.clone() };
+        let part = Options {
+            seconds,
+            seed,
+            ..options.clone()
+        };
         let report = unless_interrupted(run_part(&part)).await?;
         print!("{report}");
     }
@@ -110,14 +114,25 @@ async fn run_part(options: &Options) -> Result<Report> {
     // In a short run, a member must need a snapshot after a brief fault.
     let kept_entries = if options.is_short() { 10 } else { 100 };
     for server in &mut testbed.processes.servers {
-        server.flags.push(format!("--snapshot-count={}", 2 * kept_entries));
+        server
+            .flags
+            .push(format!("--snapshot-count={}", 2 * kept_entries));
         // Only Raft has this flag.
-        server.flags.extend(testbed.database.is_none().then(|| format!("--snapshot-catchup-entries={kept_entries}")));
+        server.flags.extend(
+            testbed
+                .database
+                .is_none()
+                .then(|| format!("--snapshot-catchup-entries={kept_entries}")),
+        );
     }
     run_on(&mut testbed, options).await.map_err(|error| {
         testbed.keep(directory.path());
         let place = directory.keep();
-        error.context(format!("seed {}; data and logs are in {}", options.seed, place.display()))
+        error.context(format!(
+            "seed {}; data and logs are in {}",
+            options.seed,
+            place.display()
+        ))
     })
 }
 
@@ -125,33 +140,60 @@ async fn run_on(testbed: &mut Testbed, options: &Options) -> Result<Report> {
     let mut rng = StdRng::seed_from_u64(options.seed);
     let mut report = Report::default();
     testbed.start().await?;
-    let clients: Vec<Client> = testbed.members.iter().map(|member| member.client.clone()).collect();
+    let clients: Vec<Client> = testbed
+        .members
+        .iter()
+        .map(|member| member.client.clone())
+        .collect();
     let mut load = load::start(&clients, Log::new(), rng.random());
     let is_possible = |fault: &Fault| options.own_mounts || !matches!(fault, Fault::FullDisk(_));
-    let faults: &[Fault] = if testbed.database.is_some() { &JOURNAL_FAULTS } else { &FAULTS };
+    let faults: &[Fault] = if testbed.database.is_some() {
+        &JOURNAL_FAULTS
+    } else {
+        &FAULTS
+    };
     let faults: Vec<_> = faults.iter().copied().filter(is_possible).collect();
     let until = Instant::now() + Duration::from_secs(options.seconds);
     for round in 0.. {
         // Milliseconds. If brief faults miss an effect, the next round has long ones.
-        let (lasts, rest) = if round == 0 && options.is_short() { (300..900, 50..200) } else { (500..5000, 200..1500) };
+        let (lasts, rest) = if round == 0 && options.is_short() {
+            (300..900, 50..200)
+        } else {
+            (500..5000, 200..1500)
+        };
         let mut shuffled = faults.clone();
         shuffled.shuffle(&mut rng);
         for fault in shuffled {
-            if round > 0 && Instant::now() >= until && ending::missing(&load.shared, testbed)?.is_empty() {
+            if round > 0
+                && Instant::now() >= until
+                && ending::missing(&load.shared, testbed)?.is_empty()
+            {
                 return ending::check(testbed, load, report).await;
             }
             let lasts = Duration::from_millis(rng.random_range(lasts.clone()));
-            faults::inject(testbed, &load, fault, lasts, &mut rng).await.with_context(|| format!("{fault:?}"))?;
-            testbed.wait_until_healthy().await.with_context(|| format!("after {fault:?}"))?;
+            faults::inject(testbed, &load, fault, lasts, &mut rng)
+                .await
+                .with_context(|| format!("{fault:?}"))?;
+            testbed
+                .wait_until_healthy()
+                .await
+                .with_context(|| format!("after {fault:?}"))?;
             if let Some(database) = &testbed.database {
-                database.check_sessions().await.with_context(|| format!("after {fault:?}"))?;
+                database
+                    .check_sessions()
+                    .await
+                    .with_context(|| format!("after {fault:?}"))?;
             }
             report.add(fault.name(), 1);
             load.check().await?;
             sleep(Duration::from_millis(rng.random_range(rest.clone()))).await;
         }
         let missing = ending::missing(&load.shared, testbed)?;
-        ensure!(missing.is_empty() || round < MAX_ROUNDS, "never reached: {}:\n{report}", missing.join(", "));
+        ensure!(
+            missing.is_empty() || round < MAX_ROUNDS,
+            "never reached: {}:\n{report}",
+            missing.join(", ")
+        );
     }
     bail!("no rounds")
 }

@@ -15,7 +15,10 @@ pub(super) struct Part {
 /// the next seed.
 pub(super) fn parts(seconds: u64, seed: u64) -> impl Iterator<Item = Part> {
     let count = seconds.div_ceil(MAX_PART_SECONDS);
-    let part = move |n| Part { seconds: seconds / count + u64::from(n < seconds % count), seed: seed.wrapping_add(n) };
+    let part = move |n| Part {
+        seconds: seconds / count + u64::from(n < seconds % count),
+        seed: seed.wrapping_add(n),
+    };
     (0..count).map(part)
 }
 
@@ -25,11 +28,18 @@ mod tests {
 
     #[test]
     fn long_runs_are_divided_evenly() {
-        let all = |seconds| parts(seconds, 7).map(|part| (part.seconds, part.seed)).collect::<Vec<_>>();
+        let all = |seconds| {
+            parts(seconds, 7)
+                .map(|part| (part.seconds, part.seed))
+                .collect::<Vec<_>>()
+        };
         assert_eq!(all(1), [(1, 7)]);
         assert_eq!(all(3_600), [(3_600, 7)]);
         assert_eq!(all(3_601), [(1_801, 7), (1_800, 8)]);
-        assert_eq!(all(10_802), [(2_701, 7), (2_701, 8), (2_700, 9), (2_700, 10)]);
+        assert_eq!(
+            all(10_802),
+            [(2_701, 7), (2_701, 8), (2_700, 9), (2_700, 10)]
+        );
     }
 
     #[test]
@@ -37,11 +47,22 @@ mod tests {
         for seconds in (1..120_000).step_by(59) {
             let parts: Vec<_> = parts(seconds, u64::MAX).collect();
             assert_eq!(parts.iter().map(|part| part.seconds).sum::<u64>(), seconds);
-            assert!(parts.iter().all(|part| (1..=MAX_PART_SECONDS).contains(&part.seconds)), "{parts:?}");
+            assert!(
+                parts
+                    .iter()
+                    .all(|part| (1..=MAX_PART_SECONDS).contains(&part.seconds)),
+                "{parts:?}"
+            );
             let seeds: std::collections::BTreeSet<_> = parts.iter().map(|part| part.seed).collect();
             assert_eq!(seeds.len(), parts.len());
         }
         // Parts are computed lazily.
-        assert_eq!(parts(u64::MAX, 1).nth(1_000), Some(Part { seconds: 3_600, seed: 1_001 }));
+        assert_eq!(
+            parts(u64::MAX, 1).nth(1_000),
+            Some(Part {
+                seconds: 3_600,
+                seed: 1_001
+            })
+        );
     }
 }

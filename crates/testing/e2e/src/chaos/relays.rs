@@ -79,13 +79,31 @@ pub async fn run(stentor: &Path, source: &Path, rounds: usize, seed: u64) -> Res
     let on_disk = Relay::start(stentor, &cluster, &[])?;
     let in_memory = ["--data-dir=", "--auto-compaction-retention=1s"];
     let second_level = Relay::start(stentor, &[on_disk.server.endpoint()], &in_memory)?;
-    let relays = vec![on_disk, second_level, Relay::start(stentor, &cluster, &["--prefix=/a/"])?];
+    let relays = vec![
+        on_disk,
+        second_level,
+        Relay::start(stentor, &cluster, &["--prefix=/a/"])?,
+    ];
     let version = Version::of(source)?;
     let random = Random::new(seed);
-    let mut run = Run { members, relays, version, random, report: Report::default(), warm_restarts: 0 };
+    let mut run = Run {
+        members,
+        relays,
+        version,
+        random,
+        report: Report::default(),
+        warm_restarts: 0,
+    };
     run.check(rounds).await.with_context(|| {
-        let logs: Vec<_> = run.relays.iter().map(|relay| relay.server.log_tail()).collect();
-        format!("relays of {version} with seed {seed}; the logs of the relays end with:\n{}", logs.join("\n\n"))
+        let logs: Vec<_> = run
+            .relays
+            .iter()
+            .map(|relay| relay.server.log_tail())
+            .collect();
+        format!(
+            "relays of {version} with seed {seed}; the logs of the relays end with:\n{}",
+            logs.join("\n\n")
+        )
     })?;
     Ok(run.report)
 }
@@ -93,18 +111,37 @@ pub async fn run(stentor: &Path, source: &Path, rounds: usize, seed: u64) -> Res
 impl Run {
     async fn check(&mut self, rounds: usize) -> Result<()> {
         let client = |server: &Server| Client::lazy(&server.endpoint());
-        let members = self.members.iter().map(client).collect::<Result<Vec<_>>>()?;
-        let clients = self.relays.iter().map(|relay| client(&relay.server)).collect::<Result<Vec<_>>>()?;
-        let mut load = load::start_with(&clients, &members, Log::new(), Settings::default(), self.random.next());
+        let members = self
+            .members
+            .iter()
+            .map(client)
+            .collect::<Result<Vec<_>>>()?;
+        let clients = self
+            .relays
+            .iter()
+            .map(|relay| client(&relay.server))
+            .collect::<Result<Vec<_>>>()?;
+        let mut load = load::start_with(
+            &clients,
+            &members,
+            Log::new(),
+            Settings::default(),
+            self.random.next(),
+        );
         self.inject_all(&mut load, rounds).await?;
         let shared = load.finish().await?;
         self.recover(&shared).await?;
         ending::check_observations(&shared, &mut self.report)?;
         for (n, client) in clients.iter().enumerate() {
-            ending::check_content(&shared, client, &mut self.report).await.with_context(|| format!("relay {n}"))?;
+            ending::check_content(&shared, client, &mut self.report)
+                .await
+                .with_context(|| format!("relay {n}"))?;
         }
-        ending::load_effects(&shared).into_iter().for_each(|(name, count)| self.report.add(name, count as usize));
-        self.report.add("restarts without a new list", self.warm_restarts);
+        ending::load_effects(&shared)
+            .into_iter()
+            .for_each(|(name, count)| self.report.add(name, count as usize));
+        self.report
+            .add("restarts without a new list", self.warm_restarts);
         Ok(())
     }
 
@@ -112,10 +149,14 @@ impl Run {
         for round in 1..=rounds + MAX_ROUNDS {
             for fault in FAULTS {
                 writes(&load.shared, REVISIONS_BETWEEN_FAULTS).await?;
-                self.inject(fault, &load.shared).await.with_context(|| format!("{fault:?}"))?;
+                self.inject(fault, &load.shared)
+                    .await
+                    .with_context(|| format!("{fault:?}"))?;
                 load.check().await?;
             }
-            let has_all_effects = ending::load_effects(&load.shared).iter().all(|(_, count)| *count > 0);
+            let has_all_effects = ending::load_effects(&load.shared)
+                .iter()
+                .all(|(_, count)| *count > 0);
             if round >= rounds && has_all_effects && self.warm_restarts > 0 {
                 return Ok(());
             }
@@ -137,7 +178,10 @@ impl Run {
                 self.relays[n].server.spawn()?;
                 self.recover(shared).await?;
                 if n != SECOND_LEVEL && shared.lock().log.compacted() <= position {
-                    ensure!(self.relays[n].lists().await? == 0, "the relay had a copy, but has listed all keys");
+                    ensure!(
+                        self.relays[n].lists().await? == 0,
+                        "the relay had a copy, but has listed all keys"
+                    );
                     self.warm_restarts += 1;
                 }
                 self.report.add("killed relays", 1);
@@ -170,14 +214,22 @@ impl Run {
                         return false;
                     }
                     shared.lock().log.compactions.insert(revision);
-                    let request = CompactionRequest { revision, physical: true };
+                    let request = CompactionRequest {
+                        revision,
+                        physical: true,
+                    };
                     let compacted = in_time(shared.members[0].kv.clone().compact(request)).await;
-                    compacted.inspect(|_| load::count(&shared.reached.compactions)).is_ok()
+                    compacted
+                        .inspect(|_| load::count(&shared.reached.compactions))
+                        .is_ok()
                 })
                 .await?;
                 self.relays[n].set_links(Mode::Open);
                 self.recover(shared).await?;
-                ensure!(self.relays[n].lists().await? > 0, "the relay has missed changes, but has not listed again");
+                ensure!(
+                    self.relays[n].lists().await? > 0,
+                    "the relay has missed changes, but has not listed again"
+                );
                 self.report.add("compactions past a relay", 1);
             }
         }
@@ -188,7 +240,10 @@ impl Run {
     async fn recover(&self, shared: &Shared) -> Result<()> {
         let newest = shared.lock().log.revision;
         for relay in &self.relays {
-            until("a relay to catch up", async || relay.revision().await.is_ok_and(|at| at >= newest)).await?;
+            until("a relay to catch up", async || {
+                relay.revision().await.is_ok_and(|at| at >= newest)
+            })
+            .await?;
         }
         for client in shared.members.iter().chain(&shared.clients) {
             until("a linearizable read", async || is_serving(client).await).await?;
@@ -199,8 +254,15 @@ impl Run {
 
 impl Relay {
     fn start(stentor: &Path, source: &[String], flags: &[&str]) -> Result<Relay> {
-        let links = source.iter().map(|endpoint| Proxy::start(endpoint)).collect::<Result<Vec<_>>>()?;
-        let source = links.iter().map(Proxy::endpoint).collect::<Vec<_>>().join(",");
+        let links = source
+            .iter()
+            .map(|endpoint| Proxy::start(endpoint))
+            .collect::<Result<Vec<_>>>()?;
+        let source = links
+            .iter()
+            .map(Proxy::endpoint)
+            .collect::<Vec<_>>()
+            .join(",");
         let flags = [flags, &["--watch-progress-notify-interval=300ms"]].concat();
         let server = Server::start_relay(stentor, &source, &flags)?;
         Ok(Relay { server, links })

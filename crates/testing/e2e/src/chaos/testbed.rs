@@ -45,9 +45,13 @@ impl Setup {
         server.wrapper = ENDS_WITH_PARENT.map(String::from).into();
         if let Some(limit) = self.open_files {
             // This sets the hard limit as well, so that the server can't raise its own limit.
-            server.wrapper.extend(["prlimit".to_owned(), format!("--nofile={limit}")]);
+            server
+                .wrapper
+                .extend(["prlimit".to_owned(), format!("--nofile={limit}")]);
         }
-        let url = self.has_tls.then(|| format!("https://127.0.0.1:{}", free_port()))?;
+        let url = self
+            .has_tls
+            .then(|| format!("https://127.0.0.1:{}", free_port()))?;
         let flag = format!("--listen-client-urls={},{url}", server.endpoint());
         server.flags.extend([flag, "--auto-tls".to_owned()]);
         Some(url)
@@ -82,8 +86,11 @@ impl Testbed {
     /// Creates the cluster with data in `directory`, without starting it.
     pub(super) fn new(options: &Options, setup: &Setup, directory: &Path) -> Result<Testbed> {
         let mut processes = Processes::new(&options.server, MEMBERS, setup.flags)?;
-        let database =
-            options.postgres.as_deref().map(|programs| Database::start(programs, &options.server)).transpose()?;
+        let database = options
+            .postgres
+            .as_deref()
+            .map(|programs| Database::start(programs, &options.server))
+            .transpose()?;
         if database.is_none() {
             processes = processes.with_network()?;
         }
@@ -92,7 +99,11 @@ impl Testbed {
             let peer = server.peer.clone().context("no peer URL")?;
             let endpoint = server.endpoint();
             let at = directory.join(&peer.name);
-            let disk = options.own_mounts.then(|| Disk::mount(&at, setup.disk_size)).transpose()?.map(Arc::new);
+            let disk = options
+                .own_mounts
+                .then(|| Disk::mount(&at, setup.disk_size))
+                .transpose()?
+                .map(Arc::new);
             server.set_data_dir(at.join("data"));
             let tls_endpoint = setup.apply(server);
             if let Some(database) = &database {
@@ -108,8 +119,16 @@ impl Testbed {
                 disk,
             });
         }
-        processes.tokens = members.iter().map(|member| member.client.token.clone()).collect();
-        Ok(Testbed { processes, members, database, leaders: BTreeMap::new() })
+        processes.tokens = members
+            .iter()
+            .map(|member| member.client.token.clone())
+            .collect();
+        Ok(Testbed {
+            processes,
+            members,
+            database,
+            leaders: BTreeMap::new(),
+        })
     }
 
     /// Starts all members, and waits until they are healthy.
@@ -120,11 +139,16 @@ impl Testbed {
 
     /// Stops all members, and copies the logs and data that would otherwise be deleted at the end of the run.
     pub(super) fn keep(&mut self, directory: &Path) {
-        self.database.iter().for_each(|database| database.keep_logs(directory));
+        self.database
+            .iter()
+            .for_each(|database| database.keep_logs(directory));
         for (member, server) in self.members.iter().zip(&mut self.processes.servers) {
             server.kill();
             // Best effort: this must not hide the actual failure.
-            let _ = std::fs::copy(server.log_file(), directory.join(format!("{}.log", member.name)));
+            let _ = std::fs::copy(
+                server.log_file(),
+                directory.join(format!("{}.log", member.name)),
+            );
             if let Some(disk) = &member.disk {
                 disk.keep(&directory.join(format!("{}.kept", member.name)));
             }
@@ -137,7 +161,10 @@ impl Testbed {
         for member in 0..MEMBERS {
             while !is_serving(&self.members[member].client).await {
                 self.is_alive(member)?;
-                ensure!(Instant::now() < deadline, "m{member} doesn't respond {TIMEOUT:?} after the last fault");
+                ensure!(
+                    Instant::now() < deadline,
+                    "m{member} doesn't respond {TIMEOUT:?} after the last fault"
+                );
                 sleep(POLL_INTERVAL).await;
             }
         }
@@ -156,13 +183,18 @@ impl Testbed {
     }
 
     pub(super) fn database(&self) -> Result<&Database> {
-        self.database.as_ref().context("the cluster has no database")
+        self.database
+            .as_ref()
+            .context("the cluster has no database")
     }
 
     /// Returns an error if the process of a member is not running.
     pub(super) fn is_alive(&mut self, member: usize) -> Result<()> {
         let ended = self.processes[member].exit_status()?;
-        ensure!(ended.is_none(), "m{member} has ended unexpectedly: {ended:?}");
+        ensure!(
+            ended.is_none(),
+            "m{member} has ended unexpectedly: {ended:?}"
+        );
         Ok(())
     }
 
@@ -195,14 +227,21 @@ impl Member {
 
 /// Returns the physical memory used by a server, in bytes.
 pub(super) fn memory(server: &Server) -> Result<u64> {
-    Ok(process_status(server.pid().context("the process is not running")?, "VmRSS:")? << 10)
+    Ok(process_status(
+        server.pid().context("the process is not running")?,
+        "VmRSS:",
+    )? << 10)
 }
 
 /// Returns a number from the status of a process in /proc.
 pub(super) fn process_status(process: u32, field: &str) -> Result<u64> {
     let status = std::fs::read_to_string(format!("/proc/{process}/status"))?;
-    let number = status.lines().find_map(|line| line.strip_prefix(field)?.split_whitespace().next());
-    Ok(number.with_context(|| format!("process {process} has no {field}"))?.parse()?)
+    let number = status
+        .lines()
+        .find_map(|line| line.strip_prefix(field)?.split_whitespace().next());
+    Ok(number
+        .with_context(|| format!("process {process} has no {field}"))?
+        .parse()?)
 }
 
 /// A response of /metrics.
@@ -213,7 +252,9 @@ impl Metrics {
     /// Asks the server at `HOST:PORT`, for at most [`TIMEOUT`].
     pub(super) async fn fetch(address: &str) -> Result<Metrics> {
         let mut socket = TcpStream::connect(address).await?;
-        socket.write_all(b"GET /metrics HTTP/1.0\r\nHost: 127.0.0.1\r\n\r\n").await?;
+        socket
+            .write_all(b"GET /metrics HTTP/1.0\r\nHost: 127.0.0.1\r\n\r\n")
+            .await?;
         let mut text = String::new();
         timeout(TIMEOUT, socket.read_to_string(&mut text)).await??;
         Ok(Metrics(text))
@@ -221,13 +262,20 @@ impl Metrics {
 
     /// Returns the value of a metric, whose name includes any labels.
     pub(super) fn get(&self, name: &str) -> Option<f64> {
-        self.0.lines().find_map(|line| line.strip_prefix(name)?.strip_prefix(' '))?.parse().ok()
+        self.0
+            .lines()
+            .find_map(|line| line.strip_prefix(name)?.strip_prefix(' '))?
+            .parse()
+            .ok()
     }
 }
 
 /// Returns whether a server serves a linearizable read.
 pub(super) async fn is_serving(client: &Client) -> bool {
-    matches!(timeout(Duration::from_secs(2), client.revision()).await, Ok(Ok(_)))
+    matches!(
+        timeout(Duration::from_secs(2), client.revision()).await,
+        Ok(Ok(_))
+    )
 }
 
 /// Polls a condition, for at most [`TIMEOUT`].

@@ -31,16 +31,29 @@ pub(super) async fn run(shared: Arc<Shared>, number: u64, mut random: Random) ->
         let until = Instant::now() + random.millis(1_000, 30_000);
         let at = {
             let mut state = shared.lock();
-            let mut create = WatchOptions::draw(&mut random, &state.log, MAX_START_OFFSET).request();
+            let mut create =
+                WatchOptions::draw(&mut random, &state.log, MAX_START_OFFSET).request();
             if create.start_revision != 0 {
                 // The log has no events up to its base, and etcd's events of the compacted revision are incomplete.
-                create.start_revision = create.start_revision.max(state.log.compacted()).max(state.log.base + 1);
+                create.start_revision = create
+                    .start_revision
+                    .max(state.log.compacted())
+                    .max(state.log.base + 1);
             }
             add(&mut state, create)
         };
         let needs_leader = random.one_in(3);
         let context = || format!("watch {number}");
-        while follow(&shared, &shared.client(&mut random), at, until, needs_leader).await.with_context(context)? {
+        while follow(
+            &shared,
+            &shared.client(&mut random),
+            at,
+            until,
+            needs_leader,
+        )
+        .await
+        .with_context(context)?
+        {
             count(&shared.reached.resumed);
             sleep(random.millis(0, 200)).await;
         }
@@ -64,8 +77,14 @@ pub(super) async fn follow(
     until: Instant,
     needs_leader: bool,
 ) -> Result<bool> {
-    let create = shared.lock().records[at].ledger.resume().pop().context("no watcher to resume")?;
-    let Ok(mut stream) = watch::open(client, create, needs_leader).await else { return Ok(true) };
+    let create = shared.lock().records[at]
+        .ledger
+        .resume()
+        .pop()
+        .context("no watcher to resume")?;
+    let Ok(mut stream) = watch::open(client, create, needs_leader).await else {
+        return Ok(true);
+    };
     loop {
         let response = match timeout_at(until, stream.message()).await {
             Ok(response) => response,
@@ -76,7 +95,9 @@ pub(super) async fn follow(
                 return Ok(false);
             }
         };
-        let Ok(Some(mut response)) = response else { return Ok(true) };
+        let Ok(Some(mut response)) = response else {
+            return Ok(true);
+        };
         if response.canceled && response.compact_revision == 0 {
             return Ok(true);
         }
@@ -85,7 +106,10 @@ pub(super) async fn follow(
         }
         digest::events(&mut response.events);
         let mut state = shared.lock();
-        state.records[at].ledger.took(&response).map_err(Error::msg)?;
+        state.records[at]
+            .ledger
+            .took(&response)
+            .map_err(Error::msg)?;
         if response.canceled {
             return Ok(false);
         }

@@ -51,14 +51,21 @@ struct FailedCall {
 
 impl RepeatedOperation {
     /// Starts the operation. Compactions start at `revision`.
-    pub(super) async fn start(endpoint: &str, shared: &Shared, during: KillDuring, revision: i64) -> Result<Self> {
+    pub(super) async fn start(
+        endpoint: &str,
+        shared: &Shared,
+        during: KillDuring,
+        revision: i64,
+    ) -> Result<Self> {
         let next = Arc::new(AtomicI64::new(revision.max(2)));
         let mut callers = JoinSet::new();
         for _ in 0..CALLERS {
             let client = Client::connect(endpoint).await?;
             match during {
                 KillDuring::Load => continue,
-                KillDuring::Compaction => callers.spawn(compact(client, shared.clone(), next.clone())),
+                KillDuring::Compaction => {
+                    callers.spawn(compact(client, shared.clone(), next.clone()))
+                }
                 KillDuring::Defragment => callers.spawn(defragment(client)),
             };
         }
@@ -69,7 +76,11 @@ impl RepeatedOperation {
     pub(super) async fn finish(self, killed: Instant) -> Result<bool> {
         let mut was_busy = false;
         for last in self.0.join_all().await.into_iter().filter_map(Result::err) {
-            ensure!(last.ended > killed, "a call failed before the kill: {}", last.status);
+            ensure!(
+                last.ended > killed,
+                "a call failed before the kill: {}",
+                last.status
+            );
             was_busy |= last.operation && last.begun < killed;
         }
         Ok(was_busy)
@@ -77,13 +88,25 @@ impl RepeatedOperation {
 }
 
 /// Makes a call. Returns the response, or the reason for the caller's end.
-async fn call<T>(operation: bool, call: impl Future<Output = Result<T, Status>>) -> Result<T, FailedCall> {
+async fn call<T>(
+    operation: bool,
+    call: impl Future<Output = Result<T, Status>>,
+) -> Result<T, FailedCall> {
     let begun = Instant::now();
-    call.await.map_err(|status| FailedCall { operation, begun, ended: Instant::now(), status })
+    call.await.map_err(|status| FailedCall {
+        operation,
+        begun,
+        ended: Instant::now(),
+        status,
+    })
 }
 
 /// Compacts at increasing revisions.
-async fn compact(mut client: Client, shared: Shared, next: Arc<AtomicI64>) -> Result<(), FailedCall> {
+async fn compact(
+    mut client: Client,
+    shared: Shared,
+    next: Arc<AtomicI64>,
+) -> Result<(), FailedCall> {
     loop {
         let revision = next.fetch_add(1, Ordering::SeqCst);
         // Writers continue, so this revision will exist, unless the server is killed first.

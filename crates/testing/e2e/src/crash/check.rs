@@ -22,49 +22,111 @@ pub(super) async fn round(
 ) -> Result<()> {
     let log = &mut observed.log;
     let revision = client.revision().await?;
-    ensure!(revision >= log.revision.max(observed.history.known), "the store has gone back to revision {revision}");
-    report.add("revisions seen before the kill", (log.revision - base) as usize);
+    ensure!(
+        revision >= log.revision.max(observed.history.known),
+        "the store has gone back to revision {revision}"
+    );
+    report.add(
+        "revisions seen before the kill",
+        (log.revision - base) as usize,
+    );
 
     // A compaction may have happened just before the kill, so only the server knows its revision.
     let mut replay = watch::replay(client, 1, revision).await?;
-    let compacted = replay.all().find_map(|seen| seen.cancel.as_ref()).map_or(0, |cancel| cancel.compact_revision);
-    ensure!(compacted >= log.compacted(), "compacted {compacted} after {}", log.compacted());
+    let compacted = replay
+        .all()
+        .find_map(|seen| seen.cancel.as_ref())
+        .map_or(0, |cancel| cancel.compact_revision);
+    ensure!(
+        compacted >= log.compacted(),
+        "compacted {compacted} after {}",
+        log.compacted()
+    );
     if compacted > 0 {
         replay = watch::replay(client, compacted + 1, revision).await?;
-        ensure!(replay.live().count() == 1, "a watch above the compacted revision was cancelled");
+        ensure!(
+            replay.live().count() == 1,
+            "a watch above the compacted revision was cancelled"
+        );
     }
     let events = replay.all().flat_map(|seen| &seen.events);
-    let unseen: Vec<_> = events.filter(|event| revision_of(event) > log.revision).cloned().collect();
-    log.publish_events(&unseen).map_err(Error::msg).context("history")?;
-    replay.check(log, true).map_err(Error::msg).context("the history differs from the events before the kill")?;
+    let unseen: Vec<_> = events
+        .filter(|event| revision_of(event) > log.revision)
+        .cloned()
+        .collect();
+    log.publish_events(&unseen)
+        .map_err(Error::msg)
+        .context("history")?;
+    replay
+        .check(log, true)
+        .map_err(Error::msg)
+        .context("the history differs from the events before the kill")?;
     report.add("events of history checked", replay.events());
 
     for at in [compacted.max(1), revision] {
         let (_, pairs) = client.read(&Keys::All, at).await?;
-        log.check_pairs(at, &pairs).map_err(Error::msg).context("the index doesn't match the history")?;
+        log.check_pairs(at, &pairs)
+            .map_err(Error::msg)
+            .context("the index doesn't match the history")?;
     }
 
-    let history = std::mem::replace(&mut observed.history, History { known: revision, ..History::default() });
+    let history = std::mem::replace(
+        &mut observed.history,
+        History {
+            known: revision,
+            ..History::default()
+        },
+    );
     let Checked { wrong, expiries } = history.check(&log.since(base));
-    ensure!(wrong.is_empty(), "the responses don't match the history:\n{}", wrong.join("\n"));
-    ensure!(expiries == 0, "the keys of a lease were deleted, although no client has revoked it");
-    for operation in history.operations.iter().filter(|operation| !operation.request.is_read()) {
-        report.add(if operation.response.is_some() { "acknowledged writes" } else { "unacknowledged writes" }, 1);
+    ensure!(
+        wrong.is_empty(),
+        "the responses don't match the history:\n{}",
+        wrong.join("\n")
+    );
+    ensure!(
+        expiries == 0,
+        "the keys of a lease were deleted, although no client has revoked it"
+    );
+    for operation in history
+        .operations
+        .iter()
+        .filter(|operation| !operation.request.is_read())
+    {
+        report.add(
+            if operation.response.is_some() {
+                "acknowledged writes"
+            } else {
+                "unacknowledged writes"
+            },
+            1,
+        );
     }
 
     for (revision, hash) in observed.hashes.drain(..) {
         // The revision may have been compacted since.
-        let Ok(response) = client.maintenance.hash_kv(HashKvRequest { revision }).await else { continue };
-        ensure!(response.get_ref().hash == hash, "HashKV at {revision} was {hash}, but is now {response:?}");
+        let Ok(response) = client.maintenance.hash_kv(HashKvRequest { revision }).await else {
+            continue;
+        };
+        ensure!(
+            response.get_ref().hash == hash,
+            "HashKV at {revision} was {hash}, but is now {response:?}"
+        );
         report.add("hashes compared", 1);
     }
-    report.add("leases found", leases(client, &observed.leases, log.pairs()).await?);
+    report.add(
+        "leases found",
+        leases(client, &observed.leases, log.pairs()).await?,
+    );
     Ok(())
 }
 
 /// Checks that the `granted` leases exist, and that all leases agree with their keys. Returns their number.
 async fn leases(client: &mut Client, granted: &BTreeSet<i64>, pairs: &Pairs) -> Result<usize> {
-    let response = client.lease.lease_leases(LeaseLeasesRequest {}).await?.into_inner();
+    let response = client
+        .lease
+        .lease_leases(LeaseLeasesRequest {})
+        .await?
+        .into_inner();
     let found: BTreeSet<i64> = response.leases.iter().map(|lease| lease.id).collect();
     let lost = granted.difference(&found).next();
     ensure!(lost.is_none(), "lease {lost:?} was lost");
@@ -73,9 +135,16 @@ async fn leases(client: &mut Client, granted: &BTreeSet<i64>, pairs: &Pairs) -> 
         keys.entry(pair.lease).or_default().insert(key.as_bytes());
     }
     for (id, keys) in keys {
-        let lease = client.lease.lease_time_to_live(LeaseTimeToLiveRequest { id, keys: true }).await?.into_inner();
+        let lease = client
+            .lease
+            .lease_time_to_live(LeaseTimeToLiveRequest { id, keys: true })
+            .await?
+            .into_inner();
         let listed: BTreeSet<_> = lease.keys.iter().map(|key| &key[..]).collect();
-        ensure!(listed == keys, "lease {id} lists the keys {listed:?}, but is attached to {keys:?}");
+        ensure!(
+            listed == keys,
+            "lease {id} lists the keys {listed:?}, but is attached to {keys:?}"
+        );
     }
     Ok(found.len())
 }

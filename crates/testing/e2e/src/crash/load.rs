@@ -53,9 +53,13 @@ pub(crate) struct Load {
 pub(super) async fn fill(client: &Client) -> Result<Observations> {
     let mut observed = Observations::default();
     for batch in 0..60 {
-        let writes = (0..50).map(|n| (format!("fill/{batch}/{n}"), Some(value(batch, 400)))).collect();
+        let writes = (0..50)
+            .map(|n| (format!("fill/{batch}/{n}"), Some(value(batch, 400))))
+            .collect();
         let request = ClientRequest::unconditional_txn(writes);
-        let at = observed.history.record_request("fill".to_owned(), request.clone());
+        let at = observed
+            .history
+            .record_request("fill".to_owned(), request.clone());
         let (revision, response) = perform(client.channel.clone(), &request).await?;
         observed.history.record_response(at, revision, response);
     }
@@ -75,16 +79,30 @@ impl Load {
         tasks.spawn(shared.clone().record_events(stream, ledger));
         let mut random = Random::new(seed);
         for _ in 0..PROGRAMS {
-            let program = shared.clone().run_program(Client::connect(endpoint).await?, random.fork());
+            let program = shared
+                .clone()
+                .run_program(Client::connect(endpoint).await?, random.fork());
             tasks.spawn(until_killed(program));
         }
-        tasks.spawn(until_killed(shared.clone().compact_and_hash(Client::connect(endpoint).await?)));
-        Ok(Load { shared, base, tasks })
+        tasks.spawn(until_killed(
+            shared
+                .clone()
+                .compact_and_hash(Client::connect(endpoint).await?),
+        ));
+        Ok(Load {
+            shared,
+            base,
+            tasks,
+        })
     }
 
     /// Collects everything sent and received. The server must have ended.
     pub(super) async fn finish(self) -> Result<Observations> {
-        self.tasks.join_all().await.into_iter().collect::<Result<()>>()?;
+        self.tasks
+            .join_all()
+            .await
+            .into_iter()
+            .collect::<Result<()>>()?;
         Ok(std::mem::take(&mut self.shared.0.lock()))
     }
 }
@@ -102,8 +120,17 @@ impl Shared {
     }
 
     /// Compacts at a revision, and records that this must survive a restart.
-    pub(crate) async fn compact(&self, client: &mut Client, revision: i64, physical: bool) -> Result<(), Status> {
-        match client.kv.compact(CompactionRequest { revision, physical }).await {
+    pub(crate) async fn compact(
+        &self,
+        client: &mut Client,
+        revision: i64,
+        physical: bool,
+    ) -> Result<(), Status> {
+        match client
+            .kv
+            .compact(CompactionRequest { revision, physical })
+            .await
+        {
             // `OutOfRange` means that another task has compacted a later revision.
             Err(status) if status.code() != Code::OutOfRange => return Err(status),
             _ => self.0.lock().log.compactions.insert(revision),
@@ -118,25 +145,42 @@ impl Shared {
         loop {
             if random.one_in(40) {
                 if self.0.lock().leases.remove(&held) {
-                    self.operate(&client, |_| ClientRequest::Revoke(held)).await?;
+                    self.operate(&client, |_| ClientRequest::Revoke(held))
+                        .await?;
                 }
                 held = grant(client.channel.clone(), TTL).await?.id;
                 self.0.lock().leases.insert(held);
             }
             let lease = if random.one_in(3) { held } else { 0 };
-            self.operate(&client, |seen| workload.next(&seen.log, seen.history.operations.len()).with_lease(lease))
-                .await?;
+            self.operate(&client, |seen| {
+                workload
+                    .next(&seen.log, seen.history.operations.len())
+                    .with_lease(lease)
+            })
+            .await?;
         }
     }
 
-    async fn operate(&self, client: &Client, draw: impl FnOnce(&Observations) -> ClientRequest) -> Result<(), Status> {
+    async fn operate(
+        &self,
+        client: &Client,
+        draw: impl FnOnce(&Observations) -> ClientRequest,
+    ) -> Result<(), Status> {
         let (at, request) = {
             let mut observed = self.0.lock();
             let request = draw(&observed);
-            (observed.history.record_request("load".to_owned(), request.clone()), request)
+            (
+                observed
+                    .history
+                    .record_request("load".to_owned(), request.clone()),
+                request,
+            )
         };
         let (revision, response) = perform(client.channel.clone(), &request).await?;
-        self.0.lock().history.record_response(at, revision, response);
+        self.0
+            .lock()
+            .history
+            .record_response(at, revision, response);
         Ok(())
     }
 
@@ -161,9 +205,16 @@ impl Shared {
     /// Adds the events of a watcher of all keys to the log, until the server is killed.
     async fn record_events(self, mut stream: Stream, mut ledger: Ledger) -> Result<()> {
         while let Ok(Some(response)) = stream.message().await {
-            ensure!(!response.canceled, "the watcher was cancelled: {response:?}");
+            ensure!(
+                !response.canceled,
+                "the watcher was cancelled: {response:?}"
+            );
             ledger.took(&response).map_err(Error::msg)?;
-            self.0.lock().log.publish_events(&response.events).map_err(Error::msg)?;
+            self.0
+                .lock()
+                .log
+                .publish_events(&response.events)
+                .map_err(Error::msg)?;
         }
         Ok(())
     }

@@ -49,13 +49,23 @@ pub async fn run(options: &Options) -> Result<Report> {
             _ => KillDuring::Defragment,
         };
         for attempt in 0..ATTEMPTS {
-            let context =
-                || format!("seed {}, round {round}, attempt {attempt}, killed during {during:?}", options.seed);
+            let context = || {
+                format!(
+                    "seed {}, round {round}, attempt {attempt}, killed during {during:?}",
+                    options.seed
+                )
+            };
             let load = Load::start(&server.endpoint(), observed, random.next()).await?;
-            let was_busy = kill(&mut server, &load, during, &mut random).await.with_context(context)?;
+            let was_busy = kill(&mut server, &load, during, &mut random)
+                .await
+                .with_context(context)?;
             report.add("kills", 1);
-            observed = restart_and_check(&mut server, load, &mut report).await.with_context(context)?;
-            let Some(situation) = during.reached() else { break };
+            observed = restart_and_check(&mut server, load, &mut report)
+                .await
+                .with_context(context)?;
+            let Some(situation) = during.reached() else {
+                break;
+            };
             if was_busy {
                 report.add(situation, 1);
                 break;
@@ -67,10 +77,16 @@ pub async fn run(options: &Options) -> Result<Report> {
 }
 
 /// Kills the server at a random moment. Returns whether the operation was in progress then.
-async fn kill(server: &mut Server, load: &Load, during: KillDuring, random: &mut Random) -> Result<bool> {
+async fn kill(
+    server: &mut Server,
+    load: &Load,
+    during: KillDuring,
+    random: &mut Random,
+) -> Result<bool> {
     tokio::time::sleep(random.millis(100, 900)).await;
     let first_compaction = load.shared.revision() - random.between(10, 60) as i64;
-    let busy = RepeatedOperation::start(&server.endpoint(), &load.shared, during, first_compaction).await?;
+    let busy = RepeatedOperation::start(&server.endpoint(), &load.shared, during, first_compaction)
+        .await?;
     tokio::time::sleep(random.millis(0, 40)).await;
     let killed = Instant::now();
     server.kill();
@@ -86,10 +102,20 @@ pub(crate) async fn prepare(server: &Server) -> Result<Observations> {
 }
 
 /// Restarts a server that has ended under the load, and checks it. Returns the observations for the next round.
-pub(crate) async fn restart_and_check(server: &mut Server, load: Load, report: &mut Report) -> Result<Observations> {
+pub(crate) async fn restart_and_check(
+    server: &mut Server,
+    load: Load,
+    report: &mut Report,
+) -> Result<Observations> {
     let base = load.base;
     let mut observed = load.finish().await?;
     server.restart()?;
-    check::round(&mut Client::connect(&server.endpoint()).await?, &mut observed, base, report).await?;
+    check::round(
+        &mut Client::connect(&server.endpoint()).await?,
+        &mut observed,
+        base,
+        report,
+    )
+    .await?;
     Ok(observed)
 }

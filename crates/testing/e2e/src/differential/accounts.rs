@@ -39,7 +39,10 @@ impl Accounts {
     /// Updates the state after a response.
     pub(crate) fn learn(&mut self, request: &AuthRequest, succeeded: bool) {
         if let AuthRequest::Authenticate(login) = request {
-            self.logins.push(Login { user: login.name.clone(), is_valid: succeeded });
+            self.logins.push(Login {
+                user: login.name.clone(),
+                is_valid: succeeded,
+            });
         }
         if !succeeded {
             return;
@@ -53,28 +56,48 @@ impl Accounts {
             AuthRequest::UserAdd(user) => {
                 let has_password = !user.options.is_some_and(|options| options.no_password);
                 let password = has_password.then_some(user.password);
-                self.users.insert(user.name, User { password, roles: BTreeSet::new() });
+                self.users.insert(
+                    user.name,
+                    User {
+                        password,
+                        roles: BTreeSet::new(),
+                    },
+                );
             }
             AuthRequest::UserDelete(user) => {
                 self.users.remove(&user.name);
                 self.end_logins(|name| name == user.name);
             }
             AuthRequest::UserChangePassword(user) => {
-                if let Some(password) = self.users.get_mut(&user.name).and_then(|user| user.password.as_mut()) {
+                if let Some(password) = self
+                    .users
+                    .get_mut(&user.name)
+                    .and_then(|user| user.password.as_mut())
+                {
                     *password = user.password;
                 }
                 self.end_logins(|name| name == user.name);
             }
             AuthRequest::UserGrantRole(grant) => {
-                self.users.entry(grant.user).or_default().roles.insert(grant.role);
+                self.users
+                    .entry(grant.user)
+                    .or_default()
+                    .roles
+                    .insert(grant.role);
             }
             AuthRequest::UserRevokeRole(revoke) => {
-                self.users.entry(revoke.name).or_default().roles.remove(&revoke.role);
+                self.users
+                    .entry(revoke.name)
+                    .or_default()
+                    .roles
+                    .remove(&revoke.role);
             }
             AuthRequest::RoleAdd(role) => drop(self.roles.insert(role.name, Vec::new())),
             AuthRequest::RoleDelete(role) => {
                 self.roles.remove(&role.role);
-                self.users.values_mut().for_each(|user| user.roles.retain(|name| *name != role.role));
+                self.users
+                    .values_mut()
+                    .for_each(|user| user.roles.retain(|name| *name != role.role));
             }
             AuthRequest::RoleGrantPermission(grant) => {
                 let Some(new) = grant.perm else { return };
@@ -84,14 +107,18 @@ impl Accounts {
             }
             AuthRequest::RoleRevokePermission(revoke) => {
                 let permissions = self.roles.entry(revoke.role).or_default();
-                permissions.retain(|old| old.key != revoke.key || old.range_end != revoke.range_end);
+                permissions
+                    .retain(|old| old.key != revoke.key || old.range_end != revoke.range_end);
             }
             _ => {}
         }
     }
 
     fn end_logins(&mut self, of: impl Fn(&str) -> bool) {
-        self.logins.iter_mut().filter(|login| of(&login.user)).for_each(|login| login.is_valid = false);
+        self.logins
+            .iter_mut()
+            .filter(|login| of(&login.user))
+            .for_each(|login| login.is_valid = false);
     }
 
     /// Returns whether there are users.
@@ -116,7 +143,10 @@ impl Accounts {
 
     /// Returns the names of a user's roles.
     pub(crate) fn roles_of(&self, user: &str) -> Vec<String> {
-        self.users.get(user).map(|user| user.roles.iter().cloned().collect()).unwrap_or_default()
+        self.users
+            .get(user)
+            .map(|user| user.roles.iter().cloned().collect())
+            .unwrap_or_default()
     }
 
     /// Returns a user's password, unless the user doesn't exist or has none.
@@ -131,41 +161,61 @@ impl Accounts {
 
     /// Returns the newest valid login of a user.
     pub(crate) fn login(&self, user: &str) -> Option<usize> {
-        self.logins.iter().rposition(|login| login.is_valid && login.user == user)
+        self.logins
+            .iter()
+            .rposition(|login| login.is_valid && login.user == user)
     }
 
     /// Returns a user that could log in, but has no valid login.
     pub(crate) fn logged_out(&self) -> Option<String> {
-        let is_logged_out = |(name, user): &(&String, &User)| user.password.is_some() && self.login(name).is_none();
-        self.users.iter().find(is_logged_out).map(|(name, _)| name.clone())
+        let is_logged_out =
+            |(name, user): &(&String, &User)| user.password.is_some() && self.login(name).is_none();
+        self.users
+            .iter()
+            .find(is_logged_out)
+            .map(|(name, _)| name.clone())
     }
 
     /// Returns credentials for everything, if authentication needs any.
     pub(crate) fn administrator(&self) -> Credentials {
         let login = if self.enabled { self.login(ROOT) } else { None };
-        login.map_or(Credentials::Missing, |number| Credentials::Login(number, Header::Token))
+        login.map_or(Credentials::Missing, |number| {
+            Credentials::Login(number, Header::Token)
+        })
     }
 
     /// Returns the newest valid login of each user.
     pub(crate) fn logged_in(&self) -> Vec<usize> {
-        self.users.keys().filter_map(|user| self.login(user)).collect()
+        self.users
+            .keys()
+            .filter_map(|user| self.login(user))
+            .collect()
     }
 
     /// Returns the user of a valid login.
     pub(crate) fn user(&self, credentials: Credentials) -> Option<&str> {
-        let Credentials::Login(number, _) = credentials else { return None };
-        self.logins.get(number).filter(|login| login.is_valid).map(|login| login.user.as_str())
+        let Credentials::Login(number, _) = credentials else {
+            return None;
+        };
+        self.logins
+            .get(number)
+            .filter(|login| login.is_valid)
+            .map(|login| login.user.as_str())
     }
 
     /// Returns the user of a login, which may no longer be valid.
     pub(crate) fn owner(&self, credentials: Credentials) -> Option<&str> {
-        let Credentials::Login(number, _) = credentials else { return None };
+        let Credentials::Login(number, _) = credentials else {
+            return None;
+        };
         self.logins.get(number).map(|login| login.user.as_str())
     }
 
     /// Returns whether a user has all permissions.
     pub(crate) fn is_administrator(&self, user: &str) -> bool {
-        self.users.get(user).is_some_and(|user| user.roles.contains(ROOT))
+        self.users
+            .get(user)
+            .is_some_and(|user| user.roles.contains(ROOT))
     }
 
     /// Returns whether a user may read a whole range, which must not be empty.
@@ -174,10 +224,16 @@ impl Accounts {
             return true;
         }
         let (first, end) = bounds(key, range_end);
-        let roles = self.users.get(user).into_iter().flat_map(|user| &user.roles);
+        let roles = self
+            .users
+            .get(user)
+            .into_iter()
+            .flat_map(|user| &user.roles);
         let permissions = roles.flat_map(|role| self.permissions(role));
         let readable = permissions.filter(|permission| permission.perm_type != Type::Write as i32);
-        let mut readable: Vec<_> = readable.map(|permission| bounds(&permission.key, &permission.range_end)).collect();
+        let mut readable: Vec<_> = readable
+            .map(|permission| bounds(&permission.key, &permission.range_end))
+            .collect();
         readable.sort_unstable();
         // Join permissions that overlap or touch.
         let mut covered = first;
@@ -207,21 +263,45 @@ fn bounds(key: &Bytes, range_end: &Bytes) -> (Bytes, Option<Bytes>) {
 #[cfg(test)]
 mod tests {
     use stentor_proto::etcdserverpb::{
-        AuthRoleAddRequest, AuthRoleGrantPermissionRequest, AuthUserAddRequest, AuthUserGrantRoleRequest,
+        AuthRoleAddRequest, AuthRoleGrantPermissionRequest, AuthUserAddRequest,
+        AuthUserGrantRoleRequest,
     };
 
     use super::*;
 
     /// Returns whether permissions to read these ranges permit to read a range.
-    fn covered(permissions: &[(&'static str, &'static str)], key: &'static str, end: &'static str) -> bool {
+    fn covered(
+        permissions: &[(&'static str, &'static str)],
+        key: &'static str,
+        end: &'static str,
+    ) -> bool {
         let mut accounts = Accounts::default();
         let name = || "u".to_owned();
         accounts.learn(&AuthRequest::Enable, true);
-        accounts.learn(&AuthRequest::UserAdd(AuthUserAddRequest { name: name(), ..Default::default() }), true);
-        accounts.learn(&AuthRequest::RoleAdd(AuthRoleAddRequest { name: name() }), true);
-        accounts.learn(&AuthRequest::UserGrantRole(AuthUserGrantRoleRequest { user: name(), role: name() }), true);
+        accounts.learn(
+            &AuthRequest::UserAdd(AuthUserAddRequest {
+                name: name(),
+                ..Default::default()
+            }),
+            true,
+        );
+        accounts.learn(
+            &AuthRequest::RoleAdd(AuthRoleAddRequest { name: name() }),
+            true,
+        );
+        accounts.learn(
+            &AuthRequest::UserGrantRole(AuthUserGrantRoleRequest {
+                user: name(),
+                role: name(),
+            }),
+            true,
+        );
         for (key, range_end) in permissions {
-            let perm = Some(Permission { key: (*key).into(), range_end: (*range_end).into(), perm_type: 0 });
+            let perm = Some(Permission {
+                key: (*key).into(),
+                range_end: (*range_end).into(),
+                perm_type: 0,
+            });
             let grant = AuthRoleGrantPermissionRequest { name: name(), perm };
             accounts.learn(&AuthRequest::RoleGrantPermission(grant), true);
         }

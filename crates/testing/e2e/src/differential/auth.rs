@@ -3,10 +3,12 @@
 use stentor_proto::authpb::Permission;
 use stentor_proto::etcdserverpb::auth_client::AuthClient;
 use stentor_proto::etcdserverpb::{
-    AuthDisableRequest, AuthEnableRequest, AuthRoleAddRequest, AuthRoleDeleteRequest, AuthRoleGetRequest,
-    AuthRoleGrantPermissionRequest, AuthRoleListRequest, AuthRoleRevokePermissionRequest, AuthStatusRequest,
-    AuthUserAddRequest, AuthUserChangePasswordRequest, AuthUserDeleteRequest, AuthUserGetRequest,
-    AuthUserGrantRoleRequest, AuthUserListRequest, AuthUserRevokeRoleRequest, AuthenticateRequest, ResponseHeader,
+    AuthDisableRequest, AuthEnableRequest, AuthRoleAddRequest, AuthRoleDeleteRequest,
+    AuthRoleGetRequest, AuthRoleGrantPermissionRequest, AuthRoleListRequest,
+    AuthRoleRevokePermissionRequest, AuthStatusRequest, AuthUserAddRequest,
+    AuthUserChangePasswordRequest, AuthUserDeleteRequest, AuthUserGetRequest,
+    AuthUserGrantRoleRequest, AuthUserListRequest, AuthUserRevokeRoleRequest, AuthenticateRequest,
+    ResponseHeader,
 };
 use tonic::Status;
 use tonic::metadata::MetadataMap;
@@ -87,71 +89,130 @@ impl AuthRequest {
     /// Returns whether success may change permissions.
     pub(crate) fn is_change(&self) -> bool {
         use AuthRequest::{Authenticate, RoleGet, RoleList, Status, UserGet, UserList};
-        !matches!(self, Status | Authenticate(_) | UserGet(_) | UserList | RoleGet(_) | RoleList)
+        !matches!(
+            self,
+            Status | Authenticate(_) | UserGet(_) | UserList | RoleGet(_) | RoleList
+        )
     }
 
     /// Sends the request with this metadata.
     ///
     /// # Errors
     /// The server refuses it.
-    pub(crate) async fn send(self, auth: &mut AuthClient<Channel>, by: &MetadataMap) -> Result<AuthResponse, Status> {
+    pub(crate) async fn send(
+        self,
+        auth: &mut AuthClient<Channel>,
+        by: &MetadataMap,
+    ) -> Result<AuthResponse, Status> {
         use AuthContent::{Names, Nothing, Permissions, Token};
         let (header, content) = match self {
             AuthRequest::Enable => {
-                let response = auth.auth_enable(with(by, AuthEnableRequest {})).await?.into_inner();
+                let response = auth
+                    .auth_enable(with(by, AuthEnableRequest {}))
+                    .await?
+                    .into_inner();
                 (response.header, Nothing)
             }
             AuthRequest::Disable => {
-                let response = auth.auth_disable(with(by, AuthDisableRequest {})).await?.into_inner();
+                let response = auth
+                    .auth_disable(with(by, AuthDisableRequest {}))
+                    .await?
+                    .into_inner();
                 (response.header, Nothing)
             }
             AuthRequest::Status => {
-                let response = auth.auth_status(with(by, AuthStatusRequest {})).await?.into_inner();
-                (response.header, AuthContent::Status(response.enabled, response.auth_revision))
+                let response = auth
+                    .auth_status(with(by, AuthStatusRequest {}))
+                    .await?
+                    .into_inner();
+                (
+                    response.header,
+                    AuthContent::Status(response.enabled, response.auth_revision),
+                )
             }
             AuthRequest::Authenticate(request) => {
                 let response = auth.authenticate(with(by, request)).await?.into_inner();
                 (response.header, Token(response.token))
             }
-            AuthRequest::UserAdd(request) => (auth.user_add(with(by, request)).await?.into_inner().header, Nothing),
+            AuthRequest::UserAdd(request) => (
+                auth.user_add(with(by, request)).await?.into_inner().header,
+                Nothing,
+            ),
             AuthRequest::UserGet(request) => {
                 let response = auth.user_get(with(by, request)).await?.into_inner();
                 (response.header, Names(response.roles))
             }
             AuthRequest::UserList => {
-                let response = auth.user_list(with(by, AuthUserListRequest {})).await?.into_inner();
+                let response = auth
+                    .user_list(with(by, AuthUserListRequest {}))
+                    .await?
+                    .into_inner();
                 (response.header, Names(response.users))
             }
-            AuthRequest::UserDelete(request) => {
-                (auth.user_delete(with(by, request)).await?.into_inner().header, Nothing)
-            }
-            AuthRequest::UserChangePassword(request) => {
-                (auth.user_change_password(with(by, request)).await?.into_inner().header, Nothing)
-            }
-            AuthRequest::UserGrantRole(request) => {
-                (auth.user_grant_role(with(by, request)).await?.into_inner().header, Nothing)
-            }
-            AuthRequest::UserRevokeRole(request) => {
-                (auth.user_revoke_role(with(by, request)).await?.into_inner().header, Nothing)
-            }
-            AuthRequest::RoleAdd(request) => (auth.role_add(with(by, request)).await?.into_inner().header, Nothing),
+            AuthRequest::UserDelete(request) => (
+                auth.user_delete(with(by, request))
+                    .await?
+                    .into_inner()
+                    .header,
+                Nothing,
+            ),
+            AuthRequest::UserChangePassword(request) => (
+                auth.user_change_password(with(by, request))
+                    .await?
+                    .into_inner()
+                    .header,
+                Nothing,
+            ),
+            AuthRequest::UserGrantRole(request) => (
+                auth.user_grant_role(with(by, request))
+                    .await?
+                    .into_inner()
+                    .header,
+                Nothing,
+            ),
+            AuthRequest::UserRevokeRole(request) => (
+                auth.user_revoke_role(with(by, request))
+                    .await?
+                    .into_inner()
+                    .header,
+                Nothing,
+            ),
+            AuthRequest::RoleAdd(request) => (
+                auth.role_add(with(by, request)).await?.into_inner().header,
+                Nothing,
+            ),
             AuthRequest::RoleGet(request) => {
                 let response = auth.role_get(with(by, request)).await?.into_inner();
                 (response.header, Permissions(response.perm))
             }
             AuthRequest::RoleList => {
-                let response = auth.role_list(with(by, AuthRoleListRequest {})).await?.into_inner();
+                let response = auth
+                    .role_list(with(by, AuthRoleListRequest {}))
+                    .await?
+                    .into_inner();
                 (response.header, Names(response.roles))
             }
-            AuthRequest::RoleDelete(request) => {
-                (auth.role_delete(with(by, request)).await?.into_inner().header, Nothing)
-            }
-            AuthRequest::RoleGrantPermission(request) => {
-                (auth.role_grant_permission(with(by, request)).await?.into_inner().header, Nothing)
-            }
-            AuthRequest::RoleRevokePermission(request) => {
-                (auth.role_revoke_permission(with(by, request)).await?.into_inner().header, Nothing)
-            }
+            AuthRequest::RoleDelete(request) => (
+                auth.role_delete(with(by, request))
+                    .await?
+                    .into_inner()
+                    .header,
+                Nothing,
+            ),
+            AuthRequest::RoleGrantPermission(request) => (
+                auth.role_grant_permission(with(by, request))
+                    .await?
+                    .into_inner()
+                    .header,
+                Nothing,
+            ),
+            AuthRequest::RoleRevokePermission(request) => (
+                auth.role_revoke_permission(with(by, request))
+                    .await?
+                    .into_inner()
+                    .header,
+                Nothing,
+            ),
         };
         Ok(AuthResponse { header, content })
     }

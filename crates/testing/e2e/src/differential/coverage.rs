@@ -31,19 +31,35 @@ impl Coverage {
                 self.add("error grpc: received message larger");
             }
             Response::Failed { text, .. } => self.add(format!("error {text}")),
-            Response::Range(range) | Response::RangeStream(range) if range.more => self.add("range more"),
-            Response::Txn(txn) => self.add(if txn.succeeded { "txn succeeded" } else { "txn failed" }),
+            Response::Range(range) | Response::RangeStream(range) if range.more => {
+                self.add("range more")
+            }
+            Response::Txn(txn) => self.add(if txn.succeeded {
+                "txn succeeded"
+            } else {
+                "txn failed"
+            }),
             Response::TimeToLive(lease) if !lease.keys.is_empty() => self.add("lease with keys"),
             Response::TimeToLive(lease) if lease.ttl == -1 => self.add("lease missing"),
-            Response::KeepAlive(lease) => self.add(if lease.ttl > 0 { "lease renewed" } else { "lease not renewed" }),
+            Response::KeepAlive(lease) => self.add(if lease.ttl > 0 {
+                "lease renewed"
+            } else {
+                "lease not renewed"
+            }),
             Response::Watch(responses) => {
                 for response in responses {
-                    self.add(match (response.created, response.canceled, response.compact_revision > 0) {
-                        (true, false, _) => "watch created".into(),
-                        (true, true, _) => format!("watch refused {}", response.cancel_reason),
-                        (_, _, true) => "watch compacted".into(),
-                        _ => "watch canceled".to_owned(),
-                    });
+                    self.add(
+                        match (
+                            response.created,
+                            response.canceled,
+                            response.compact_revision > 0,
+                        ) {
+                            (true, false, _) => "watch created".into(),
+                            (true, true, _) => format!("watch refused {}", response.cancel_reason),
+                            (_, _, true) => "watch compacted".into(),
+                            _ => "watch canceled".to_owned(),
+                        },
+                    );
                 }
             }
             _ => {}
@@ -54,7 +70,10 @@ impl Coverage {
     pub(crate) fn count_permission(&mut self, request: &Request, refused: bool) {
         let kind = request.kind();
         if BY_PERMISSION.contains(&kind) || BY_ADMINISTRATORS.contains(&kind) {
-            self.add(format!("{kind} {}", if refused { "refused" } else { "permitted" }));
+            self.add(format!(
+                "{kind} {}",
+                if refused { "refused" } else { "permitted" }
+            ));
         }
     }
 
@@ -67,12 +86,17 @@ impl Coverage {
 
     /// Returns the number of requests.
     pub fn requests(&self) -> u64 {
-        self.0.iter().filter(|(what, _)| what.starts_with("request ")).map(|(_, count)| count).sum()
+        self.0
+            .iter()
+            .filter(|(what, _)| what.starts_with("request "))
+            .map(|(_, count)| count)
+            .sum()
     }
 
     /// Returns required situations that were not reached, unless there were too few requests to reach them.
     pub fn missing(&self) -> Vec<String> {
-        let left_out = |what: &String| self.0.contains_key(OLD_ETCD) && not_sent_to_old().contains(what);
+        let left_out =
+            |what: &String| self.0.contains_key(OLD_ETCD) && not_sent_to_old().contains(what);
         let (min_requests, required) = if self.0.contains_key(WITH_AUTH) {
             (MIN_REQUESTS_WITH_AUTH, required_with_auth())
         } else {
@@ -81,7 +105,10 @@ impl Coverage {
         if self.requests() < min_requests {
             return Vec::new();
         }
-        required.into_iter().filter(|what| !self.0.contains_key(what) && !left_out(what)).collect()
+        required
+            .into_iter()
+            .filter(|what| !self.0.contains_key(what) && !left_out(what))
+            .collect()
     }
 }
 
@@ -93,7 +120,10 @@ pub(crate) const WITH_AUTH: &str = "run with authentication";
 
 /// Returns requests that crash etcd versions before 3.7.
 fn not_sent_to_old() -> [String; 2] {
-    [format!("error {}", EtcdError::InvalidSortOption), format!("watch refused {}", EtcdError::Compacted)]
+    [
+        format!("error {}", EtcdError::InvalidSortOption),
+        format!("watch refused {}", EtcdError::Compacted),
+    ]
 }
 
 fn required() -> Vec<String> {
@@ -155,7 +185,12 @@ fn required() -> Vec<String> {
     ];
     let errors = errors.iter().map(|error| format!("error {error}"));
     let refused = format!("watch refused {}", EtcdError::Compacted);
-    REACHED.iter().map(ToString::to_string).chain(errors).chain([refused]).collect()
+    REACHED
+        .iter()
+        .map(ToString::to_string)
+        .chain(errors)
+        .chain([refused])
+        .collect()
 }
 
 /// Calls that some users may send, so that both responses must occur.
@@ -225,9 +260,16 @@ fn required_with_auth() -> Vec<String> {
     ];
     let errors = errors.iter().map(|error| format!("error {error}"));
     let permitted = BY_PERMISSION.iter().map(|kind| format!("{kind} permitted"));
-    let refused = BY_PERMISSION.iter().chain(BY_ADMINISTRATORS).map(|kind| format!("{kind} refused"));
+    let refused = BY_PERMISSION
+        .iter()
+        .chain(BY_ADMINISTRATORS)
+        .map(|kind| format!("{kind} refused"));
     let revoked = ["difference watch-revoked".to_owned()];
-    errors.chain(permitted).chain(refused).chain(revoked).collect()
+    errors
+        .chain(permitted)
+        .chain(refused)
+        .chain(revoked)
+        .collect()
 }
 
 impl fmt::Display for Coverage {

@@ -44,7 +44,10 @@ impl Tokens {
         let mut metadata = MetadataMap::new();
         let (header, token) = match credentials {
             Credentials::Missing => return Ok(metadata),
-            Credentials::Login(number, header) => (header, self.0.get(number).context("no such login")?.as_str()),
+            Credentials::Login(number, header) => (
+                header,
+                self.0.get(number).context("no such login")?.as_str(),
+            ),
             Credentials::Forged(token) => (Header::Token, token),
         };
         let (field, value) = match header {
@@ -52,7 +55,10 @@ impl Tokens {
             Header::Authorization => ("authorization", token.to_owned()),
             Header::Bearer => ("authorization", format!("Bearer {token}")),
         };
-        metadata.insert(field, AsciiMetadataValue::try_from(value).context("invalid token")?);
+        metadata.insert(
+            field,
+            AsciiMetadataValue::try_from(value).context("invalid token")?,
+        );
         Ok(metadata)
     }
 }

@@ -14,11 +14,14 @@ use super::response::Response;
 use crate::stream::revision_of;
 
 /// etcd's error for a login of a user without a password.
-const LOGIN_WITHOUT_PASSWORD: &str = "auth: authentication failed, password was given for no password user";
+const LOGIN_WITHOUT_PASSWORD: &str =
+    "auth: authentication failed, password was given for no password user";
 
 /// Returns the known difference that permits a progress notification requested before a create to arrive after it.
 pub(crate) fn late_progress(server: Version) -> Option<&'static KnownDifference> {
-    KNOWN.iter().find(|known| matches!(known.pattern, Pattern::LateProgress) && known.applies_to(server))
+    KNOWN
+        .iter()
+        .find(|known| matches!(known.pattern, Pattern::LateProgress) && known.applies_to(server))
 }
 
 /// An accepted difference.
@@ -90,7 +93,9 @@ impl KnownDifference {
     /// Returns whether this version may cause the difference.
     pub(crate) fn applies_to(&self, server: Version) -> bool {
         match self.between {
-            Between::EtcdBefore(major, minor, patch) => server.is_etcd_before((major, minor, patch)),
+            Between::EtcdBefore(major, minor, patch) => {
+                server.is_etcd_before((major, minor, patch))
+            }
             Between::EtcdAndStentor => !server.stentor,
         }
     }
@@ -100,7 +105,9 @@ impl KnownDifference {
 /// the response then contains the previous compacted revision. After a compaction at revision 0, a request for the
 /// current revision returns the hash of revision 0. The cache may include revisions that were compacted since.
 fn hash_cached(request: &Request, left: &mut Response, right: &mut Response) {
-    let Request::HashKv(revision) = request else { return };
+    let Request::HashKv(revision) = request else {
+        return;
+    };
     if let (Response::Failed { text, .. }, Response::HashKv(hash))
     | (Response::HashKv(hash), Response::Failed { text, .. }) = (&*left, &*right)
         && text == EtcdError::Compacted.text()
@@ -109,19 +116,26 @@ fn hash_cached(request: &Request, left: &mut Response, right: &mut Response) {
     {
         left.clone_from(right);
     }
-    let (Response::HashKv(left), Response::HashKv(right)) = (left, right) else { return };
+    let (Response::HashKv(left), Response::HashKv(right)) = (left, right) else {
+        return;
+    };
     if *revision == 0 && (left.hash_revision == 0 || right.hash_revision == 0) {
         left.hash_revision = right.hash_revision;
         left.compact_revision = right.compact_revision;
     }
-    let at_compacted = |response: &HashKvResponse| response.compact_revision == response.hash_revision;
+    let at_compacted =
+        |response: &HashKvResponse| response.compact_revision == response.hash_revision;
     if left.hash_revision == right.hash_revision && (at_compacted(left) || at_compacted(right)) {
         left.compact_revision = right.compact_revision;
     }
 }
 
 /// Returns the known difference that explains a missing part of an event.
-pub(crate) fn part_missing(server: Version, replay: &Replay<'_>, got: &Event) -> Option<&'static KnownDifference> {
+pub(crate) fn part_missing(
+    server: Version,
+    replay: &Replay<'_>,
+    got: &Event,
+) -> Option<&'static KnownDifference> {
     let mut excuses = KNOWN.iter().filter(|known| known.applies_to(server));
     excuses.find(|known| matches!(known.pattern, Pattern::Part(explains) if explains(replay, got)))
 }
@@ -134,12 +148,16 @@ pub(crate) fn may_miss(server: Version, replay: &Replay<'_>) -> Option<&'static 
 
 /// Returns the known difference that makes this server's progress notifications unreliable.
 pub(crate) fn progress_unreliable(server: Version) -> Option<&'static KnownDifference> {
-    KNOWN.iter().find(|known| matches!(known.pattern, Pattern::Progress) && known.applies_to(server))
+    KNOWN
+        .iter()
+        .find(|known| matches!(known.pattern, Pattern::Progress) && known.applies_to(server))
 }
 
 /// Returns the known difference that makes this server continue watchers after their user has lost the permission.
 pub(crate) fn keeps_revoked(server: Version) -> Option<&'static KnownDifference> {
-    KNOWN.iter().find(|known| matches!(known.pattern, Pattern::KeepsRevoked) && known.applies_to(server))
+    KNOWN
+        .iter()
+        .find(|known| matches!(known.pattern, Pattern::KeepsRevoked) && known.applies_to(server))
 }
 
 /// Every known difference.
@@ -150,7 +168,9 @@ pub(crate) const KNOWN: &[KnownDifference] = &[
         what: "RangeStream returns Unimplemented.",
         reason: "The call is new in etcd 3.7. Clients use Range instead.",
         pattern: Pattern::Response(|request, older, newer| {
-            if matches!(request, Request::RangeStream(_)) && matches!(older, Response::Failed { code: 12, .. }) {
+            if matches!(request, Request::RangeStream(_))
+                && matches!(older, Response::Failed { code: 12, .. })
+            {
                 older.clone_from(newer);
             }
         }),
@@ -212,7 +232,8 @@ pub(crate) const KNOWN: &[KnownDifference] = &[
                returns Unimplemented, as both servers do with a sort order.",
         reason: "The combined chunks would not be sorted. Clients use Range instead.",
         pattern: Pattern::Response(|request, etcd, stentor| {
-            let is_sorted = matches!(request, Request::RangeStream(range) if range.sort_target != 0);
+            let is_sorted =
+                matches!(request, Request::RangeStream(range) if range.sort_target != 0);
             if is_sorted && matches!(stentor, Response::Failed { code: 12, .. }) {
                 etcd.clone_from(stentor);
             }
@@ -239,7 +260,8 @@ pub(crate) const KNOWN: &[KnownDifference] = &[
                negative number; in Stentor, it is the hashed revision.",
         reason: "Hashes can only be compared if their revision is known.",
         pattern: Pattern::Response(|request, etcd, stentor| {
-            if let (Request::HashKv(..0), Response::HashKv(etcd), Response::HashKv(stentor)) = (request, etcd, stentor)
+            if let (Request::HashKv(..0), Response::HashKv(etcd), Response::HashKv(stentor)) =
+                (request, etcd, stentor)
                 && etcd.hash_revision < 0
             {
                 etcd.hash_revision = stentor.hash_revision;
@@ -296,7 +318,13 @@ pub(crate) const KNOWN: &[KnownDifference] = &[
                have the codes ResourceExhausted and FailedPrecondition.",
         reason: "Clients identify errors by their text. The code tells generic tools which kind of error it is.",
         pattern: Pattern::Response(|_, etcd, stentor| {
-            let (Response::Failed { code, text }, Response::Failed { code: newer, text: same }) = (etcd, stentor)
+            let (
+                Response::Failed { code, text },
+                Response::Failed {
+                    code: newer,
+                    text: same,
+                },
+            ) = (etcd, stentor)
             else {
                 return;
             };
@@ -313,7 +341,8 @@ pub(crate) const KNOWN: &[KnownDifference] = &[
         what: "A Range with an unknown sort order succeeds with an arbitrary order.",
         reason: "etcd 3.7 returns InvalidSortOption, as it does for an unknown sort target.",
         pattern: Pattern::Response(|request, older, newer| {
-            let unknown = matches!(request, Request::Range(range) if !(0..=2).contains(&range.sort_order));
+            let unknown =
+                matches!(request, Request::Range(range) if !(0..=2).contains(&range.sort_order));
             let invalid = EtcdError::InvalidSortOption.text();
             if unknown && matches!(newer, Response::Failed { text, .. } if text == invalid) {
                 older.clone_from(newer);
@@ -327,9 +356,15 @@ pub(crate) const KNOWN: &[KnownDifference] = &[
                missing, the error is about the key.",
         reason: "Newer versions check the lease first, as all versions do for a put outside of a transaction.",
         pattern: Pattern::Response(|request, older, newer| {
-            let texts = (EtcdError::KeyNotFound.text(), EtcdError::LeaseNotFound.text());
-            if let (Request::Txn(_), Response::Failed { text: old, .. }, Response::Failed { text: new, .. }) =
-                (request, &*older, &*newer)
+            let texts = (
+                EtcdError::KeyNotFound.text(),
+                EtcdError::LeaseNotFound.text(),
+            );
+            if let (
+                Request::Txn(_),
+                Response::Failed { text: old, .. },
+                Response::Failed { text: new, .. },
+            ) = (request, &*older, &*newer)
                 && (&old[..], &new[..]) == texts
             {
                 older.clone_from(newer);
@@ -343,10 +378,16 @@ pub(crate) const KNOWN: &[KnownDifference] = &[
                about a range only if all puts are valid.",
         reason: "etcd 3.7 checks the operations in their order.",
         pattern: Pattern::Response(|request, older, newer| {
-            let of_put = [EtcdError::KeyNotFound.text(), EtcdError::LeaseNotFound.text()];
+            let of_put = [
+                EtcdError::KeyNotFound.text(),
+                EtcdError::LeaseNotFound.text(),
+            ];
             let of_range = [EtcdError::Compacted.text(), EtcdError::FutureRev.text()];
-            if let (Request::Txn(_), Response::Failed { text: old, .. }, Response::Failed { text: new, .. }) =
-                (request, &*older, &*newer)
+            if let (
+                Request::Txn(_),
+                Response::Failed { text: old, .. },
+                Response::Failed { text: new, .. },
+            ) = (request, &*older, &*newer)
                 && of_put.contains(&&old[..])
                 && of_range.contains(&&new[..])
             {
@@ -466,7 +507,8 @@ pub(crate) const KNOWN: &[KnownDifference] = &[
             fn is(response: &Response, error: EtcdError) -> bool {
                 matches!(response, Response::Failed { text, .. } if text == error.text())
             }
-            let has_no_user = is(stentor, EtcdError::InvalidAuthToken) || is(stentor, EtcdError::UserEmpty);
+            let has_no_user =
+                is(stentor, EtcdError::InvalidAuthToken) || is(stentor, EtcdError::UserEmpty);
             let is_refused = has_no_user || is(stentor, EtcdError::PermissionDenied);
             let bytes = match request {
                 Request::Put(put) => put.encoded_len(),
@@ -490,7 +532,8 @@ pub(crate) const KNOWN: &[KnownDifference] = &[
                  must be complete.",
         pattern: Pattern::Missing(|replay| {
             let compacted = replay.compacted_at_create..=replay.compacted;
-            replay.expected.r#type == EventType::Delete as i32 && compacted.contains(&revision_of(replay.expected))
+            replay.expected.r#type == EventType::Delete as i32
+                && compacted.contains(&revision_of(replay.expected))
         }),
     },
 ];

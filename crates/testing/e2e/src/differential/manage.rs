@@ -2,8 +2,9 @@
 
 use stentor_proto::etcdserverpb::alarm_request::AlarmAction;
 use stentor_proto::etcdserverpb::{
-    AlarmRequest, AlarmType, DefragmentRequest, DowngradeRequest, HashRequest, MemberAddRequest, MemberListRequest,
-    MemberPromoteRequest, MemberRemoveRequest, MemberUpdateRequest, MoveLeaderRequest, SnapshotRequest, StatusRequest,
+    AlarmRequest, AlarmType, DefragmentRequest, DowngradeRequest, HashRequest, MemberAddRequest,
+    MemberListRequest, MemberPromoteRequest, MemberRemoveRequest, MemberUpdateRequest,
+    MoveLeaderRequest, SnapshotRequest, StatusRequest,
 };
 use tonic::Status;
 use tonic::metadata::MetadataMap;
@@ -78,46 +79,97 @@ impl ManagementCall {
     /// # Errors
     /// The server refuses it.
     pub(crate) async fn send(self, client: &mut Client, by: &MetadataMap) -> Result<(), Status> {
-        let Client { maintenance, cluster, .. } = client;
+        let Client {
+            maintenance,
+            cluster,
+            ..
+        } = client;
         let alarm = |action: AlarmAction| {
-            let alarm = if action == AlarmAction::Get { AlarmType::None } else { AlarmType::Nospace };
-            with(by, AlarmRequest { action: action.into(), member_id: 0, alarm: alarm.into() })
+            let alarm = if action == AlarmAction::Get {
+                AlarmType::None
+            } else {
+                AlarmType::Nospace
+            };
+            with(
+                by,
+                AlarmRequest {
+                    action: action.into(),
+                    member_id: 0,
+                    alarm: alarm.into(),
+                },
+            )
         };
         let peer_ur_ls = vec!["http://127.0.0.1:1".to_owned()];
         match self {
-            ManagementCall::Status => maintenance.status(with(by, StatusRequest {})).await.map(drop),
-            ManagementCall::MemberList => {
-                cluster.member_list(with(by, MemberListRequest { linearizable: true })).await.map(drop)
+            ManagementCall::Status => maintenance
+                .status(with(by, StatusRequest {}))
+                .await
+                .map(drop),
+            ManagementCall::MemberList => cluster
+                .member_list(with(by, MemberListRequest { linearizable: true }))
+                .await
+                .map(drop),
+            ManagementCall::ListAlarms => {
+                maintenance.alarm(alarm(AlarmAction::Get)).await.map(drop)
             }
-            ManagementCall::ListAlarms => maintenance.alarm(alarm(AlarmAction::Get)).await.map(drop),
-            ManagementCall::DisarmAlarms => maintenance.alarm(alarm(AlarmAction::Deactivate)).await.map(drop),
-            ManagementCall::ActivateAlarm => maintenance.alarm(alarm(AlarmAction::Activate)).await.map(drop),
-            ManagementCall::Defragment => maintenance.defragment(with(by, DefragmentRequest {})).await.map(drop),
+            ManagementCall::DisarmAlarms => maintenance
+                .alarm(alarm(AlarmAction::Deactivate))
+                .await
+                .map(drop),
+            ManagementCall::ActivateAlarm => maintenance
+                .alarm(alarm(AlarmAction::Activate))
+                .await
+                .map(drop),
+            ManagementCall::Defragment => maintenance
+                .defragment(with(by, DefragmentRequest {}))
+                .await
+                .map(drop),
             ManagementCall::Hash => maintenance.hash(with(by, HashRequest {})).await.map(drop),
             ManagementCall::Snapshot => {
-                let mut snapshot = maintenance.snapshot(with(by, SnapshotRequest {})).await?.into_inner();
+                let mut snapshot = maintenance
+                    .snapshot(with(by, SnapshotRequest {}))
+                    .await?
+                    .into_inner();
                 while snapshot.message().await?.is_some() {}
                 Ok(())
             }
-            ManagementCall::MoveLeader => {
-                maintenance.move_leader(with(by, MoveLeaderRequest { target_id: 1 })).await.map(drop)
-            }
+            ManagementCall::MoveLeader => maintenance
+                .move_leader(with(by, MoveLeaderRequest { target_id: 1 }))
+                .await
+                .map(drop),
             // Not a version, so that the request changes nothing.
-            ManagementCall::Downgrade => {
-                maintenance.downgrade(with(by, DowngradeRequest { action: 0, version: "none".into() })).await.map(drop)
-            }
-            ManagementCall::MemberAdd => {
-                cluster.member_add(with(by, MemberAddRequest { peer_ur_ls, is_learner: true })).await.map(drop)
-            }
-            ManagementCall::MemberRemove => {
-                cluster.member_remove(with(by, MemberRemoveRequest { id: 1 })).await.map(drop)
-            }
-            ManagementCall::MemberUpdate => {
-                cluster.member_update(with(by, MemberUpdateRequest { id: 1, peer_ur_ls })).await.map(drop)
-            }
-            ManagementCall::MemberPromote => {
-                cluster.member_promote(with(by, MemberPromoteRequest { id: 1 })).await.map(drop)
-            }
+            ManagementCall::Downgrade => maintenance
+                .downgrade(with(
+                    by,
+                    DowngradeRequest {
+                        action: 0,
+                        version: "none".into(),
+                    },
+                ))
+                .await
+                .map(drop),
+            ManagementCall::MemberAdd => cluster
+                .member_add(with(
+                    by,
+                    MemberAddRequest {
+                        peer_ur_ls,
+                        is_learner: true,
+                    },
+                ))
+                .await
+                .map(drop),
+            ManagementCall::MemberRemove => cluster
+                .member_remove(with(by, MemberRemoveRequest { id: 1 }))
+                .await
+                .map(drop),
+            ManagementCall::MemberUpdate => cluster
+                .member_update(with(by, MemberUpdateRequest { id: 1, peer_ur_ls }))
+                .await
+                .map(drop),
+            ManagementCall::MemberPromote => cluster
+                .member_promote(with(by, MemberPromoteRequest { id: 1 }))
+                .await
+                .map(drop),
         }
     }
 }

@@ -25,11 +25,16 @@ const TOO_LARGE: &str = "grpc: received message larger than max (";
 pub(crate) fn normalize(request: &Request, left: &mut Response, right: &mut Response) {
     match (left, right) {
         (Response::TimeToLive(left), Response::TimeToLive(right)) => {
-            if left.ttl >= 0 && right.ttl >= 0 && left.ttl.abs_diff(right.ttl) <= TTL_TOLERANCE as u64 {
+            if left.ttl >= 0
+                && right.ttl >= 0
+                && left.ttl.abs_diff(right.ttl) <= TTL_TOLERANCE as u64
+            {
                 right.ttl = left.ttl;
             }
         }
-        (Response::Failed { text: left, .. }, Response::Failed { text: right, .. }) => normalize_lengths(left, right),
+        (Response::Failed { text: left, .. }, Response::Failed { text: right, .. }) => {
+            normalize_lengths(left, right)
+        }
         (left, right) => for_ranges(request, left, right, &mut normalize_ties),
     }
 }
@@ -40,7 +45,9 @@ fn normalize_lengths(left: &str, right: &mut String) {
         let (length, limit) = text.strip_prefix(TOO_LARGE)?.split_once(' ')?;
         Some((length.parse::<u64>().ok()?, limit.to_owned()))
     };
-    let (Some(of_left), Some(of_right)) = (length(left), length(right)) else { return };
+    let (Some(of_left), Some(of_right)) = (length(left), length(right)) else {
+        return;
+    };
     if of_left.1 == of_right.1 && of_left.0.abs_diff(of_right.0) <= LENGTH_TOLERANCE {
         left.clone_into(right);
     }
@@ -54,11 +61,19 @@ pub(crate) fn for_ranges(
     visit: &mut impl FnMut(&RangeRequest, &mut RangeResponse, &mut RangeResponse),
 ) {
     match (request, left, right) {
-        (Request::Range(range), Response::Range(left), Response::Range(right)) => visit(range, left, right),
-        (Request::RangeStream(range), Response::RangeStream(left), Response::RangeStream(right)) => {
+        (Request::Range(range), Response::Range(left), Response::Range(right)) => {
+            visit(range, left, right)
+        }
+        (
+            Request::RangeStream(range),
+            Response::RangeStream(left),
+            Response::RangeStream(right),
+        ) => {
             visit(range, left, right);
         }
-        (Request::Txn(txn), Response::Txn(left), Response::Txn(right)) => in_txn(txn, left, right, visit),
+        (Request::Txn(txn), Response::Txn(left), Response::Txn(right)) => {
+            in_txn(txn, left, right, visit)
+        }
         _ => {}
     }
 }
@@ -72,15 +87,27 @@ fn in_txn(
     if left.succeeded != right.succeeded {
         return;
     }
-    let ops = if left.succeeded { &txn.success } else { &txn.failure };
-    for ((op, left), right) in ops.iter().zip(&mut left.responses).zip(&mut right.responses) {
+    let ops = if left.succeeded {
+        &txn.success
+    } else {
+        &txn.failure
+    };
+    for ((op, left), right) in ops
+        .iter()
+        .zip(&mut left.responses)
+        .zip(&mut right.responses)
+    {
         match (&op.request, &mut left.response, &mut right.response) {
             (
                 Some(Op::RequestRange(range)),
                 Some(OpResponse::ResponseRange(left)),
                 Some(OpResponse::ResponseRange(right)),
             ) => visit(range, left, right),
-            (Some(Op::RequestTxn(txn)), Some(OpResponse::ResponseTxn(left)), Some(OpResponse::ResponseTxn(right))) => {
+            (
+                Some(Op::RequestTxn(txn)),
+                Some(OpResponse::ResponseTxn(left)),
+                Some(OpResponse::ResponseTxn(right)),
+            ) => {
                 in_txn(txn, left, right, visit);
             }
             _ => {}
@@ -106,7 +133,9 @@ fn normalize_ties(range: &RangeRequest, left: &mut RangeResponse, right: &mut Ra
         return;
     }
     let key = |pair: &KeyValue| sorted_by(range.sort_target, pair);
-    if left.kvs.iter().any(|pair| key(pair).is_none()) || left.kvs.iter().map(key).ne(right.kvs.iter().map(key)) {
+    if left.kvs.iter().any(|pair| key(pair).is_none())
+        || left.kvs.iter().map(key).ne(right.kvs.iter().map(key))
+    {
         return;
     }
     // If sorted by value without returning values, all pairs look equal.
@@ -119,7 +148,11 @@ fn normalize_ties(range: &RangeRequest, left: &mut RangeResponse, right: &mut Ra
     }
     if left.more && right.more {
         let last = left.kvs.last().map(key);
-        let cut = left.kvs.iter().position(|pair| Some(key(pair)) == last).unwrap_or(0);
+        let cut = left
+            .kvs
+            .iter()
+            .position(|pair| Some(key(pair)) == last)
+            .unwrap_or(0);
         for (left, right) in left.kvs.iter().zip(&mut right.kvs).skip(cut) {
             right.clone_from(left);
         }
@@ -131,7 +164,11 @@ mod tests {
     use super::*;
 
     fn pair(key: &'static str, version: i64) -> KeyValue {
-        KeyValue { key: Bytes::from_static(key.as_bytes()), version, ..KeyValue::default() }
+        KeyValue {
+            key: Bytes::from_static(key.as_bytes()),
+            version,
+            ..KeyValue::default()
+        }
     }
 
     fn settled(more: bool, left: &[KeyValue], right: &[KeyValue]) -> bool {
@@ -140,8 +177,13 @@ mod tests {
             sort_order: SortOrder::Ascend as i32,
             ..RangeRequest::default()
         };
-        let response =
-            |kvs: &[KeyValue]| Response::Range(RangeResponse { kvs: kvs.to_vec(), more, ..Default::default() });
+        let response = |kvs: &[KeyValue]| {
+            Response::Range(RangeResponse {
+                kvs: kvs.to_vec(),
+                more,
+                ..Default::default()
+            })
+        };
         let mut left = response(left);
         let mut right = response(right);
         normalize(&Request::Range(range), &mut left, &mut right);
@@ -149,31 +191,67 @@ mod tests {
     }
 
     fn refused_alike(left: &str, right: &str) -> bool {
-        let response = |text: &str| Response::Failed { code: 8, text: format!("{TOO_LARGE}{text}") };
+        let response = |text: &str| Response::Failed {
+            code: 8,
+            text: format!("{TOO_LARGE}{text}"),
+        };
         let mut left = response(left);
         let mut right = response(right);
-        normalize(&Request::Range(RangeRequest::default()), &mut left, &mut right);
+        normalize(
+            &Request::Range(RangeRequest::default()),
+            &mut left,
+            &mut right,
+        );
         left == right
     }
 
     #[test]
     fn sizes_of_rejected_requests_may_differ_slightly() {
-        assert!(refused_alike("2200052 vs. 2097152)", "2200051 vs. 2097152)"));
-        assert!(!refused_alike("2200052 vs. 2097152)", "2200000 vs. 2097152)"));
-        assert!(!refused_alike("2200052 vs. 2097152)", "2200052 vs. 2097153)"));
+        assert!(refused_alike(
+            "2200052 vs. 2097152)",
+            "2200051 vs. 2097152)"
+        ));
+        assert!(!refused_alike(
+            "2200052 vs. 2097152)",
+            "2200000 vs. 2097152)"
+        ));
+        assert!(!refused_alike(
+            "2200052 vs. 2097152)",
+            "2200052 vs. 2097153)"
+        ));
         assert!(!refused_alike("2200052 vs. 2097152)", "many"));
     }
 
     #[test]
     fn equal_sort_keys_may_be_in_any_order() {
-        assert!(settled(false, &[pair("a", 1), pair("b", 1)], &[pair("b", 1), pair("a", 1)]));
-        assert!(!settled(false, &[pair("a", 1), pair("b", 2)], &[pair("b", 2), pair("a", 1)]));
-        assert!(!settled(false, &[pair("a", 1), pair("b", 1)], &[pair("c", 1), pair("a", 1)]));
+        assert!(settled(
+            false,
+            &[pair("a", 1), pair("b", 1)],
+            &[pair("b", 1), pair("a", 1)]
+        ));
+        assert!(!settled(
+            false,
+            &[pair("a", 1), pair("b", 2)],
+            &[pair("b", 2), pair("a", 1)]
+        ));
+        assert!(!settled(
+            false,
+            &[pair("a", 1), pair("b", 1)],
+            &[pair("c", 1), pair("a", 1)]
+        ));
     }
 
     #[test]
     fn a_limit_may_select_any_of_the_equal_sort_keys() {
-        assert!(settled(true, &[pair("a", 1), pair("b", 2)], &[pair("a", 1), pair("c", 2)]));
-        assert!(!settled(true, &[pair("a", 1), pair("b", 2)], &[pair("x", 1), pair("b", 2)]));
+        assert!(settled(
+            true,
+            &[pair("a", 1), pair("b", 2)],
+            &[pair("a", 1), pair("c", 2)]
+        ));
+        assert!(!settled(
+            true,
+            &[pair("a", 1), pair("b", 2)],
+            &[pair("x", 1), pair("b", 2)]
+        ));
     }
 }

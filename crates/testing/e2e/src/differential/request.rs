@@ -3,8 +3,8 @@
 use stentor_proto::etcdserverpb::compare::TargetUnion;
 use stentor_proto::etcdserverpb::request_op::Request as Op;
 use stentor_proto::etcdserverpb::{
-    CompactionRequest, DeleteRangeRequest, LeaseGrantRequest, LeaseTimeToLiveRequest, PutRequest, RangeRequest,
-    TxnRequest, WatchCreateRequest,
+    CompactionRequest, DeleteRangeRequest, LeaseGrantRequest, LeaseTimeToLiveRequest, PutRequest,
+    RangeRequest, TxnRequest, WatchCreateRequest,
 };
 
 use super::auth::AuthRequest;
@@ -77,7 +77,9 @@ impl Request {
             Request::Txn(txn) => map_txn(txn, &id),
             Request::Grant(grant) => grant.id = id(grant.id),
             Request::TimeToLive(time_to_live) => time_to_live.id = id(time_to_live.id),
-            Request::Revoke(lease) | Request::KeepAlive(lease) | Request::Expire(lease) => *lease = id(*lease),
+            Request::Revoke(lease) | Request::KeepAlive(lease) | Request::Expire(lease) => {
+                *lease = id(*lease)
+            }
             _ => {}
         }
         request

@@ -5,9 +5,9 @@ use std::collections::HashMap;
 
 use stentor_proto::etcdserverpb::response_op::Response as OpResponse;
 use stentor_proto::etcdserverpb::{
-    CompactionResponse, DeleteRangeResponse, HashKvResponse, LeaseGrantResponse, LeaseKeepAliveResponse,
-    LeaseLeasesResponse, LeaseRevokeResponse, LeaseTimeToLiveResponse, PutResponse, RangeResponse, ResponseHeader,
-    TxnResponse,
+    CompactionResponse, DeleteRangeResponse, HashKvResponse, LeaseGrantResponse,
+    LeaseKeepAliveResponse, LeaseLeasesResponse, LeaseRevokeResponse, LeaseTimeToLiveResponse,
+    PutResponse, RangeResponse, ResponseHeader, TxnResponse,
 };
 use stentor_proto::mvccpb::{Event, KeyValue};
 
@@ -58,14 +58,20 @@ pub(crate) struct LeaseIds {
 impl LeaseIds {
     /// Records an id chosen by the server.
     pub(crate) fn chose(&mut self, id: i64) {
-        self.numbers.insert(id, FIRST_CHOSEN_ID + self.chosen.len() as i64);
+        self.numbers
+            .insert(id, FIRST_CHOSEN_ID + self.chosen.len() as i64);
         self.chosen.push(id);
     }
 
     /// Converts a common id to the server's.
     pub(crate) fn to_server(&self, id: i64) -> i64 {
-        let number = id.checked_sub(FIRST_CHOSEN_ID).and_then(|n| usize::try_from(n).ok());
-        number.and_then(|n| self.chosen.get(n)).copied().unwrap_or(id)
+        let number = id
+            .checked_sub(FIRST_CHOSEN_ID)
+            .and_then(|n| usize::try_from(n).ok());
+        number
+            .and_then(|n| self.chosen.get(n))
+            .copied()
+            .unwrap_or(id)
     }
 
     /// Converts the server's id to a common one.
@@ -80,7 +86,11 @@ impl LeaseIds {
 
     /// Replaces the lease ids of an event.
     pub(crate) fn share_event(&self, event: &mut Event) {
-        event.kv.iter_mut().chain(&mut event.prev_kv).for_each(|pair| self.share_pair(pair));
+        event
+            .kv
+            .iter_mut()
+            .chain(&mut event.prev_kv)
+            .for_each(|pair| self.share_pair(pair));
     }
 }
 
@@ -105,7 +115,10 @@ impl Response {
             }
             Response::Leases(response) => {
                 blank(&mut response.header);
-                response.leases.iter_mut().for_each(|lease| lease.id = leases.to_shared(lease.id));
+                response
+                    .leases
+                    .iter_mut()
+                    .for_each(|lease| lease.id = leases.to_shared(lease.id));
                 response.leases.sort_by_key(|lease| lease.id);
             }
             Response::KeepAlive(response) => {
@@ -118,7 +131,10 @@ impl Response {
                 response.hash = 0;
             }
             Response::Auth(response) => blank(&mut response.header),
-            Response::Expired(_) | Response::Watch(_) | Response::Managed | Response::Failed { .. } => {}
+            Response::Expired(_)
+            | Response::Watch(_)
+            | Response::Managed
+            | Response::Failed { .. } => {}
         }
         self
     }
@@ -139,7 +155,10 @@ impl Response {
             Response::Auth(response) => response.header,
             Response::Expired(revision) => return Some(*revision),
             // The header contains the hashed revision.
-            Response::HashKv(_) | Response::Watch(_) | Response::Managed | Response::Failed { .. } => None,
+            Response::HashKv(_)
+            | Response::Watch(_)
+            | Response::Managed
+            | Response::Failed { .. } => None,
         };
         header.map(|header| header.revision)
     }
@@ -165,7 +184,9 @@ fn share_range(range: &mut RangeResponse, leases: &LeaseIds) {
 
 fn share_put(put: &mut PutResponse, leases: &LeaseIds) {
     blank(&mut put.header);
-    put.prev_kv.iter_mut().for_each(|pair| leases.share_pair(pair));
+    put.prev_kv
+        .iter_mut()
+        .for_each(|pair| leases.share_pair(pair));
 }
 
 fn share_delete(delete: &mut DeleteRangeResponse, leases: &LeaseIds) {

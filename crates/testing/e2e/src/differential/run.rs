@@ -14,7 +14,9 @@ use stentor_proto::mvccpb::event::EventType;
 use super::auth::AuthRequest;
 use super::coverage::{Coverage, OLD_ETCD, WITH_AUTH};
 use super::credentials::Credentials;
-use super::differences::{KNOWN, Pattern, late_progress, may_miss, part_missing, progress_unreliable};
+use super::differences::{
+    KNOWN, Pattern, late_progress, may_miss, part_missing, progress_unreliable,
+};
 use super::generate::Generator;
 use super::normalize::normalize;
 use super::report::{Difference, compare_debug};
@@ -66,13 +68,23 @@ pub struct Report {
 /// # Errors
 /// A server fails to start. Later problems are reported as differences.
 pub async fn run(options: &Options) -> Result<Report> {
-    let versions = (Version::of(&options.reference)?, Version::of(&options.subject)?);
+    let versions = (
+        Version::of(&options.reference)?,
+        Version::of(&options.subject)?,
+    );
     let flags = if options.auth { AUTH_FLAGS } else { &[] };
-    let reference = Side::start(&options.reference, versions.0, flags, None).await.context("the reference")?;
-    let postgres = options.postgres.as_deref().map(|programs| Postgres::start(programs, &[])).transpose()?;
+    let reference = Side::start(&options.reference, versions.0, flags, None)
+        .await
+        .context("the reference")?;
+    let postgres = options
+        .postgres
+        .as_deref()
+        .map(|programs| Postgres::start(programs, &[]))
+        .transpose()?;
     let journal = postgres.as_ref().map(Postgres::url);
-    let subject =
-        Side::start(&options.subject, versions.1, flags, journal.as_deref()).await.context("the server under test")?;
+    let subject = Side::start(&options.subject, versions.1, flags, journal.as_deref())
+        .await
+        .context("the server under test")?;
     let old_etcd = versions.0.is_etcd_before((3, 7, 0));
     let mut coverage = Coverage::default();
     if old_etcd {
@@ -96,11 +108,18 @@ pub async fn run(options: &Options) -> Result<Report> {
         options: options.clone(),
     };
     if let Err(error) = run.all().await {
-        let logs = run.sides.iter().map(|side| format!("log of {}:\n{}", side.version, side.log_tail()));
+        let logs = run
+            .sides
+            .iter()
+            .map(|side| format!("log of {}:\n{}", side.version, side.log_tail()));
         let logs = logs.collect::<Vec<_>>().join("\n");
         run.differ(format!("{error:#}\n{logs}"));
     }
-    Ok(Report { coverage: run.coverage, differences: run.differences, stalled: run.stalled })
+    Ok(Report {
+        coverage: run.coverage,
+        differences: run.differences,
+        stalled: run.stalled,
+    })
 }
 
 struct Run {
@@ -140,7 +159,11 @@ impl Run {
         }
         self.current = "the end of the run".into();
         self.log_in().await?;
-        self.step(self.generator.world.accounts.administrator(), &Generator::last_put()).await?;
+        self.step(
+            self.generator.world.accounts.administrator(),
+            &Generator::last_put(),
+        )
+        .await?;
         self.barrier().await?;
         for stream in 0..STREAMS {
             self.await_progress(stream).await?;
@@ -164,7 +187,9 @@ impl Run {
     }
 
     fn differ(&mut self, what: String) {
-        let Options { seed, reference, .. } = &self.options;
+        let Options {
+            seed, reference, ..
+        } = &self.options;
         let how_to_replay = format!(
             "cargo xtask interop{} --first-seed {seed} --seeds 1 --requests {} --peer {} --trace",
             if self.options.auth { " --auth" } else { "" },
@@ -172,7 +197,13 @@ impl Run {
             reference.display()
         );
         let request = self.current.clone();
-        self.differences.push(Difference { seed: *seed, number: self.number, request, what, how_to_replay });
+        self.differences.push(Difference {
+            seed: *seed,
+            number: self.number,
+            request,
+            what,
+            how_to_replay,
+        });
     }
 
     /// Brings both servers into a state in which the request has a single correct response.
@@ -207,7 +238,8 @@ impl Run {
             println!("{} {request:?}, credentials {by:?}", self.number);
         }
         let [reference, subject] = &mut self.sides;
-        let (left, right) = tokio::join!(reference.execute(by, request), subject.execute(by, request));
+        let (left, right) =
+            tokio::join!(reference.execute(by, request), subject.execute(by, request));
         let left = left?;
         let right = right?;
         if self.options.trace {
@@ -219,28 +251,40 @@ impl Run {
             self.differ(what);
         }
         let was_enabled = self.generator.world.accounts.enabled;
-        self.generator.learn(by, request, &left, &self.sides[0].streams);
+        self.generator
+            .learn(by, request, &left, &self.sides[0].streams);
         let revision = self.generator.world.revision;
         let compacted = self.generator.world.compacted;
-        self.sides.iter_mut().for_each(|side| side.compacted = compacted);
+        self.sides
+            .iter_mut()
+            .for_each(|side| side.compacted = compacted);
         match (request, &left) {
             (Request::Watch(stream, create), Response::Watch(responses)) => {
                 if let [response] = &responses[..]
                     && !response.canceled
                 {
-                    let watcher = Watcher::new(*stream, response.watch_id, create.clone(), revision, compacted);
+                    let watcher = Watcher::new(
+                        *stream,
+                        response.watch_id,
+                        create.clone(),
+                        revision,
+                        compacted,
+                    );
                     self.count_watcher(&watcher, !create.filters.is_empty(), revision);
                     self.watchers.push(watcher);
                 }
             }
             (Request::Cancel(stream, id), Response::Watch(_)) => {
-                self.watchers.retain(|watcher| watcher.stream != *stream || watcher.id != *id);
+                self.watchers
+                    .retain(|watcher| watcher.stream != *stream || watcher.id != *id);
             }
             (Request::Progress(stream), _) => self.await_progress(*stream).await?,
             (Request::Reopen(stream), _) => {
                 self.watchers.retain(|watcher| watcher.stream != *stream);
             }
-            (Request::Auth(AuthRequest::Enable), Response::Auth(_)) if !was_enabled => self.reconnect().await?,
+            (Request::Auth(AuthRequest::Enable), Response::Auth(_)) if !was_enabled => {
+                self.reconnect().await?
+            }
             (Request::Auth(auth), Response::Auth(_)) if auth.is_change() => {
                 self.reopen_void().await?;
                 self.end_revoked().await?;
@@ -267,8 +311,13 @@ impl Run {
         normalize(request, &mut left, &mut right);
         let reference = self.sides[0].version;
         let subject = self.sides[1].version;
-        for known in KNOWN.iter().filter(|known| known.applies(reference, subject)) {
-            let Pattern::Response(make_equal) = known.pattern else { continue };
+        for known in KNOWN
+            .iter()
+            .filter(|known| known.applies(reference, subject))
+        {
+            let Pattern::Response(make_equal) = known.pattern else {
+                continue;
+            };
             let before = (left.clone(), right.clone());
             make_equal(request, &mut left, &mut right);
             if before != (left.clone(), right.clone()) {
@@ -287,17 +336,25 @@ impl Run {
             watcher.extend(&self.history, &mut self.coverage);
             for (at, side) in self.sides.iter_mut().enumerate() {
                 if let Some((revision, count)) = watcher.awaited(at, side.version, side.compacted) {
-                    side.streams[watcher.stream].await_events(watcher.id, revision, count).await?;
+                    side.streams[watcher.stream]
+                        .await_events(watcher.id, revision, count)
+                        .await?;
                 }
                 let excused = check_events(watcher, at, side, &mut wrong);
-                excused.into_iter().for_each(|id| self.coverage.add(format!("difference {id}")));
+                excused
+                    .into_iter()
+                    .for_each(|id| self.coverage.add(format!("difference {id}")));
             }
             let last = watcher.expected.last().map_or(0, revision_of);
             watcher.behind &= last + 1 < self.generator.world.revision;
         }
         for side in &mut self.sides {
             check_progress(&self.watchers, side, &mut self.coverage, &mut wrong);
-            let broken = side.streams.iter().chain([&side.observer]).flat_map(|stream| stream.violations().to_vec());
+            let broken = side
+                .streams
+                .iter()
+                .chain([&side.observer])
+                .flat_map(|stream| stream.violations().to_vec());
             wrong.extend(broken.map(|violation| format!("{}: {violation}", side.version)));
         }
         if let Some(what) = wrong.into_iter().next() {
@@ -314,22 +371,47 @@ impl Run {
         let mut seen = Vec::new();
         for side in &mut self.sides {
             if revision > opened_at {
-                side.observer.await_revision(0, revision).await.with_context(|| format!("{}", side.version))?;
+                side.observer
+                    .await_revision(0, revision)
+                    .await
+                    .with_context(|| format!("{}", side.version))?;
             }
-            let mut events = side.observer.events(0).get(known..).unwrap_or_default().to_vec();
-            events.iter_mut().for_each(|event| side.leases.share_event(event));
+            let mut events = side
+                .observer
+                .events(0)
+                .get(known..)
+                .unwrap_or_default()
+                .to_vec();
+            events
+                .iter_mut()
+                .for_each(|event| side.leases.share_event(event));
             seen.push(events);
         }
-        let [left, right] = &seen[..] else { return Ok(()) };
+        let [left, right] = &seen[..] else {
+            return Ok(());
+        };
         if left != right {
-            let versions: [&dyn std::fmt::Display; 2] = [&self.sides[0].version, &self.sides[1].version];
+            let versions: [&dyn std::fmt::Display; 2] =
+                [&self.sides[0].version, &self.sides[1].version];
             let what = compare_debug(versions, left, right);
             self.differ(format!("events of a watcher of all keys:\n{what}"));
         }
         for (at, event) in left.iter().enumerate() {
-            let key = |event: &Event| event.kv.as_ref().map(|kv| (kv.key.clone(), kv.mod_revision));
-            let Some(again) = left.iter().skip(at + 1).find(|later| key(later) == key(event)) else { continue };
-            self.coverage.add("event of a key changed twice in a revision");
+            let key = |event: &Event| {
+                event
+                    .kv
+                    .as_ref()
+                    .map(|kv| (kv.key.clone(), kv.mod_revision))
+            };
+            let Some(again) = left
+                .iter()
+                .skip(at + 1)
+                .find(|later| key(later) == key(event))
+            else {
+                continue;
+            };
+            self.coverage
+                .add("event of a key changed twice in a revision");
             if again.r#type == EventType::Put as i32 {
                 self.generator.world.fragile.insert(revision_of(event));
             }
@@ -341,13 +423,23 @@ impl Run {
     /// Waits for watchers that are catching up. Otherwise a compaction could overtake them on one server only.
     async fn catch_up(&mut self) -> Result<()> {
         for stream in 0..STREAMS {
-            if self.watchers.iter().any(|watcher| watcher.stream == stream && watcher.behind) {
+            if self
+                .watchers
+                .iter()
+                .any(|watcher| watcher.stream == stream && watcher.behind)
+            {
                 self.await_progress(stream).await?;
             }
         }
-        let left: Vec<_> = self.watchers.iter().filter(|w| w.behind).map(|w| (w.stream, w.id)).collect();
+        let left: Vec<_> = self
+            .watchers
+            .iter()
+            .filter(|w| w.behind)
+            .map(|w| (w.stream, w.id))
+            .collect();
         for (stream, id) in left {
-            self.step_boxed(Credentials::Missing, &Request::Cancel(stream, id)).await?;
+            self.step_boxed(Credentials::Missing, &Request::Cancel(stream, id))
+                .await?;
         }
         Ok(())
     }
@@ -360,7 +452,11 @@ impl Run {
     /// waits for a future revision, since servers then report no progress.
     async fn await_progress(&mut self, stream: usize) -> Result<()> {
         let revision = self.generator.world.revision;
-        let mut watchers = self.watchers.iter().filter(|watcher| watcher.stream == stream).peekable();
+        let mut watchers = self
+            .watchers
+            .iter()
+            .filter(|watcher| watcher.stream == stream)
+            .peekable();
         if watchers.peek().is_none() || watchers.any(|watcher| watcher.waits(revision)) {
             return Ok(());
         }
@@ -377,7 +473,10 @@ impl Run {
             self.coverage.add("watch note");
         }
         if trusted {
-            let caught_up = self.watchers.iter_mut().filter(|watcher| watcher.stream == stream);
+            let caught_up = self
+                .watchers
+                .iter_mut()
+                .filter(|watcher| watcher.stream == stream);
             caught_up.for_each(|watcher| watcher.behind = false);
         }
         Ok(())
@@ -385,7 +484,12 @@ impl Run {
 }
 
 /// Compares new events of a server with the expected ones. Returns the differences that excuse deviations.
-fn check_events(watcher: &mut Watcher, at: usize, side: &Side, wrong: &mut Vec<String>) -> Vec<&'static str> {
+fn check_events(
+    watcher: &mut Watcher,
+    at: usize,
+    side: &Side,
+    wrong: &mut Vec<String>,
+) -> Vec<&'static str> {
     let mut excused = Vec::new();
     let got = side.streams[watcher.stream].events(watcher.id);
     let (mut due, mut came) = watcher.checked[at];
@@ -403,14 +507,21 @@ fn check_events(watcher: &mut Watcher, at: usize, side: &Side, wrong: &mut Vec<S
             late.clear();
             continue;
         }
-        if let Some(found) = late.iter().position(|excused| watcher.expected.get(*excused) == event.as_ref()) {
+        if let Some(found) = late
+            .iter()
+            .position(|excused| watcher.expected.get(*excused) == event.as_ref())
+        {
             came += 1;
             late.drain(..=found);
             continue;
         }
-        let part =
-            replay.as_ref().zip(event.as_ref()).and_then(|(replay, got)| part_missing(side.version, replay, got));
-        let all = replay.as_ref().and_then(|replay| may_miss(side.version, replay));
+        let part = replay
+            .as_ref()
+            .zip(event.as_ref())
+            .and_then(|(replay, got)| part_missing(side.version, replay, got));
+        let all = replay
+            .as_ref()
+            .and_then(|replay| may_miss(side.version, replay));
         if let Some(known) = part.or(all) {
             excused.push(known.id);
             if part.is_none() {
@@ -422,7 +533,11 @@ fn check_events(watcher: &mut Watcher, at: usize, side: &Side, wrong: &mut Vec<S
         }
         let names: [&dyn std::fmt::Display; 2] = [&"due", &side.version];
         let what = compare_debug(names, &watcher.expected.get(due), &event.as_ref());
-        wrong.push(format!("{}, event {due} of {} expected events:\n{what}", watcher.show(), watcher.expected.len()));
+        wrong.push(format!(
+            "{}, event {due} of {} expected events:\n{what}",
+            watcher.show(),
+            watcher.expected.len()
+        ));
         due = watcher.expected.len();
         came = got.len();
         break;
@@ -433,20 +548,30 @@ fn check_events(watcher: &mut Watcher, at: usize, side: &Side, wrong: &mut Vec<S
 }
 
 /// Checks that every event up to a progress notification's revision has arrived before it.
-fn check_progress(watchers: &[Watcher], side: &mut Side, coverage: &mut Coverage, wrong: &mut Vec<String>) {
+fn check_progress(
+    watchers: &[Watcher],
+    side: &mut Side,
+    coverage: &mut Coverage,
+    wrong: &mut Vec<String>,
+) {
     let excuse = progress_unreliable(side.version);
     for (number, stream) in side.streams.iter_mut().enumerate() {
         stream.drain();
         for notification in stream.take_notifications() {
             for (id, seen) in notification.seen {
-                let Some(watcher) = watchers.iter().find(|w| w.stream == number && w.id == id) else { continue };
+                let Some(watcher) = watchers.iter().find(|w| w.stream == number && w.id == id)
+                else {
+                    continue;
+                };
                 let due = watcher.due_by(notification.revision, side.version, side.compacted);
                 // Stentor also responds at the revision just before the start.
-                if seen >= due && !watcher.waits(notification.revision + i64::from(side.version.stentor)) {
+                if seen >= due
+                    && !watcher.waits(notification.revision + i64::from(side.version.stentor))
+                {
                     continue;
                 }
-                let late =
-                    late_progress(side.version).filter(|_| seen >= due && notification.revision <= watcher.created_at);
+                let late = late_progress(side.version)
+                    .filter(|_| seen >= due && notification.revision <= watcher.created_at);
                 match excuse.or(late) {
                     Some(known) => coverage.add(format!("difference {}", known.id)),
                     None => wrong.push(format!(

@@ -11,8 +11,9 @@ use stentor_harness::programs::Version;
 use stentor_proto::EtcdError;
 use stentor_proto::etcdserverpb::request_op::Request as Op;
 use stentor_proto::etcdserverpb::{
-    HashKvRequest, LeaseGrantRequest, LeaseKeepAliveRequest, LeaseKeepAliveResponse, LeaseLeasesRequest,
-    LeaseRevokeRequest, PutRequest, RangeRequest, RangeResponse, RequestOp, TxnRequest, WatchCreateRequest,
+    HashKvRequest, LeaseGrantRequest, LeaseKeepAliveRequest, LeaseKeepAliveResponse,
+    LeaseLeasesRequest, LeaseRevokeRequest, PutRequest, RangeRequest, RangeResponse, RequestOp,
+    TxnRequest, WatchCreateRequest,
 };
 use tokio::sync::mpsc;
 use tokio::time::{Instant, timeout};
@@ -64,25 +65,43 @@ impl Side {
     ///
     /// # Errors
     /// The server fails to start, or refuses the observer.
-    pub(crate) async fn start(binary: &Path, version: Version, flags: &[&str], journal: Option<&str>) -> Result<Side> {
+    pub(crate) async fn start(
+        binary: &Path,
+        version: Version,
+        flags: &[&str],
+        journal: Option<&str>,
+    ) -> Result<Side> {
         if let Some(url) = journal {
             create_journal(binary, url, "default")?;
         }
         // Durability is not tested here.
-        let server = Server::start_with(binary, &[&["--unsafe-no-fsync"], flags].concat(), |server| {
-            // See the difference `watch-survives`.
-            server.set_variable("STENTOR_WATCH_SURVIVES_COMPACTION", Some("false"));
-            if let Some(url) = journal {
-                server.use_journal(url);
-            }
-        })?;
+        let server = Server::start_with(
+            binary,
+            &[&["--unsafe-no-fsync"], flags].concat(),
+            |server| {
+                // See the difference `watch-survives`.
+                server.set_variable("STENTOR_WATCH_SURVIVES_COMPACTION", Some("false"));
+                if let Some(url) = journal {
+                    server.use_journal(url);
+                }
+            },
+        )?;
         let client = Client::connect(&server.endpoint()).await?;
         let observer = Stream::open(&client);
         let streams = (0..STREAMS).map(|_| Stream::open(&client)).collect();
         let leases = LeaseIds::default();
         let tokens = Tokens::default();
-        let mut side =
-            Side { version, compacted: 0, observer, streams, leases, tokens, client, keep_alive: None, server };
+        let mut side = Side {
+            version,
+            compacted: 0,
+            observer,
+            streams,
+            leases,
+            tokens,
+            client,
+            keep_alive: None,
+            server,
+        };
         side.observe(Credentials::Missing, 2).await?;
         Ok(side)
     }
@@ -91,12 +110,24 @@ impl Side {
     ///
     /// # Errors
     /// The server refuses it.
-    pub(crate) async fn observe(&mut self, credentials: Credentials, start_revision: i64) -> Result<()> {
+    pub(crate) async fn observe(
+        &mut self,
+        credentials: Credentials,
+        start_revision: i64,
+    ) -> Result<()> {
         self.observer = Stream::open_with(&self.client, self.tokens.metadata(credentials)?);
-        self.observer.create(WatchCreateRequest { prev_kv: true, ..all_keys(start_revision) }).await?;
+        self.observer
+            .create(WatchCreateRequest {
+                prev_kv: true,
+                ..all_keys(start_revision)
+            })
+            .await?;
         let created = self.observer.confirmation().await?;
         if created.canceled || created.watch_id != 0 {
-            bail!("{}: unexpected response to the first watcher: {created:?}", self.version);
+            bail!(
+                "{}: unexpected response to the first watcher: {created:?}",
+                self.version
+            );
         }
         Ok(())
     }
@@ -110,11 +141,16 @@ impl Side {
     ///
     /// # Errors
     /// There is no response in time, or a stream breaks. Errors returned by the server are responses.
-    pub(crate) async fn execute(&mut self, credentials: Credentials, request: &Request) -> Result<Response> {
+    pub(crate) async fn execute(
+        &mut self,
+        credentials: Credentials,
+        request: &Request,
+    ) -> Result<Response> {
         let to_send = request.with_leases(|id| self.leases.to_server(id));
         let sent = timeout(TIMEOUT * 2, self.send(credentials, to_send)).await;
         let response = sent.map_err(|_| anyhow!("no response")).flatten();
-        let response = response.with_context(|| format!("{}, request {request:?}", self.version))?;
+        let response =
+            response.with_context(|| format!("{}, request {request:?}", self.version))?;
         if let (Request::Grant(grant), Response::Grant(response)) = (request, &response)
             && grant.id == 0
         {
@@ -125,24 +161,56 @@ impl Side {
 
     async fn send(&mut self, credentials: Credentials, request: Request) -> Result<Response> {
         let by = &self.tokens.metadata(credentials)?;
-        let Client { kv, lease, maintenance, .. } = &mut self.client;
+        let Client {
+            kv,
+            lease,
+            maintenance,
+            ..
+        } = &mut self.client;
         Ok(match request {
             Request::Range(range) => unary(kv.range(with(by, range)), Response::Range).await,
-            Request::RangeStream(range) => self.range_stream(with(by, range)).await.unwrap_or_else(|s| failed(&s)),
+            Request::RangeStream(range) => self
+                .range_stream(with(by, range))
+                .await
+                .unwrap_or_else(|s| failed(&s)),
             Request::Put(put) => unary(kv.put(with(by, put)), Response::Put).await,
-            Request::DeleteRange(delete) => unary(kv.delete_range(with(by, delete)), Response::DeleteRange).await,
+            Request::DeleteRange(delete) => {
+                unary(kv.delete_range(with(by, delete)), Response::DeleteRange).await
+            }
             Request::Txn(txn) => unary(kv.txn(with(by, txn)), Response::Txn).await,
-            Request::Compact(compact) => unary(kv.compact(with(by, compact)), Response::Compact).await,
-            Request::Grant(grant) => unary(lease.lease_grant(with(by, grant)), Response::Grant).await,
+            Request::Compact(compact) => {
+                unary(kv.compact(with(by, compact)), Response::Compact).await
+            }
+            Request::Grant(grant) => {
+                unary(lease.lease_grant(with(by, grant)), Response::Grant).await
+            }
             Request::Revoke(id) => {
-                unary(lease.lease_revoke(with(by, LeaseRevokeRequest { id })), Response::Revoke).await
+                unary(
+                    lease.lease_revoke(with(by, LeaseRevokeRequest { id })),
+                    Response::Revoke,
+                )
+                .await
             }
             Request::TimeToLive(time_to_live) => {
-                unary(lease.lease_time_to_live(with(by, time_to_live)), Response::TimeToLive).await
+                unary(
+                    lease.lease_time_to_live(with(by, time_to_live)),
+                    Response::TimeToLive,
+                )
+                .await
             }
-            Request::Leases => unary(lease.lease_leases(with(by, LeaseLeasesRequest {})), Response::Leases).await,
+            Request::Leases => {
+                unary(
+                    lease.lease_leases(with(by, LeaseLeasesRequest {})),
+                    Response::Leases,
+                )
+                .await
+            }
             Request::HashKv(revision) => {
-                unary(maintenance.hash_kv(with(by, HashKvRequest { revision })), Response::HashKv).await
+                unary(
+                    maintenance.hash_kv(with(by, HashKvRequest { revision })),
+                    Response::HashKv,
+                )
+                .await
             }
             Request::KeepAlive(id) => self.renew(credentials, id).await?,
             Request::Expire(id) => Response::Expired(self.expire(by, id).await?),
@@ -185,16 +253,25 @@ impl Side {
         response.map_or_else(|status| failed(&status), Response::Auth)
     }
 
-    async fn range_stream(&mut self, range: tonic::Request<RangeRequest>) -> Result<Response, Status> {
+    async fn range_stream(
+        &mut self,
+        range: tonic::Request<RangeRequest>,
+    ) -> Result<Response, Status> {
         let mut stream = self.client.kv.range_stream(range).await?.into_inner();
         let mut joined = RangeResponse::default();
         while let Some(chunk) = stream.message().await? {
             if joined.header.is_some() {
-                return Ok(Response::Failed { code: -1, text: "a chunk after the one with the header".into() });
+                return Ok(Response::Failed {
+                    code: -1,
+                    text: "a chunk after the one with the header".into(),
+                });
             }
             let chunk = chunk.range_response.unwrap_or_default();
             joined.kvs.extend(chunk.kvs);
-            joined = RangeResponse { kvs: joined.kvs, ..chunk };
+            joined = RangeResponse {
+                kvs: joined.kvs,
+                ..chunk
+            };
         }
         Ok(Response::RangeStream(joined))
     }
@@ -202,16 +279,25 @@ impl Side {
     /// Grants a lease with the minimum TTL, attaches keys, and waits until they are gone.
     async fn expire(&mut self, by: &MetadataMap, id: i64) -> Result<i64> {
         let deadline = Instant::now() + TIMEOUT;
-        self.client.lease.lease_grant(with(by, LeaseGrantRequest { ttl: 1, id })).await?;
+        self.client
+            .lease
+            .lease_grant(with(by, LeaseGrantRequest { ttl: 1, id }))
+            .await?;
         while let Err(status) = self.client.kv.txn(with(by, expiring(id))).await {
             // On a stalled machine the lease may have expired before it had keys, which leaves no trace.
             if status.message() != EtcdError::LeaseNotFound.text() || Instant::now() >= deadline {
                 return Err(status.into());
             }
-            self.client.lease.lease_grant(with(by, LeaseGrantRequest { ttl: 1, id })).await?;
+            self.client
+                .lease
+                .lease_grant(with(by, LeaseGrantRequest { ttl: 1, id }))
+                .await?;
         }
         loop {
-            let range = RangeRequest { key: Bytes::from_static(EXPIRING[1]), ..RangeRequest::default() };
+            let range = RangeRequest {
+                key: Bytes::from_static(EXPIRING[1]),
+                ..RangeRequest::default()
+            };
             let response = self.client.kv.range(with(by, range)).await?.into_inner();
             if response.count == 0 {
                 return Ok(response.header.unwrap_or_default().revision);
@@ -251,12 +337,18 @@ impl Side {
         let stream = self.stream(stream)?;
         let live = stream.is_live(id);
         stream.cancel(id).await?;
-        let responses = if live { vec![stream.confirmation().await?] } else { Vec::new() };
+        let responses = if live {
+            vec![stream.confirmation().await?]
+        } else {
+            Vec::new()
+        };
         Ok(Response::Watch(responses))
     }
 
     fn stream(&mut self, stream: usize) -> Result<&mut Stream> {
-        self.streams.get_mut(stream).with_context(|| format!("there is no stream {stream}"))
+        self.streams
+            .get_mut(stream)
+            .with_context(|| format!("there is no stream {stream}"))
     }
 }
 
@@ -265,9 +357,19 @@ fn expiring(lease: i64) -> TxnRequest {
     let puts = EXPIRING.map(|key| {
         let key = Bytes::from_static(key);
         let value = Bytes::from_static(b"x");
-        RequestOp { request: Some(Op::RequestPut(PutRequest { key, value, lease, ..PutRequest::default() })) }
+        RequestOp {
+            request: Some(Op::RequestPut(PutRequest {
+                key,
+                value,
+                lease,
+                ..PutRequest::default()
+            })),
+        }
     });
-    TxnRequest { success: puts.into(), ..TxnRequest::default() }
+    TxnRequest {
+        success: puts.into(),
+        ..TxnRequest::default()
+    }
 }
 
 impl KeepAlive {
@@ -275,13 +377,21 @@ impl KeepAlive {
         let (requests, to_send) = mpsc::channel(16);
         let mut client = client.lease.clone();
         let request = with(&metadata, ReceiverStream::new(to_send));
-        KeepAlive { requests, responses: spawn_call(async move { client.lease_keep_alive(request).await }) }
+        KeepAlive {
+            requests,
+            responses: spawn_call(async move { client.lease_keep_alive(request).await }),
+        }
     }
 
     async fn renew(&mut self, id: i64) -> Result<Response> {
         let sent = self.requests.send(LeaseKeepAliveRequest { id }).await;
         sent.map_err(|_| anyhow!("the keep-alive stream has ended"))?;
-        match self.responses.recv().await.context("the keep-alive stream ended without an error")? {
+        match self
+            .responses
+            .recv()
+            .await
+            .context("the keep-alive stream ended without an error")?
+        {
             Ok(response) => Ok(Response::KeepAlive(response)),
             Err(status) => Ok(failed(&status)),
         }
@@ -304,5 +414,8 @@ async fn unary<T>(
 }
 
 fn failed(status: &Status) -> Response {
-    Response::Failed { code: i32::from(status.code()), text: status.message().to_owned() }
+    Response::Failed {
+        code: i32::from(status.code()),
+        text: status.message().to_owned(),
+    }
 }

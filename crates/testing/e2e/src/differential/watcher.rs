@@ -49,7 +49,11 @@ impl Watcher {
         if create.key.is_empty() {
             create.key = Bytes::from_static(b"\0");
         }
-        let start = if create.start_revision == 0 { revision + 1 } else { create.start_revision };
+        let start = if create.start_revision == 0 {
+            revision + 1
+        } else {
+            create.start_revision
+        };
         Watcher {
             stream,
             id,
@@ -76,9 +80,13 @@ impl Watcher {
     pub(crate) fn extend(&mut self, history: &[Event], coverage: &mut Coverage) {
         for (at, event) in history.iter().enumerate().skip(self.covered) {
             if self.matches(event) {
-                let mut later = history.iter().skip(at + 1).take_while(|e| revision_of(e) == revision_of(event));
+                let mut later = history
+                    .iter()
+                    .skip(at + 1)
+                    .take_while(|e| revision_of(e) == revision_of(event));
                 let key = event.kv.as_ref().map(|pair| &pair.key);
-                self.changed_again.push(later.any(|later| later.kv.as_ref().map(|pair| &pair.key) == key));
+                self.changed_again
+                    .push(later.any(|later| later.kv.as_ref().map(|pair| &pair.key) == key));
                 let mut event = event.clone();
                 if !self.create.prev_kv {
                     event.prev_kv = None;
@@ -91,7 +99,11 @@ impl Watcher {
     }
 
     fn count(&self, event: &Event, coverage: &mut Coverage) {
-        coverage.add(if is_put(event) { "event put" } else { "event delete" });
+        coverage.add(if is_put(event) {
+            "event put"
+        } else {
+            "event delete"
+        });
         if event.prev_kv.is_some() {
             coverage.add("event with prev_kv");
         }
@@ -104,7 +116,10 @@ impl Watcher {
     }
 
     fn matches(&self, event: &Event) -> bool {
-        let is_selected = event.kv.as_ref().is_some_and(|pair| selects(&self.create, &pair.key, is_put(event)));
+        let is_selected = event
+            .kv
+            .as_ref()
+            .is_some_and(|pair| selects(&self.create, &pair.key, is_put(event)));
         is_selected && revision_of(event) >= self.start
     }
 
@@ -112,25 +127,51 @@ impl Watcher {
     pub(crate) fn replay(&self, at: usize, compacted: i64) -> Option<Replay<'_>> {
         let expected = self.expected.get(at)?;
         let changed_again = self.changed_again.get(at).copied().unwrap_or_default();
-        Some(Replay { expected, changed_again, compacted_at_create: self.compacted_at_create, compacted })
+        Some(Replay {
+            expected,
+            changed_again,
+            compacted_at_create: self.compacted_at_create,
+            compacted,
+        })
     }
 
     /// Returns the last revision with events that this server must still send, and their number.
-    pub(crate) fn awaited(&self, side: usize, server: Version, compacted: i64) -> Option<(i64, usize)> {
+    pub(crate) fn awaited(
+        &self,
+        side: usize,
+        server: Version,
+        compacted: i64,
+    ) -> Option<(i64, usize)> {
         let (due, _) = self.checked[side];
-        let is_certain =
-            |at: &usize| self.replay(*at, compacted).is_some_and(|replay| may_miss(server, &replay).is_none());
-        let certain = || (due..self.expected.len()).rev().filter(is_certain).filter_map(|at| self.expected.get(at));
+        let is_certain = |at: &usize| {
+            self.replay(*at, compacted)
+                .is_some_and(|replay| may_miss(server, &replay).is_none())
+        };
+        let certain = || {
+            (due..self.expected.len())
+                .rev()
+                .filter(is_certain)
+                .filter_map(|at| self.expected.get(at))
+        };
         let last = revision_of(certain().next()?);
-        Some((last, certain().take_while(|event| revision_of(event) == last).count()))
+        Some((
+            last,
+            certain()
+                .take_while(|event| revision_of(event) == last)
+                .count(),
+        ))
     }
 
     /// Returns the minimum number of events at or below a revision that this server must have sent, given its compacted
     /// revision.
     pub(crate) fn due_by(&self, revision: i64, server: Version, compacted: i64) -> usize {
-        let due = self.expected.partition_point(|event| revision_of(event) <= revision);
-        let may_miss =
-            |at: &usize| self.replay(*at, compacted).is_some_and(|replay| may_miss(server, &replay).is_some());
+        let due = self
+            .expected
+            .partition_point(|event| revision_of(event) <= revision);
+        let may_miss = |at: &usize| {
+            self.replay(*at, compacted)
+                .is_some_and(|replay| may_miss(server, &replay).is_some())
+        };
         due - (0..due).filter(may_miss).count()
     }
 
@@ -141,6 +182,9 @@ impl Watcher {
 
     /// Describes the watcher.
     pub(crate) fn show(&self) -> String {
-        format!("watcher {} of stream {}, {:?}, from revision {}", self.id, self.stream, self.create, self.start)
+        format!(
+            "watcher {} of stream {}, {:?}, from revision {}",
+            self.id, self.stream, self.create, self.start
+        )
     }
 }

@@ -24,7 +24,10 @@ impl Control {
     /// Returns the names of all failpoints.
     pub(super) fn names(&self) -> Result<Vec<String>> {
         let body = self.send("GET", "", "")?;
-        Ok(body.lines().filter_map(|line| Some(line.split_once('=')?.0.to_owned())).collect())
+        Ok(body
+            .lines()
+            .filter_map(|line| Some(line.split_once('=')?.0.to_owned()))
+            .collect())
     }
 
     /// Sets a failpoint.
@@ -35,7 +38,9 @@ impl Control {
     /// Returns how often a failpoint was triggered since it was enabled.
     pub(super) fn count(&self, name: &str) -> Result<u64> {
         let body = self.send("GET", &format!("{name}/count"), "")?;
-        body.trim().parse().with_context(|| format!("{body:?} is not a number"))
+        body.trim()
+            .parse()
+            .with_context(|| format!("{body:?} is not a number"))
     }
 
     /// Clears a failpoint.
@@ -45,17 +50,28 @@ impl Control {
 
     /// Returns the body of a successful response.
     fn send(&self, method: &str, name: &str, body: &str) -> Result<String> {
-        let mut stream =
-            TcpStream::connect(&self.0).with_context(|| format!("cannot connect to the failpoints at {}", self.0))?;
+        let mut stream = TcpStream::connect(&self.0)
+            .with_context(|| format!("cannot connect to the failpoints at {}", self.0))?;
         stream.set_read_timeout(Some(TIMEOUT))?;
         stream.set_write_timeout(Some(TIMEOUT))?;
-        let head = format!("{method} /{name} HTTP/1.1\r\nHost: {}\r\nContent-Length: {}\r\n\r\n", self.0, body.len());
+        let head = format!(
+            "{method} /{name} HTTP/1.1\r\nHost: {}\r\nContent-Length: {}\r\n\r\n",
+            self.0,
+            body.len()
+        );
         stream.write_all(&[head.as_bytes(), body.as_bytes()].concat())?;
         let mut response = String::new();
-        stream.read_to_string(&mut response).with_context(|| format!("no response to {method} /{name}"))?;
-        let Some((head, body)) = response.split_once("\r\n\r\n") else { bail!("invalid response: {response}") };
+        stream
+            .read_to_string(&mut response)
+            .with_context(|| format!("no response to {method} /{name}"))?;
+        let Some((head, body)) = response.split_once("\r\n\r\n") else {
+            bail!("invalid response: {response}")
+        };
         let success = if method == "GET" { "200" } else { "204" };
-        ensure!(head.split(' ').nth(1) == Some(success), "unexpected response to {method} /{name}: {response}");
+        ensure!(
+            head.split(' ').nth(1) == Some(success),
+            "unexpected response to {method} /{name}: {response}"
+        );
         Ok(body.to_owned())
     }
 }

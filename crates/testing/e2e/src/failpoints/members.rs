@@ -35,19 +35,32 @@ fn pair(number: u64) -> (String, String) {
 pub(super) async fn run(options: &Options, points: &[String], report: &mut Report) -> Result<()> {
     let mut cluster = Processes::new(&options.server, 3, &FLAGS)?;
     let controls = cluster.servers.iter_mut().map(Control::of).collect();
-    let mut trial = Trial { cluster: cluster.start()?, controls, written: 0 };
+    let mut trial = Trial {
+        cluster: cluster.start()?,
+        controls,
+        written: 0,
+    };
     for point in points {
         let reached = match work_for(point) {
             Work::Lag => trial.crash_during_snapshot(point).await,
             _ => trial.crash_follower(point).await,
         };
         let member = reached.with_context(|| point.clone())?;
-        trial.check(member).await.with_context(|| format!("after the crash at {point}"))?;
+        trial
+            .check(member)
+            .await
+            .with_context(|| format!("after the crash at {point}"))?;
         report.add("crashes at a failpoint", 1);
         report.add("crashes in a cluster of three", 1);
     }
-    trial.slow_follower(report).await.context("a follower's disk was slow")?;
-    trial.slow_leader(report).await.context("the leader's disk was slow")?;
+    trial
+        .slow_follower(report)
+        .await
+        .context("a follower's disk was slow")?;
+    trial
+        .slow_leader(report)
+        .await
+        .context("the leader's disk was slow")?;
     report.add("acknowledged writes", trial.written as usize);
     Ok(())
 }
@@ -70,13 +83,17 @@ impl Trial {
         loop {
             self.cluster[follower].kill();
             self.write(WRITES).await?;
-            self.cluster[follower].set_variable("GOFAIL_FAILPOINTS", Some(&format!("{point}=panic")));
+            self.cluster[follower]
+                .set_variable("GOFAIL_FAILPOINTS", Some(&format!("{point}=panic")));
             self.cluster[follower].spawn()?;
             // The member has either ended or caught up, if the log of the others still contained the missing entries.
             if !self.catches_up(follower).await? {
                 break;
             }
-            ensure!(Instant::now() < deadline, "the member has caught up from the log, without a snapshot");
+            ensure!(
+                Instant::now() < deadline,
+                "the member has caught up from the log, without a snapshot"
+            );
         }
         check_end(point, &mut self.cluster[follower]).await?;
         self.cluster[follower].set_variable("GOFAIL_FAILPOINTS", None);
@@ -97,7 +114,10 @@ impl Trial {
                 _ => tokio::time::sleep(super::POLL_INTERVAL).await,
             }
         }
-        bail!("the member has neither ended nor caught up; the end of its log:\n{}", self.cluster[member].log_tail())
+        bail!(
+            "the member has neither ended nor caught up; the end of its log:\n{}",
+            self.cluster[member].log_tail()
+        )
     }
 
     /// Writes a number of pairs through the leader.
@@ -109,7 +129,9 @@ impl Trial {
             let (key, value) = pair(self.written);
             match client.put(put(&key, value)).await {
                 Ok(_) => self.written += 1,
-                Err(status) if Instant::now() > deadline => return Err(status).context("no write was accepted"),
+                Err(status) if Instant::now() > deadline => {
+                    return Err(status).context("no write was accepted");
+                }
                 // There may be a new leader.
                 Err(_) => client = self.cluster.kv(self.leader().await?),
             }
@@ -120,13 +142,25 @@ impl Trial {
     /// Checks that this member has all acknowledged writes.
     pub(super) async fn check(&mut self, member: usize) -> Result<()> {
         let everything = Bytes::from_static(b"\0");
-        let range = RangeRequest { key: everything.clone(), range_end: everything, ..RangeRequest::default() };
+        let range = RangeRequest {
+            key: everything.clone(),
+            range_end: everything,
+            ..RangeRequest::default()
+        };
         // This read is linearizable, so it waits for the member to catch up.
         let pairs = self.cluster.kv(member).range(range).await?.into_inner().kvs;
         for (found, (key, value)) in pairs.iter().zip((0..self.written).map(pair)) {
-            ensure!(found.key == key && found.value == value, "{key} was acknowledged, but is missing");
+            ensure!(
+                found.key == key && found.value == value,
+                "{key} was acknowledged, but is missing"
+            );
         }
-        ensure!(pairs.len() as u64 == self.written, "{} pairs of {}", pairs.len(), self.written);
+        ensure!(
+            pairs.len() as u64 == self.written,
+            "{} pairs of {}",
+            pairs.len(),
+            self.written
+        );
         Ok(())
     }
 
@@ -139,8 +173,14 @@ impl Trial {
         let deadline = Instant::now() + FAILPOINT_TIMEOUT;
         while Instant::now() < deadline {
             for n in self.cluster.members() {
-                let Ok(status) = self.cluster.status(n).await else { continue };
-                if status.leader != 0 && status.header.is_some_and(|header| header.member_id == status.leader) {
+                let Ok(status) = self.cluster.status(n).await else {
+                    continue;
+                };
+                if status.leader != 0
+                    && status
+                        .header
+                        .is_some_and(|header| header.member_id == status.leader)
+                {
                     return Ok(n);
                 }
             }

@@ -78,8 +78,12 @@ pub async fn run(options: &Options) -> Result<Report> {
 async fn check_end(point: &str, server: &mut Server) -> Result<()> {
     let status = server.ended().await?;
     let log = server.log_tail();
-    let reports_failpoint = |line: &str| line.contains("a failpoint ends the process") && line.contains(point);
+    let reports_failpoint =
+        |line: &str| line.contains("a failpoint ends the process") && line.contains(point);
     let ended_there = status.signal() == Some(SIGABRT) && log.lines().any(reports_failpoint);
-    ensure!(ended_there, "the process has ended with {status}, but not at {point}; the end of its log:\n{log}");
+    ensure!(
+        ended_there,
+        "the process has ended with {status}, but not at {point}; the end of its log:\n{log}"
+    );
     Ok(())
 }

@@ -29,18 +29,27 @@ pub(super) async fn run(options: &Options, report: &mut Report) -> Result<Vec<St
     let mut server = Server::start(&options.server, &[])?;
     let control = Control::of(&mut server);
     server.restart()?;
-    let points = control.names().context("the server must be built with failpoints")?;
+    let points = control
+        .names()
+        .context("the server must be built with failpoints")?;
     ensure!(!points.is_empty(), "the server has no failpoints");
     report.add("failpoints", points.len());
     let mut observed = prepare(&server).await?;
-    let (alone, rest): (Vec<_>, Vec<_>) =
-        points.into_iter().partition(|point| !matches!(work_for(point), Work::Replicate | Work::Lag));
+    let (alone, rest): (Vec<_>, Vec<_>) = points
+        .into_iter()
+        .partition(|point| !matches!(work_for(point), Work::Replicate | Work::Lag));
     for point in &alone {
         let context = || format!("seed {}, {point}", options.seed);
         let load = Load::start(&server.endpoint(), observed, random.next()).await?;
-        crash_at(point, &mut server, &control, &load).await.with_context(context)?;
-        observed = restart_and_check(&mut server, load, report).await.with_context(context)?;
-        remove_learners(&mut Client::connect(&server.endpoint()).await?).await.with_context(context)?;
+        crash_at(point, &mut server, &control, &load)
+            .await
+            .with_context(context)?;
+        observed = restart_and_check(&mut server, load, report)
+            .await
+            .with_context(context)?;
+        remove_learners(&mut Client::connect(&server.endpoint()).await?)
+            .await
+            .with_context(context)?;
         report.add("crashes at a failpoint", 1);
     }
     Ok(rest)
@@ -61,15 +70,26 @@ async fn crash_at(point: &str, server: &mut Server, control: &Control, load: &Lo
 async fn work_until_end(mut client: Client, shared: Shared, work: Work) {
     loop {
         let done = match work {
-            Work::Compact => shared.compact(&mut client, shared.revision() - UNCOMPACTED_REVISIONS, true).await,
-            Work::Defragment => client.maintenance.defragment(DefragmentRequest {}).await.map(drop),
+            Work::Compact => {
+                shared
+                    .compact(&mut client, shared.revision() - UNCOMPACTED_REVISIONS, true)
+                    .await
+            }
+            Work::Defragment => client
+                .maintenance
+                .defragment(DefragmentRequest {})
+                .await
+                .map(drop),
             Work::Stream => stream(&mut client).await,
             Work::Members => change_members(&mut client).await,
             // The load is sufficient.
             Work::Writes | Work::Replicate | Work::Lag => return,
         };
         if let Err(status) = done
-            && matches!(status.code(), Code::Unavailable | Code::Unknown | Code::Internal | Code::Cancelled)
+            && matches!(
+                status.code(),
+                Code::Unavailable | Code::Unknown | Code::Internal | Code::Cancelled
+            )
         {
             return;
         }
@@ -78,24 +98,43 @@ async fn work_until_end(mut client: Client, shared: Shared, work: Work) {
 
 async fn stream(client: &mut Client) -> Result<(), Status> {
     let everything = Bytes::from_static(b"\0");
-    let range = RangeRequest { key: everything.clone(), range_end: everything, ..RangeRequest::default() };
+    let range = RangeRequest {
+        key: everything.clone(),
+        range_end: everything,
+        ..RangeRequest::default()
+    };
     let mut chunks = client.kv.range_stream(range).await?.into_inner();
     while chunks.message().await?.is_some() {}
     Ok(())
 }
 
 async fn change_members(client: &mut Client) -> Result<(), Status> {
-    let add = MemberAddRequest { peer_ur_ls: vec![UNREACHABLE_URL.to_owned()], is_learner: true };
+    let add = MemberAddRequest {
+        peer_ur_ls: vec![UNREACHABLE_URL.to_owned()],
+        is_learner: true,
+    };
     let added = client.cluster.member_add(add).await?.into_inner();
     let id = added.member.map_or(0, |member| member.id);
-    client.cluster.member_remove(MemberRemoveRequest { id }).await.map(drop)
+    client
+        .cluster
+        .member_remove(MemberRemoveRequest { id })
+        .await
+        .map(drop)
 }
 
 /// Removes learners that were added without an acknowledgement.
 async fn remove_learners(client: &mut Client) -> Result<()> {
-    let members = client.cluster.member_list(MemberListRequest::default()).await?.into_inner().members;
+    let members = client
+        .cluster
+        .member_list(MemberListRequest::default())
+        .await?
+        .into_inner()
+        .members;
     for member in members.into_iter().filter(|member| member.is_learner) {
-        client.cluster.member_remove(MemberRemoveRequest { id: member.id }).await?;
+        client
+            .cluster
+            .member_remove(MemberRemoveRequest { id: member.id })
+            .await?;
     }
     Ok(())
 }

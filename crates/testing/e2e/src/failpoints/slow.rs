@@ -24,7 +24,10 @@ impl Trial {
         self.controls[follower].set(SYNC, SLOW)?;
         self.write(WRITES).await?;
         let waits = self.controls[follower].count(SYNC)?;
-        ensure!((1..=MAX_SYNCS).contains(&waits), "the follower has synced {waits} times during {WRITES} writes");
+        ensure!(
+            (1..=MAX_SYNCS).contains(&waits),
+            "the follower has synced {waits} times during {WRITES} writes"
+        );
         self.controls[follower].clear(SYNC)?;
         self.check(follower).await?;
         report.add("writes with a slow follower", WRITES as usize);
@@ -39,7 +42,10 @@ impl Trial {
         // The slow member accepts these writes either as the leader or after another member took over. In the second
         // case, it responds once the entries are on its own disk.
         self.write(WRITES_BY_SLOW_MEMBER).await?;
-        ensure!(self.controls[slow].count(SYNC)? > 0, "the failpoint has not delayed the leader's disk");
+        ensure!(
+            self.controls[slow].count(SYNC)? > 0,
+            "the failpoint has not delayed the leader's disk"
+        );
         let leader = self.leader().await?;
         ensure!(leader != slow, "the slow member is still the leader");
         self.write(WRITES).await?;

@@ -36,7 +36,12 @@ const LOG_BYTES: (usize, usize) = (1 << 20, 8 << 10);
 const AUDIT_BYTES: (usize, usize) = (16 << 20, 8 << 10);
 
 /// The limits are lower than by default, so that the attacks reach them with less work.
-const FLAGS: &[&str] = &["--bcrypt-cost=4", "--audit-log-reads", "--max-request-bytes=700000", "--memory-bytes=256MiB"];
+const FLAGS: &[&str] = &[
+    "--bcrypt-cost=4",
+    "--audit-log-reads",
+    "--max-request-bytes=700000",
+    "--memory-bytes=256MiB",
+];
 
 /// Minimum time of a round of the well-behaved client.
 const ROUND_TIME: Duration = Duration::from_millis(100);
@@ -56,22 +61,36 @@ impl Target {
     fn start(name: &'static str, source: Option<&Server>) -> Target {
         let mut server = Server::new(programs::stentor(), FLAGS).unwrap();
         let metrics_port = free_port();
-        server.flags.push(format!("--listen-metrics-urls=http://127.0.0.1:{metrics_port}"));
-        server.flags.push(format!("--audit-log={}", server.path("audit").display()));
+        server.flags.push(format!(
+            "--listen-metrics-urls=http://127.0.0.1:{metrics_port}"
+        ));
+        server
+            .flags
+            .push(format!("--audit-log={}", server.path("audit").display()));
         if let Some(source) = source {
             let password = server.path("password");
             fs::write(&password, "root's").unwrap();
             server.source = Some(source.endpoint());
             server.flags.push("--source-user=root".to_owned());
-            server.flags.push(format!("--source-password-file={}", password.display()));
+            server
+                .flags
+                .push(format!("--source-password-file={}", password.display()));
         }
         server.wrapper = vec!["prlimit".to_owned(), format!("--nofile={FILES}")];
         server.restart().unwrap();
         let mut victim = Victim::default();
-        victim.ports.extend([(Port::Client, server.port), (Port::Metrics, metrics_port)]);
+        victim
+            .ports
+            .extend([(Port::Client, server.port), (Port::Metrics, metrics_port)]);
         let peer = server.peer.iter().filter(|_| source.is_none());
-        victim.ports.extend(peer.map(|peer| (Port::Peer, port_of(&peer.listen_url).unwrap())));
-        Target { name, server, victim }
+        victim
+            .ports
+            .extend(peer.map(|peer| (Port::Peer, port_of(&peer.listen_url).unwrap())));
+        Target {
+            name,
+            server,
+            victim,
+        }
     }
 
     fn proc(&self, name: &str) -> PathBuf {
@@ -81,32 +100,67 @@ impl Target {
     /// Returns the peak of resident memory in bytes.
     fn memory(&self) -> Result<usize> {
         let status = fs::read_to_string(self.proc("status"))?;
-        let peak = status.lines().find_map(|line| line.strip_prefix("VmHWM:")?.strip_suffix("kB"));
-        let peak = peak.with_context(|| format!("the {} has ended:\n{}", self.name, self.server.log_tail()))?;
+        let peak = status
+            .lines()
+            .find_map(|line| line.strip_prefix("VmHWM:")?.strip_suffix("kB"));
+        let peak = peak
+            .with_context(|| format!("the {} has ended:\n{}", self.name, self.server.log_tail()))?;
         Ok(peak.trim().parse::<usize>()? << 10)
     }
 
     /// Returns the ports that have never reached their limit of connections.
     fn ports_with_room(&self) -> Vec<String> {
         let log = self.server.log();
-        let is_full = |port| log.lines().any(|line| line.contains("connection limit reached") && line.contains(port));
-        let ports = [(Port::Client, r#""clients""#), (Port::Metrics, r#""metrics""#), (Port::Peer, r#""members""#)];
-        let with_room =
-            ports.into_iter().filter(|(port, name)| self.victim.ports.contains_key(port) && !is_full(*name));
-        with_room.map(|(_, port)| format!("{}: the port for {port} has room", self.name)).collect()
+        let is_full = |port| {
+            log.lines()
+                .any(|line| line.contains("connection limit reached") && line.contains(port))
+        };
+        let ports = [
+            (Port::Client, r#""clients""#),
+            (Port::Metrics, r#""metrics""#),
+            (Port::Peer, r#""members""#),
+        ];
+        let with_room = ports
+            .into_iter()
+            .filter(|(port, name)| self.victim.ports.contains_key(port) && !is_full(*name));
+        with_room
+            .map(|(_, port)| format!("{}: the port for {port} has room", self.name))
+            .collect()
     }
 
     /// Checks the descriptors and the logs, and describes what the process has used.
     fn check(&self) -> Result<String> {
         let descriptors = fs::read_dir(self.proc("fd"))?.count();
-        ensure!(descriptors <= DESCRIPTORS, "the {} has {descriptors} descriptors", self.name);
-        let mut used = format!("{}: {} MiB, {descriptors} descriptors", self.name, self.memory()? >> 20);
-        let logs = [("log", self.server.log_file(), LOG_BYTES), ("audit log", self.server.path("audit"), AUDIT_BYTES)];
+        ensure!(
+            descriptors <= DESCRIPTORS,
+            "the {} has {descriptors} descriptors",
+            self.name
+        );
+        let mut used = format!(
+            "{}: {} MiB, {descriptors} descriptors",
+            self.name,
+            self.memory()? >> 20
+        );
+        let logs = [
+            ("log", self.server.log_file(), LOG_BYTES),
+            ("audit log", self.server.path("audit"), AUDIT_BYTES),
+        ];
         for (log, path, (most, most_in_line)) in logs {
             let text = fs::read_to_string(path)?;
-            let line = text.lines().max_by_key(|line| line.len()).unwrap_or_default();
-            let size = format!("{log} of {} bytes, up to {} in a line", text.len(), line.len());
-            ensure!(text.len() <= most && line.len() <= most_in_line, "the {} has a {size}: {line:.400}", self.name);
+            let line = text
+                .lines()
+                .max_by_key(|line| line.len())
+                .unwrap_or_default();
+            let size = format!(
+                "{log} of {} bytes, up to {} in a line",
+                text.len(),
+                line.len()
+            );
+            ensure!(
+                text.len() <= most && line.len() <= most_in_line,
+                "the {} has a {size}: {line:.400}",
+                self.name
+            );
             used += &format!(", {size}");
         }
         Ok(used)
@@ -118,7 +172,12 @@ async fn watch_memory(targets: &[Target]) -> Result<()> {
     loop {
         for target in targets {
             let peak = target.memory()?;
-            ensure!(peak <= MEMORY_BYTES, "the {} has used {} MiB", target.name, peak >> 20);
+            ensure!(
+                peak <= MEMORY_BYTES,
+                "the {} has used {} MiB",
+                target.name,
+                peak >> 20
+            );
         }
         tokio::time::sleep(Duration::from_millis(10)).await;
     }
@@ -137,16 +196,21 @@ async fn endure(
     let mut rounds_since_arrival = 0;
     let mut round = 0;
     // A server may also let an attack trickle for a long time.
-    while rounds_since_arrival < quick_or_full(15, 150) && quiet_rounds.min(rounds_since_arrival) < QUIET_ROUNDS {
+    while rounds_since_arrival < quick_or_full(15, 150)
+        && quiet_rounds.min(rounds_since_arrival) < QUIET_ROUNDS
+    {
         round += 1;
-        let rounds = clients.iter_mut().zip(targets).map(async |(client, target)| {
-            let who = || format!("the well-behaved client of the {}", target.name);
-            // By the third round, the attack holds what it can get, and has lost little of it.
-            if round == 3 && target.name == attacked.name {
-                client.burst().await.with_context(who)?;
-            }
-            client.round().await.with_context(who)
-        });
+        let rounds = clients
+            .iter_mut()
+            .zip(targets)
+            .map(async |(client, target)| {
+                let who = || format!("the well-behaved client of the {}", target.name);
+                // By the third round, the attack holds what it can get, and has lost little of it.
+                if round == 3 && target.name == attacked.name {
+                    client.burst().await.with_context(who)?;
+                }
+                client.round().await.with_context(who)
+            });
         tokio::join!(try_join_all(rounds), tokio::time::sleep(ROUND_TIME)).0?;
         let now = attacker.bytes();
         (moved, quiet_rounds) = (now, if now == moved { quiet_rounds + 1 } else { 0 });
@@ -171,17 +235,32 @@ async fn run(
     root: &str,
 ) -> Result<()> {
     let started = Instant::now();
-    let attacker = Attacker::start(attack, &Victim { token: root.to_owned(), ..attacked.victim.clone() });
+    let attacker = Attacker::start(
+        attack,
+        &Victim {
+            token: root.to_owned(),
+            ..attacked.victim.clone()
+        },
+    );
     let result = tokio::select! {
         biased;
         result = watch_memory(targets) => result,
         result = endure((attack, attacked), targets, clients, &attacker) => result,
     };
-    println!("{}, {}, {:.1?}: {attacker}", attack.name, attacked.name, started.elapsed());
+    println!(
+        "{}, {}, {:.1?}: {attacker}",
+        attack.name,
+        attacked.name,
+        started.elapsed()
+    );
     result?;
     for target in targets {
         println!("  {}", target.check()?);
-        ensure!(target.memory()? <= MEMORY_BYTES, "the {} has used too much memory", target.name);
+        ensure!(
+            target.memory()? <= MEMORY_BYTES,
+            "the {} has used too much memory",
+            target.name
+        );
     }
     attacker.stop().await;
     Ok(())
@@ -193,7 +272,14 @@ async fn no_endpoint_lets_a_client_exceed_the_bounds_or_disturb_another() {
     if let Some(most) = maximum.filter(|most| *most < 4 * CROWD as u64) {
         return skip(&format!("this process may open only {most} files"));
     }
-    setrlimit(Resource::Nofile, Rlimit { current: maximum, maximum }).unwrap();
+    setrlimit(
+        Resource::Nofile,
+        Rlimit {
+            current: maximum,
+            maximum,
+        },
+    )
+    .unwrap();
     let member = Target::start("member", None);
     let client = Client::connect(&member.server.endpoint()).await.unwrap();
     attacks::fill(client.channel.clone()).await;
@@ -201,14 +287,25 @@ async fn no_endpoint_lets_a_client_exceed_the_bounds_or_disturb_another() {
     let root = auth::log_in(client.channel.clone(), "root").await;
     let alice = auth::log_in(client.channel, "alice").await;
     let relay = Target::start("relay", Some(&member.server));
-    let mut clients = [Steady::connect(&member, &alice).await, Steady::connect(&relay, &alice).await];
+    let mut clients = [
+        Steady::connect(&member, &alice).await,
+        Steady::connect(&relay, &alice).await,
+    ];
     let targets = [member, relay];
 
     let only = std::env::var("STENTOR_TEST_ATTACK").ok();
-    let all = ATTACKS.iter().filter(|attack| attack.scope == Scope::Endpoints);
-    let selected = all.clone().filter(|attack| only.as_ref().is_none_or(|only| only == attack.name));
+    let all = ATTACKS
+        .iter()
+        .filter(|attack| attack.scope == Scope::Endpoints);
+    let selected = all
+        .clone()
+        .filter(|attack| only.as_ref().is_none_or(|only| only == attack.name));
     let attacks: Vec<_> = selected.take(quick_or_ci(2, usize::MAX)).collect();
-    assert!(!attacks.is_empty(), "the attacks are {:?}", all.map(|attack| attack.name).collect::<Vec<_>>());
+    assert!(
+        !attacks.is_empty(),
+        "the attacks are {:?}",
+        all.map(|attack| attack.name).collect::<Vec<_>>()
+    );
     for attack in attacks {
         for attacked in &targets {
             if let Err(error) = run((attack, attacked), &targets, &mut clients, &root.0).await {

@@ -16,8 +16,8 @@ use stentor_proto::etcdserverpb::request_op::Request;
 use stentor_proto::etcdserverpb::watch_client::WatchClient;
 use stentor_proto::etcdserverpb::watch_request::RequestUnion;
 use stentor_proto::etcdserverpb::{
-    DeleteRangeRequest, LeaseGrantRequest, LeaseKeepAliveRequest, LeaseKeepAliveResponse, PutRequest, RequestOp,
-    TxnRequest, WatchCreateRequest, WatchRequest, WatchResponse,
+    DeleteRangeRequest, LeaseGrantRequest, LeaseKeepAliveRequest, LeaseKeepAliveResponse,
+    PutRequest, RequestOp, TxnRequest, WatchCreateRequest, WatchRequest, WatchResponse,
 };
 use tokio::io::AsyncReadExt as _;
 use tokio::net::TcpStream;
@@ -49,26 +49,62 @@ pub(super) struct Steady {
 
 impl Steady {
     pub(super) async fn connect(target: &Target, token: &Token) -> Steady {
-        let channel = Client::connect(&target.server.endpoint()).await.unwrap().channel;
+        let channel = Client::connect(&target.server.endpoint())
+            .await
+            .unwrap()
+            .channel;
         let key = format!("a/{}", target.name);
-        let create = WatchCreateRequest { key: key.clone().into(), ..WatchCreateRequest::default() };
-        let create = tokio_stream::once(WatchRequest { request_union: Some(RequestUnion::CreateRequest(create)) });
+        let create = WatchCreateRequest {
+            key: key.clone().into(),
+            ..WatchCreateRequest::default()
+        };
+        let create = tokio_stream::once(WatchRequest {
+            request_union: Some(RequestUnion::CreateRequest(create)),
+        });
         let mut watches = WatchClient::with_interceptor(channel.clone(), token.clone());
-        let mut events = watches.watch(create.chain(tokio_stream::pending())).await.unwrap().into_inner();
+        let mut events = watches
+            .watch(create.chain(tokio_stream::pending()))
+            .await
+            .unwrap()
+            .into_inner();
         assert!(!events.message().await.unwrap().unwrap().canceled);
 
         let mut client = LeaseClient::with_interceptor(channel.clone(), token.clone());
-        let grant =
-            async |_| client.clone().lease_grant(LeaseGrantRequest { id: 0, ttl: 60 }).await.unwrap().into_inner().id;
+        let grant = async |_| {
+            client
+                .clone()
+                .lease_grant(LeaseGrantRequest { id: 0, ttl: 60 })
+                .await
+                .unwrap()
+                .into_inner()
+                .id
+        };
         let leases = join_all((0..LEASES).map(grant)).await;
         let (renew, requests) = mpsc::channel(LEASES);
-        renew.send(LeaseKeepAliveRequest { id: leases[0] }).await.unwrap();
-        let mut renewals = client.lease_keep_alive(ReceiverStream::new(requests)).await.unwrap().into_inner();
+        renew
+            .send(LeaseKeepAliveRequest { id: leases[0] })
+            .await
+            .unwrap();
+        let mut renewals = client
+            .lease_keep_alive(ReceiverStream::new(requests))
+            .await
+            .unwrap()
+            .into_inner();
         renewals.message().await.unwrap().unwrap();
 
         let kv = KvClient::with_interceptor(channel, token.clone());
         let ports = [Port::Client, Port::Metrics].map(|port| target.victim.ports[&port]);
-        Steady { key, token: token.0.clone(), ports, kv, events, leases, renew, renewals, rounds: 0 }
+        Steady {
+            key,
+            token: token.0.clone(),
+            ports,
+            kv,
+            events,
+            leases,
+            renew,
+            renewals,
+            rounds: 0,
+        }
     }
 
     /// Makes many calls at once. The uploads and the responses each need more memory than the server has for them.
@@ -76,21 +112,47 @@ impl Steady {
         let key = format!("{}/burst", self.key);
         let value = Bytes::from(vec![0; 500_000]);
         // Uploads the value without storing it, which would make later attacks on the history slower.
-        let unused = RequestOp { request: Some(Request::RequestPut(put(&key, value.clone()))) };
-        let upload = TxnRequest { failure: vec![unused], ..TxnRequest::default() };
-        step("burst of uploads", try_join_all((0..60).map(async |_| self.kv.clone().txn(upload.clone()).await)))
-            .await?;
+        let unused = RequestOp {
+            request: Some(Request::RequestPut(put(&key, value.clone()))),
+        };
+        let upload = TxnRequest {
+            failure: vec![unused],
+            ..TxnRequest::default()
+        };
+        step(
+            "burst of uploads",
+            try_join_all((0..60).map(async |_| self.kv.clone().txn(upload.clone()).await)),
+        )
+        .await?;
 
-        step("put", self.kv.clone().put(put(&key, value.slice(..100_000)))).await?;
+        step(
+            "put",
+            self.kv.clone().put(put(&key, value.slice(..100_000))),
+        )
+        .await?;
         let gets = (0..700).map(async |_| self.kv.clone().range(get(&key)).await.map(drop));
         step("burst of gets", try_join_all(gets)).await?;
 
         let sessions = self.leases.iter().take(200).map(async |&lease| {
             let key = format!("{key}/{lease}");
-            self.kv.clone().put(PutRequest { lease, ..put(&key, "") }).await?;
-            self.kv.clone().delete_range(DeleteRangeRequest { key: key.into(), ..DeleteRangeRequest::default() }).await
+            self.kv
+                .clone()
+                .put(PutRequest {
+                    lease,
+                    ..put(&key, "")
+                })
+                .await?;
+            self.kv
+                .clone()
+                .delete_range(DeleteRangeRequest {
+                    key: key.into(),
+                    ..DeleteRangeRequest::default()
+                })
+                .await
         });
-        step("burst of sessions", try_join_all(sessions)).await.map(drop)
+        step("burst of sessions", try_join_all(sessions))
+            .await
+            .map(drop)
     }
 
     /// Does each thing once.
@@ -98,15 +160,33 @@ impl Steady {
         self.rounds += 1;
         // Every other value is too large for the shortcuts that small requests and responses take.
         let value = vec![self.rounds as u8; [10, 100_000][self.rounds % 2]];
-        step("put", self.kv.put(PutRequest { lease: self.leases[0], ..put(&self.key, value.clone()) })).await?;
-        let found = step("get", self.kv.range(get(&self.key))).await?.into_inner().kvs;
-        ensure!(found.first().is_some_and(|pair| pair.value == value), "get: the value is wrong");
+        step(
+            "put",
+            self.kv.put(PutRequest {
+                lease: self.leases[0],
+                ..put(&self.key, value.clone())
+            }),
+        )
+        .await?;
+        let found = step("get", self.kv.range(get(&self.key)))
+            .await?
+            .into_inner()
+            .kvs;
+        ensure!(
+            found.first().is_some_and(|pair| pair.value == value),
+            "get: the value is wrong"
+        );
         loop {
-            let response = step("watch", self.events.message()).await?.context("watch: the stream has ended")?;
+            let response = step("watch", self.events.message())
+                .await?
+                .context("watch: the stream has ended")?;
             ensure!(!response.canceled, "watch: {}", response.cancel_reason);
             // The others are notifications of progress.
             if let Some(event) = response.events.first() {
-                ensure!(event.kv.as_ref() == found.first(), "watch: the event is wrong");
+                ensure!(
+                    event.kv.as_ref() == found.first(),
+                    "watch: the event is wrong"
+                );
                 break;
             }
         }
@@ -115,30 +195,56 @@ impl Steady {
         }
         for &id in &self.leases {
             let renewed = step("lease", self.renewals.message()).await?;
-            ensure!(renewed.is_some_and(|lease| lease.id == id && lease.ttl > 0), "lease: it is lost");
+            ensure!(
+                renewed.is_some_and(|lease| lease.id == id && lease.ttl > 0),
+                "lease: it is lost"
+            );
         }
 
         let json = format!(r#"{{"key":{}}}"#, base64("a/json"));
-        let rest = format!("authorization: {}\r\ncontent-length: {}\r\n\r\n{json}", self.token, json.len());
+        let rest = format!(
+            "authorization: {}\r\ncontent-length: {}\r\n\r\n{json}",
+            self.token,
+            json.len()
+        );
         step("put in JSON", http(self.ports[0], "POST /v3/kv/put", &rest)).await?;
-        step("/livez on the client port", http(self.ports[0], "GET /livez", "\r\n")).await?;
-        step("/livez on the metrics port", http(self.ports[1], "GET /livez", "\r\n")).await
+        step(
+            "/livez on the client port",
+            http(self.ports[0], "GET /livez", "\r\n"),
+        )
+        .await?;
+        step(
+            "/livez on the metrics port",
+            http(self.ports[1], "GET /livez", "\r\n"),
+        )
+        .await
     }
 }
 
-async fn step<T, E: Into<anyhow::Error>>(name: &'static str, step: impl Future<Output = Result<T, E>>) -> Result<T> {
-    tokio::time::timeout(STEP_TIME, step).await.context(name)?.map_err(|error| error.into().context(name))
+async fn step<T, E: Into<anyhow::Error>>(
+    name: &'static str,
+    step: impl Future<Output = Result<T, E>>,
+) -> Result<T> {
+    tokio::time::timeout(STEP_TIME, step)
+        .await
+        .context(name)?
+        .map_err(|error| error.into().context(name))
 }
 
 /// Makes a request on a new connection.
 async fn http(port: u16, request: &str, rest: &str) -> Result<()> {
     // Without waiting for the runtime, which is busy with the attack: a silent connection may be replaced.
     let mut socket = std::net::TcpStream::connect(("127.0.0.1", port))?;
-    socket.write_all(format!("{request} HTTP/1.1\r\nhost: localhost\r\nconnection: close\r\n{rest}").as_bytes())?;
+    socket.write_all(
+        format!("{request} HTTP/1.1\r\nhost: localhost\r\nconnection: close\r\n{rest}").as_bytes(),
+    )?;
     socket.set_nonblocking(true)?;
     let mut socket = TcpStream::from_std(socket)?;
     let mut response = String::new();
     socket.read_to_string(&mut response).await?;
-    ensure!(response.starts_with("HTTP/1.1 200"), "the response is {response:?}");
+    ensure!(
+        response.starts_with("HTTP/1.1 200"),
+        "the response is {response:?}"
+    );
     Ok(())
 }

@@ -12,8 +12,8 @@ use stentor_harness::programs;
 use stentor_proto::EtcdError;
 use stentor_proto::etcdserverpb::request_op::Request as Op;
 use stentor_proto::etcdserverpb::{
-    CompactionRequest, DeleteRangeRequest, LeaseGrantRequest, LeaseKeepAliveRequest, LeaseRevokeRequest, PutRequest,
-    RangeRequest, RequestOp, TxnRequest, WatchCreateRequest,
+    CompactionRequest, DeleteRangeRequest, LeaseGrantRequest, LeaseKeepAliveRequest,
+    LeaseRevokeRequest, PutRequest, RangeRequest, RequestOp, TxnRequest, WatchCreateRequest,
 };
 use stentor_proto::mvccpb::event::EventType;
 use tokio_stream::wrappers::ReceiverStream;
@@ -25,20 +25,37 @@ struct TestServer {
 
 async fn start(flags: &[&str]) -> Result<TestServer> {
     let server = Server::start(programs::stentor(), flags)?;
-    Ok(TestServer { client: Client::connect(&server.endpoint()).await?, server })
+    Ok(TestServer {
+        client: Client::connect(&server.endpoint()).await?,
+        server,
+    })
 }
 
 fn put_of(key: &str, value: &str) -> PutRequest {
-    PutRequest { key: key.to_owned().into(), value: value.to_owned().into(), ..PutRequest::default() }
+    PutRequest {
+        key: key.to_owned().into(),
+        value: value.to_owned().into(),
+        ..PutRequest::default()
+    }
 }
 
 fn ops(ops: impl IntoIterator<Item = Op>) -> TxnRequest {
-    let success = ops.into_iter().map(|op| RequestOp { request: Some(op) }).collect();
-    TxnRequest { success, ..TxnRequest::default() }
+    let success = ops
+        .into_iter()
+        .map(|op| RequestOp { request: Some(op) })
+        .collect();
+    TxnRequest {
+        success,
+        ..TxnRequest::default()
+    }
 }
 
 fn watch_of(key: &str, start_revision: i64) -> WatchCreateRequest {
-    WatchCreateRequest { key: key.to_owned().into(), start_revision, ..WatchCreateRequest::default() }
+    WatchCreateRequest {
+        key: key.to_owned().into(),
+        start_revision,
+        ..WatchCreateRequest::default()
+    }
 }
 
 impl TestServer {
@@ -48,20 +65,41 @@ impl TestServer {
     }
 
     async fn delete(&mut self, key: &str) -> Result<i64> {
-        let delete = DeleteRangeRequest { key: key.to_owned().into(), ..DeleteRangeRequest::default() };
+        let delete = DeleteRangeRequest {
+            key: key.to_owned().into(),
+            ..DeleteRangeRequest::default()
+        };
         let response = self.client.kv.delete_range(delete).await?.into_inner();
         ensure!(response.deleted == 1, "{key} didn't exist");
         Ok(response.header.context("no header")?.revision)
     }
 
     async fn compact(&mut self, revision: i64) -> Result<()> {
-        self.client.kv.compact(CompactionRequest { revision, physical: true }).await?;
+        self.client
+            .kv
+            .compact(CompactionRequest {
+                revision,
+                physical: true,
+            })
+            .await?;
         Ok(())
     }
 
     async fn value(&mut self, key: &str) -> Result<Option<Bytes>> {
-        let range = RangeRequest { key: key.to_owned().into(), ..RangeRequest::default() };
-        Ok(self.client.kv.range(range).await?.into_inner().kvs.into_iter().next().map(|pair| pair.value))
+        let range = RangeRequest {
+            key: key.to_owned().into(),
+            ..RangeRequest::default()
+        };
+        Ok(self
+            .client
+            .kv
+            .range(range)
+            .await?
+            .into_inner()
+            .kvs
+            .into_iter()
+            .next()
+            .map(|pair| pair.value))
     }
 
     /// Opens a stream with one watcher. Returns the stream and the watcher's id.
@@ -93,14 +131,24 @@ async fn etcd_14296_a_refused_watch_carries_id_minus_1() -> Result<()> {
     let tested = start(&[]).await?;
     let (mut stream, id) = tested.watch(watch_of("a", 0)).await?;
     assert_eq!(id, 0);
-    let empty = WatchCreateRequest { range_end: Bytes::from_static(b"a"), ..watch_of("b", 0) };
-    let duplicate = WatchCreateRequest { watch_id: 7, ..watch_of("a", 0) };
+    let empty = WatchCreateRequest {
+        range_end: Bytes::from_static(b"a"),
+        ..watch_of("b", 0)
+    };
+    let duplicate = WatchCreateRequest {
+        watch_id: 7,
+        ..watch_of("a", 0)
+    };
     stream.create(duplicate.clone()).await?;
     assert_eq!(stream.confirmation().await?.watch_id, 7);
     for refused in [empty, watch_of("a", -1), duplicate] {
         stream.create(refused.clone()).await?;
         let response = stream.confirmation().await?;
-        assert_eq!((response.watch_id, response.created, response.canceled), (-1, true, true), "{refused:?}");
+        assert_eq!(
+            (response.watch_id, response.created, response.canceled),
+            (-1, true, true),
+            "{refused:?}"
+        );
         assert!(!response.cancel_reason.is_empty(), "{refused:?}");
     }
     assert!(stream.is_live(0));
@@ -110,20 +158,30 @@ async fn etcd_14296_a_refused_watch_carries_id_minus_1() -> Result<()> {
 #[tokio::test]
 async fn etcd_17247_each_change_is_one_event() -> Result<()> {
     let mut tested = start(&[]).await?;
-    let all = WatchCreateRequest { range_end: Bytes::from_static(b"\0"), ..watch_of("\0", 0) };
+    let all = WatchCreateRequest {
+        range_end: Bytes::from_static(b"\0"),
+        ..watch_of("\0", 0)
+    };
     let (mut live, id) = tested.watch(all.clone()).await?;
     for round in 0..20 {
         let puts = (0..10).map(|n| Op::RequestPut(put_of(&format!("k{n}"), &format!("{round}"))));
         tested.client.kv.txn(ops(puts)).await?;
     }
     let last = tested.put("last", "").await?;
-    let (mut replay, again) = tested.watch(WatchCreateRequest { start_revision: 1, ..all }).await?;
+    let (mut replay, again) = tested
+        .watch(WatchCreateRequest {
+            start_revision: 1,
+            ..all
+        })
+        .await?;
     for (stream, id) in [(&mut live, id), (&mut replay, again)] {
         stream.await_revision(id, last).await?;
         let events = stream.events(id);
         assert_eq!(events.len(), 201);
-        let changes: BTreeSet<_> =
-            events.iter().filter_map(|e| Some((revision_of(e), e.kv.as_ref()?.key.clone()))).collect();
+        let changes: BTreeSet<_> = events
+            .iter()
+            .filter_map(|e| Some((revision_of(e), e.kv.as_ref()?.key.clone())))
+            .collect();
         assert_eq!(changes.len(), 201);
         assert_eq!(stream.violations(), &[] as &[String]);
     }
@@ -161,16 +219,32 @@ async fn etcd_18667_a_transaction_at_a_compacted_revision_has_no_effect() -> Res
         tested.put("a", &n.to_string()).await?;
     }
     tested.compact(5).await?;
-    let old = RangeRequest { key: Bytes::from_static(b"a"), revision: 2, ..RangeRequest::default() };
-    let inner = ops([Op::RequestPut(put_of("c", "1")), Op::RequestRange(old.clone())]);
+    let old = RangeRequest {
+        key: Bytes::from_static(b"a"),
+        revision: 2,
+        ..RangeRequest::default()
+    };
+    let inner = ops([
+        Op::RequestPut(put_of("c", "1")),
+        Op::RequestRange(old.clone()),
+    ]);
     for txn in [
         ops([Op::RequestPut(put_of("b", "1")), Op::RequestRange(old)]),
         ops([Op::RequestPut(put_of("b", "1")), Op::RequestTxn(inner)]),
     ] {
-        let refused = tested.client.kv.txn(txn).await.err().context("not refused")?;
+        let refused = tested
+            .client
+            .kv
+            .txn(txn)
+            .await
+            .err()
+            .context("not refused")?;
         assert_eq!(refused.message(), EtcdError::Compacted.text());
     }
-    assert_eq!((tested.value("b").await?, tested.value("c").await?), (None, None));
+    assert_eq!(
+        (tested.value("b").await?, tested.value("c").await?),
+        (None, None)
+    );
     assert_eq!(tested.put("a", "next").await?, 7);
     Ok(())
 }
@@ -213,7 +287,10 @@ async fn etcd_15220_progress_never_overtakes_an_event() -> Result<()> {
     let notifications = stream.take_notifications();
     assert!(!notifications.is_empty());
     for notification in notifications {
-        let due = events.iter().filter(|event| revision_of(event) <= notification.revision).count();
+        let due = events
+            .iter()
+            .filter(|event| revision_of(event) <= notification.revision)
+            .count();
         let seen = notification.seen.get(&id).copied().unwrap_or_default();
         assert!(
             seen >= due,
@@ -235,8 +312,15 @@ async fn etcd_20693_a_negative_start_harms_no_other_watcher() -> Result<()> {
     stream.create(watch_of("a", 2)).await?;
     stream.create(watch_of("a", -1)).await?;
     stream.create(watch_of("a", 50)).await?;
-    let responses = [stream.confirmation().await?, stream.confirmation().await?, stream.confirmation().await?];
-    assert_eq!(responses.clone().map(|response| response.watch_id), [0, -1, 1]);
+    let responses = [
+        stream.confirmation().await?,
+        stream.confirmation().await?,
+        stream.confirmation().await?,
+    ];
+    assert_eq!(
+        responses.clone().map(|response| response.watch_id),
+        [0, -1, 1]
+    );
     assert_eq!(responses[1].cancel_reason, EtcdError::Compacted.text());
     for (id, count) in [(0, last - 1), (1, last - 49)] {
         stream.await_revision(id, last).await?;
@@ -261,7 +345,10 @@ async fn etcd_21174_compaction_cancels_each_watcher_once() -> Result<()> {
     while cancelled.len() < WATCHERS {
         let response = stream.confirmation().await?;
         if response.created {
-            assert!(created.insert(response.watch_id), "created twice: {response:?}");
+            assert!(
+                created.insert(response.watch_id),
+                "created twice: {response:?}"
+            );
         } else {
             assert_eq!((response.canceled, response.compact_revision), (true, 15));
             assert!(
@@ -283,27 +370,50 @@ async fn etcd_20590_no_keep_alive_succeeds_after_the_revoke() -> Result<()> {
     let mut tested = start(&[]).await?;
     for _ in 0..20 {
         let grant = LeaseGrantRequest { ttl: 60, id: 0 };
-        let id = tested.client.lease.lease_grant(grant).await?.into_inner().id;
-        tested.client.kv.put(PutRequest { lease: id, ..put_of("held", "x") }).await?;
+        let id = tested
+            .client
+            .lease
+            .lease_grant(grant)
+            .await?
+            .into_inner()
+            .id;
+        tested
+            .client
+            .kv
+            .put(PutRequest {
+                lease: id,
+                ..put_of("held", "x")
+            })
+            .await?;
         let (requests, to_send) = tokio::sync::mpsc::channel(64);
         for _ in 0..32 {
             requests.send(LeaseKeepAliveRequest { id }).await?;
         }
         let mut client = tested.client.lease.clone();
         let renewals = async {
-            let mut responses = client.lease_keep_alive(ReceiverStream::new(to_send)).await?.into_inner();
+            let mut responses = client
+                .lease_keep_alive(ReceiverStream::new(to_send))
+                .await?
+                .into_inner();
             let mut seen = Vec::new();
             for _ in 0..32 {
-                let response = responses.message().await?.context("the keep-alive stream ended")?;
+                let response = responses
+                    .message()
+                    .await?
+                    .context("the keep-alive stream ended")?;
                 seen.push((response.header.context("no header")?.revision, response.ttl));
             }
             anyhow::Ok(seen)
         };
         let mut revoker = tested.client.lease.clone();
-        let (seen, revoked) = tokio::join!(renewals, revoker.lease_revoke(LeaseRevokeRequest { id }));
+        let (seen, revoked) =
+            tokio::join!(renewals, revoker.lease_revoke(LeaseRevokeRequest { id }));
         let revoked = revoked?.into_inner().header.context("no header")?.revision;
         for (revision, ttl) in seen? {
-            assert!(revision < revoked || ttl == 0, "TTL {ttl} at revision {revision}, revoked at {revoked}");
+            assert!(
+                revision < revoked || ttl == 0,
+                "TTL {ttl} at revision {revision}, revoked at {revoked}"
+            );
         }
     }
     Ok(())
@@ -316,12 +426,22 @@ async fn etcd_22139_nested_puts_count_against_the_quota() -> Result<()> {
     let mut refused = None;
     for n in 0..40 {
         let put = Op::RequestPut(put_of(&format!("k{n}"), &value));
-        if let Err(status) = tested.client.kv.txn(ops([Op::RequestTxn(ops([put]))])).await {
+        if let Err(status) = tested
+            .client
+            .kv
+            .txn(ops([Op::RequestTxn(ops([put]))]))
+            .await
+        {
             refused = Some(status);
             break;
         }
     }
-    assert_eq!(refused.context("4 MB fit into a quota of 400 kB")?.message(), EtcdError::NoSpace.text());
+    assert_eq!(
+        refused
+            .context("4 MB fit into a quota of 400 kB")?
+            .message(),
+        EtcdError::NoSpace.text()
+    );
     Ok(())
 }
 
@@ -349,10 +469,24 @@ async fn etcd_18879_a_vanished_client_delays_nobody() -> Result<()> {
 async fn compaction_keeps_a_put_that_follows_a_delete_in_one_revision() -> Result<()> {
     let mut tested = start(&[]).await?;
     tested.put("k", "1").await?;
-    let from_key =
-        DeleteRangeRequest { key: Bytes::from_static(b"k"), range_end: Bytes::from_static(b"\0"), prev_kv: false };
-    let txn = ops([Op::RequestDeleteRange(from_key), Op::RequestPut(put_of("k", "2"))]);
-    let revision = tested.client.kv.txn(txn).await?.into_inner().header.context("no header")?.revision;
+    let from_key = DeleteRangeRequest {
+        key: Bytes::from_static(b"k"),
+        range_end: Bytes::from_static(b"\0"),
+        prev_kv: false,
+    };
+    let txn = ops([
+        Op::RequestDeleteRange(from_key),
+        Op::RequestPut(put_of("k", "2")),
+    ]);
+    let revision = tested
+        .client
+        .kv
+        .txn(txn)
+        .await?
+        .into_inner()
+        .header
+        .context("no header")?
+        .revision;
     tested.put("other", "1").await?;
     tested.compact(revision).await?;
     assert_eq!(tested.value("k").await?, Some(Bytes::from_static(b"2")));
@@ -369,11 +503,24 @@ async fn compaction_keeps_a_put_that_follows_a_delete_in_one_revision() -> Resul
 async fn ignore_value_after_a_delete_does_not_crash_the_server() -> Result<()> {
     let mut tested = start(&[]).await?;
     tested.put("k", "1").await?;
-    let from_key =
-        DeleteRangeRequest { key: Bytes::from_static(b"k"), range_end: Bytes::from_static(b"\0"), prev_kv: false };
-    let ignoring = PutRequest { ignore_value: true, ..put_of("k", "") };
+    let from_key = DeleteRangeRequest {
+        key: Bytes::from_static(b"k"),
+        range_end: Bytes::from_static(b"\0"),
+        prev_kv: false,
+    };
+    let ignoring = PutRequest {
+        ignore_value: true,
+        ..put_of("k", "")
+    };
     // The server may accept or refuse the transaction, but must not apply half of it.
-    let response = tested.client.kv.txn(ops([Op::RequestDeleteRange(from_key), Op::RequestPut(ignoring)])).await;
+    let response = tested
+        .client
+        .kv
+        .txn(ops([
+            Op::RequestDeleteRange(from_key),
+            Op::RequestPut(ignoring),
+        ]))
+        .await;
     let value = tested.value("k").await?;
     match response {
         Ok(_) => assert_ne!(value, Some(Bytes::from_static(b"1"))),

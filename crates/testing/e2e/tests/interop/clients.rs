@@ -28,27 +28,41 @@ print("ok")
 "#;
 
 fn run(command: &mut Command) -> Result<String> {
-    let output = command.output().with_context(|| format!("cannot run {command:?}"))?;
-    ensure!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
+    let output = command
+        .output()
+        .with_context(|| format!("cannot run {command:?}"))?;
+    ensure!(
+        output.status.success(),
+        "{}",
+        String::from_utf8_lossy(&output.stderr)
+    );
     Ok(String::from_utf8(output.stdout)?)
 }
 
 #[test]
 fn a_program_with_the_go_client_3_5_0_works() -> Result<()> {
-    let Some(client) = third_party_or_skip("STENTOR_TEST_GO_CLIENT_35") else { return Ok(()) };
+    let Some(client) = third_party_or_skip("STENTOR_TEST_GO_CLIENT_35") else {
+        return Ok(());
+    };
     let server = Server::start(programs::stentor(), &[])?;
     // Test one and two endpoints, with and without a scheme.
     let endpoint = server.endpoint();
     let bare = endpoint.trim_start_matches("http://");
     for endpoints in [vec![&endpoint[..]], vec![bare], vec![&endpoint, bare]] {
-        assert_eq!(run(Command::new(&client).args(&endpoints))?, "got hello\nsaw hello\n", "{endpoints:?}");
+        assert_eq!(
+            run(Command::new(&client).args(&endpoints))?,
+            "got hello\nsaw hello\n",
+            "{endpoints:?}"
+        );
     }
     Ok(())
 }
 
 #[test]
 fn python_clients_with_several_addresses_or_a_socket_work_and_may_compress() -> Result<()> {
-    let Some(grpcio) = third_party_or_skip("STENTOR_TEST_GRPCIO") else { return Ok(()) };
+    let Some(grpcio) = third_party_or_skip("STENTOR_TEST_GRPCIO") else {
+        return Ok(());
+    };
     let server = Server::start(programs::stentor(), &[])?;
     let address = server.address();
     let call = |target: &str, authority: &str, size: usize| {
@@ -60,7 +74,10 @@ fn python_clients_with_several_addresses_or_a_socket_work_and_may_compress() -> 
     assert_eq!(call(&address, "%2Frun%2Fetcd.sock", 100)?, "ok\n");
     assert_eq!(call(&address, "", 1_000_000)?, "ok\n");
     // The compressed message is below the size limit, but the limit applies to the decompressed one.
-    let refused = call(&address, "", 5_000_000).err().context("not refused")?.to_string();
+    let refused = call(&address, "", 5_000_000)
+        .err()
+        .context("not refused")?
+        .to_string();
     ensure!(refused.contains("RESOURCE_EXHAUSTED"), "{refused}");
     Ok(())
 }

@@ -15,10 +15,12 @@ async fn writes_survive_the_loss_of_the_leader(binary: &Path) -> Result<()> {
         return Ok(());
     }
     let mut cluster = Processes::new(binary, 3, &FLAGS)?.with_network()?.start()?;
-    scenarios::writes_survive_the_loss_of_the_leader(&mut cluster).await.with_context(|| {
-        let logs: Vec<_> = cluster.servers.iter().map(Server::log_tail).collect();
-        format!("the logs of the members end with:\n{}", logs.join("\n\n"))
-    })
+    scenarios::writes_survive_the_loss_of_the_leader(&mut cluster)
+        .await
+        .with_context(|| {
+            let logs: Vec<_> = cluster.servers.iter().map(Server::log_tail).collect();
+            format!("the logs of the members end with:\n{}", logs.join("\n\n"))
+        })
 }
 
 with_each_server!(writes_survive_the_loss_of_the_leader);

@@ -14,11 +14,25 @@ use stentor_harness::settings::{count, seed};
 async fn acknowledged_writes_survive_random_kills() -> Result<()> {
     let server = programs::stentor().to_owned();
     let rounds = count("STENTOR_CRASH_ROUNDS", 2);
-    let report = run(&Options { server, rounds, seed: seed(1) }).await?;
+    let report = run(&Options {
+        server,
+        rounds,
+        seed: seed(1),
+    })
+    .await?;
     assert_eq!(report.count("rounds"), rounds);
-    let mut reached = vec!["acknowledged writes", "unacknowledged writes", "events of history checked", "leases found"];
+    let mut reached = vec![
+        "acknowledged writes",
+        "unacknowledged writes",
+        "events of history checked",
+        "leases found",
+    ];
     if rounds >= 10 {
-        reached.extend(["killed in compaction", "killed in defragment", "hashes compared"]);
+        reached.extend([
+            "killed in compaction",
+            "killed in defragment",
+            "hashes compared",
+        ]);
     }
     for what in reached {
         assert!(report.count(what) > 0, "{what} never reached:\n{report}");

@@ -15,26 +15,47 @@ async fn against(reference: Release, auth: bool, postgres: Option<PathBuf>) -> R
     let subject = programs::stentor().to_owned();
     let reference = reference.etcd;
     let requests = count("STENTOR_INTEROP_REQUESTS", 500);
-    let options =
-        Options { reference, subject, postgres, seed: seed(1), requests, auth, keep_going: false, trace: false };
+    let options = Options {
+        reference,
+        subject,
+        postgres,
+        seed: seed(1),
+        requests,
+        auth,
+        keep_going: false,
+        trace: false,
+    };
     let mut report = run(&options).await?;
     for _ in 1..ATTEMPTS {
         if report.differences.is_empty() || !report.stalled {
             break;
         }
-        println!("repeating the run, because the machine was too busy: {}", report.differences[0]);
+        println!(
+            "repeating the run, because the machine was too busy: {}",
+            report.differences[0]
+        );
         report = run(&options).await?;
     }
     assert!(report.differences.is_empty(), "{}", report.differences[0]);
-    assert!(report.coverage.requests() >= requests, "{}", report.coverage);
-    assert_eq!(report.coverage.missing(), Vec::<String>::new(), "never reached");
+    assert!(
+        report.coverage.requests() >= requests,
+        "{}",
+        report.coverage
+    );
+    assert_eq!(
+        report.coverage.missing(),
+        Vec::<String>::new(),
+        "never reached"
+    );
     Ok(())
 }
 
 #[tokio::test]
 async fn responses_and_events_match_etcd() -> Result<()> {
     for release in Release::since_or_skip(35) {
-        against(release.clone(), false, None).await.with_context(|| format!("{release:?}"))?;
+        against(release.clone(), false, None)
+            .await
+            .with_context(|| format!("{release:?}"))?;
     }
     Ok(())
 }
@@ -42,13 +63,18 @@ async fn responses_and_events_match_etcd() -> Result<()> {
 #[tokio::test]
 async fn responses_and_events_match_etcd_with_authentication() -> Result<()> {
     // Older releases treat tokens differently, and these differences are not listed.
-    let Some(release) = Release::since_or_skip(37).pop() else { return Ok(()) };
+    let Some(release) = Release::since_or_skip(37).pop() else {
+        return Ok(());
+    };
     against(release, true, None).await
 }
 
 #[tokio::test]
 async fn responses_and_events_match_etcd_on_postgresql() -> Result<()> {
-    let (Some(release), Some(postgresql)) = (Release::since_or_skip(35).pop(), programs::postgresql_or_skip()) else {
+    let (Some(release), Some(postgresql)) = (
+        Release::since_or_skip(35).pop(),
+        programs::postgresql_or_skip(),
+    ) else {
         return Ok(());
     };
     against(release, false, Some(postgresql)).await
@@ -56,7 +82,10 @@ async fn responses_and_events_match_etcd_on_postgresql() -> Result<()> {
 
 #[test]
 fn the_document_lists_the_known_differences() {
-    let path = concat!(env!("CARGO_MANIFEST_DIR"), "/../../../docs/reference/differences.md");
+    let path = concat!(
+        env!("CARGO_MANIFEST_DIR"),
+        "/../../../docs/reference/differences.md"
+    );
     let file = std::fs::read_to_string(path).expect("docs/reference/differences.md");
     assert!(
         document_matches(&file),

@@ -12,7 +12,8 @@ use stentor_harness::requests::{get, put, revision};
 use stentor_proto::etcdserverpb::compare::{CompareTarget, TargetUnion};
 use stentor_proto::etcdserverpb::request_op::Request;
 use stentor_proto::etcdserverpb::{
-    Compare, DeleteRangeRequest, LeaseTimeToLiveRequest, PutRequest, RangeRequest, RequestOp, TxnRequest,
+    Compare, DeleteRangeRequest, LeaseTimeToLiveRequest, PutRequest, RangeRequest, RequestOp,
+    TxnRequest,
 };
 use stentor_proto::mvccpb::KeyValue;
 use tokio::time::timeout;
@@ -31,28 +32,65 @@ const MANY_KEYS: &str = "INSERT INTO kine (name, created, deleted, create_revisi
 
 /// Returns a transaction as Kubernetes sends it: a request if the key has a version or revision, and otherwise a read.
 fn guarded(key: &str, target: TargetUnion, request: Request) -> TxnRequest {
-    let kind = if matches!(target, TargetUnion::Version(_)) { CompareTarget::Version } else { CompareTarget::Mod };
-    let compare = Compare { key: get(key).key, target: kind.into(), target_union: Some(target), ..Default::default() };
-    let [success, failure] = [request, Request::RequestRange(get(key))].map(|op| vec![RequestOp { request: Some(op) }]);
-    TxnRequest { compare: vec![compare], success, failure }
+    let kind = if matches!(target, TargetUnion::Version(_)) {
+        CompareTarget::Version
+    } else {
+        CompareTarget::Mod
+    };
+    let compare = Compare {
+        key: get(key).key,
+        target: kind.into(),
+        target_union: Some(target),
+        ..Default::default()
+    };
+    let [success, failure] =
+        [request, Request::RequestRange(get(key))].map(|op| vec![RequestOp { request: Some(op) }]);
+    TxnRequest {
+        compare: vec![compare],
+        success,
+        failure,
+    }
 }
 
 /// Sends a transaction that must succeed, and returns its revision.
-async fn write(client: &mut Client, key: &str, target: TargetUnion, request: Request) -> Result<i64> {
-    let response = client.kv.txn(guarded(key, target, request)).await?.into_inner();
+async fn write(
+    client: &mut Client,
+    key: &str,
+    target: TargetUnion,
+    request: Request,
+) -> Result<i64> {
+    let response = client
+        .kv
+        .txn(guarded(key, target, request))
+        .await?
+        .into_inner();
     ensure!(response.succeeded, "{key}: {response:?}");
     Ok(revision(response.header))
 }
 
 async fn swap(client: &mut Client, key: &str, known: i64, lease: i64) -> Result<i64> {
     let value = [&b"k8s\0\xff"[..], &known.to_le_bytes()].concat();
-    write(client, key, TargetUnion::ModRevision(known), Request::RequestPut(PutRequest { lease, ..put(key, value) }))
-        .await
+    write(
+        client,
+        key,
+        TargetUnion::ModRevision(known),
+        Request::RequestPut(PutRequest {
+            lease,
+            ..put(key, value)
+        }),
+    )
+    .await
 }
 
 /// Does what an API server does before its first compaction.
 async fn record_compaction(client: &mut Client) -> Result<i64> {
-    write(client, "compact_rev_key", TargetUnion::Version(0), Request::RequestPut(put("compact_rev_key", "3"))).await
+    write(
+        client,
+        "compact_rev_key",
+        TargetUnion::Version(0),
+        Request::RequestPut(put("compact_rev_key", "3")),
+    )
+    .await
 }
 
 /// Writes as k3s would, and returns the last revision.
@@ -64,18 +102,39 @@ async fn fill(kine: &mut Client) -> Result<i64> {
     record_compaction(kine).await?;
     let gone = "/registry/pods/default/gone";
     let created = swap(kine, gone, 0, 0).await?;
-    let delete = DeleteRangeRequest { key: gone.into(), ..Default::default() };
-    write(kine, gone, TargetUnion::ModRevision(created), Request::RequestDeleteRange(delete)).await
+    let delete = DeleteRangeRequest {
+        key: gone.into(),
+        ..Default::default()
+    };
+    write(
+        kine,
+        gone,
+        TargetUnion::ModRevision(created),
+        Request::RequestDeleteRange(delete),
+    )
+    .await
 }
 
 async fn all_pairs(client: &mut Client) -> Result<Vec<KeyValue>> {
-    Ok(client.kv.range(RangeRequest { range_end: "\0".into(), ..get("\0") }).await?.into_inner().kvs)
+    Ok(client
+        .kv
+        .range(RangeRequest {
+            range_end: "\0".into(),
+            ..get("\0")
+        })
+        .await?
+        .into_inner()
+        .kvs)
 }
 
 #[tokio::test]
 async fn the_guide_moves_keys_from_kine_with_their_revisions() -> Result<()> {
-    let Some(kine) = programs::third_party_or_skip("STENTOR_TEST_KINE") else { return Ok(()) };
-    let Some(postgresql) = programs::postgresql_or_skip() else { return Ok(()) };
+    let Some(kine) = programs::third_party_or_skip("STENTOR_TEST_KINE") else {
+        return Ok(());
+    };
+    let Some(postgresql) = programs::postgresql_or_skip() else {
+        return Ok(());
+    };
     let postgres = Postgres::start(&postgresql, &[])?;
     let old = Server::start_kine(&kine, &postgres.url(), &[])?;
     postgres.sql(MANY_KEYS)?;
@@ -84,80 +143,148 @@ async fn the_guide_moves_keys_from_kine_with_their_revisions() -> Result<()> {
     let mut expected = all_pairs(&mut client).await?;
     expected.retain(|pair| pair.key != "compact_rev_key");
     expected.iter_mut().for_each(|pair| pair.version = 1);
-    ensure!(expected.len() > 2_100, "kine has only {} keys", expected.len());
+    ensure!(
+        expected.len() > 2_100,
+        "kine has only {} keys",
+        expected.len()
+    );
     drop(old);
 
     let directory = tempfile::tempdir()?;
-    for (name, program) in [("kine", &*kine), ("stentor", programs::stentor()), ("stentorctl", programs::stentorctl())]
-    {
+    for (name, program) in [
+        ("kine", &*kine),
+        ("stentor", programs::stentor()),
+        ("stentorctl", programs::stentorctl()),
+    ] {
         std::os::unix::fs::symlink(std::path::absolute(program)?, directory.path().join(name))?;
     }
     let (kine_port, port) = (format!(":{}", free_port()), format!(":{}", free_port()));
     let mut servers = Vec::new();
-    for line in GUIDE.lines().filter_map(|line| line.trim_start().strip_prefix("$ ")) {
+    for line in GUIDE
+        .lines()
+        .filter_map(|line| line.trim_start().strip_prefix("$ "))
+    {
         // The first replacement could contain the second port.
-        let line =
-            if line.contains(":12379") { line.replace(":12379", &kine_port) } else { line.replace(":2379", &port) };
+        let line = if line.contains(":12379") {
+            line.replace(":12379", &kine_port)
+        } else {
+            line.replace(":2379", &port)
+        };
         let mut shell = Command::new("/bin/sh");
-        shell.args(["-c", &format!("exec ./{line} 2>&1")]).current_dir(&directory);
+        shell
+            .args(["-c", &format!("exec ./{line} 2>&1")])
+            .current_dir(&directory);
         shell.env_clear().envs(programs::search_paths());
         let mut running = Running::start(shell.env("DATABASE", postgres.url()));
         if line.contains("--listen") {
-            running.find_line(&line, |line| (line.contains(READY) || line.contains(KINE_READY)).then_some(()));
+            running.find_line(&line, |line| {
+                (line.contains(READY) || line.contains(KINE_READY)).then_some(())
+            });
             servers.push(running);
         } else {
             let run = running.finish("");
-            ensure!(run.code == 0 && !run.out.contains("warning:"), "{line}: {run:?}");
+            ensure!(
+                run.code == 0 && !run.out.contains("warning:"),
+                "{line}: {run:?}"
+            );
         }
     }
 
     let endpoint = format!("http://127.0.0.1{port}");
     let mut client = Client::connect(&endpoint).await?;
     let moved = all_pairs(&mut client).await?;
-    let difference = moved.iter().zip(&expected).find(|(moved, expected)| moved != expected);
+    let difference = moved
+        .iter()
+        .zip(&expected)
+        .find(|(moved, expected)| moved != expected);
     assert_eq!((difference, moved.len()), (None, expected.len()));
-    let lease =
-        client.lease.lease_time_to_live(LeaseTimeToLiveRequest { id: EVENT_TTL, keys: true }).await?.into_inner();
-    assert!(lease.granted_ttl == EVENT_TTL && lease.keys == [EVENT], "{lease:?}");
-    let pod = expected.iter().find(|pair| pair.key == POD).context("no pod")?;
+    let lease = client
+        .lease
+        .lease_time_to_live(LeaseTimeToLiveRequest {
+            id: EVENT_TTL,
+            keys: true,
+        })
+        .await?
+        .into_inner();
+    assert!(
+        lease.granted_ttl == EVENT_TTL && lease.keys == [EVENT],
+        "{lease:?}"
+    );
+    let pod = expected
+        .iter()
+        .find(|pair| pair.key == POD)
+        .context("no pod")?;
     assert!(swap(&mut client, POD, pod.mod_revision, 0).await? > last);
     record_compaction(&mut client).await?;
-    let watch = Tool::new(programs::stentorctl(), &endpoint).run_with(&["watch", POD, &format!("--rev={last}")], "");
-    assert!(watch.code != 0 && watch.err.contains("compacted"), "{watch:?}");
+    let watch = Tool::new(programs::stentorctl(), &endpoint)
+        .run_with(&["watch", POD, &format!("--rev={last}")], "");
+    assert!(
+        watch.code != 0 && watch.err.contains("compacted"),
+        "{watch:?}"
+    );
     Ok(())
 }
 
 #[tokio::test]
 async fn the_rust_client_reads_writes_and_follows_kine_across_a_restart() -> Result<()> {
-    let Some(kine) = programs::third_party_or_skip("STENTOR_TEST_KINE") else { return Ok(()) };
-    let Some(postgresql) = programs::postgresql_or_skip() else { return Ok(()) };
+    let Some(kine) = programs::third_party_or_skip("STENTOR_TEST_KINE") else {
+        return Ok(());
+    };
+    let Some(postgresql) = programs::postgresql_or_skip() else {
+        return Ok(());
+    };
     let postgres = Postgres::start(&postgresql, &[])?;
     let mut server = Server::start_kine(&kine, &postgres.url(), &[])?;
-    let client = stentor_client::Client::connect([server.endpoint()]).await?.with_call_timeout(TIMEOUT);
+    let client = stentor_client::Client::connect([server.endpoint()])
+        .await?
+        .with_call_timeout(TIMEOUT);
     let range = KeyRange::prefix("/app/");
     let events = client.watch(range.clone()).await?.into_events();
     let copy = client.reflect(range.clone()).start();
 
-    let Swap::Done(created) = client.create("/app/a", "1").await? else { bail!("the key exists") };
-    assert!(matches!(client.create("/app/a", "2").await?, Swap::Lost(Some(_))));
-    let Swap::Done(replaced) = client.replace("/app/a", "3", created).await? else { bail!("the key has changed") };
+    let Swap::Done(created) = client.create("/app/a", "1").await? else {
+        bail!("the key exists")
+    };
+    assert!(matches!(
+        client.create("/app/a", "2").await?,
+        Swap::Lost(Some(_))
+    ));
+    let Swap::Done(replaced) = client.replace("/app/a", "3", created).await? else {
+        bail!("the key has changed")
+    };
     assert_eq!(client.get("/app/a").await?.context("no key")?.value(), "3");
     let mut revisions = vec![created, replaced];
     for key in ["/app/b", "/app/c"] {
         revisions.push(client.put(key, "4").await?);
     }
-    assert_eq!(client.list(range.clone()).page_entries(1).await?.pairs().len(), 3);
+    assert_eq!(
+        client
+            .list(range.clone())
+            .page_entries(1)
+            .await?
+            .pairs()
+            .len(),
+        3
+    );
 
     server.restart()?;
     // A read is retried until the client has a new connection.
     assert_eq!(client.count(range).await?, 3);
-    let Swap::Done(deleted) = client.delete_unchanged("/app/a", replaced).await? else { bail!("the key has changed") };
+    let Swap::Done(deleted) = client.delete_unchanged("/app/a", replaced).await? else {
+        bail!("the key has changed")
+    };
     revisions.push(deleted);
-    let watched = events.take(revisions.len()).map_ok(|event| event.revision()).try_collect::<Vec<_>>();
+    let watched = events
+        .take(revisions.len())
+        .map_ok(|event| event.revision())
+        .try_collect::<Vec<_>>();
     assert_eq!(timeout(TIMEOUT, watched).await??, revisions);
     timeout(TIMEOUT, copy.wait_for(deleted)).await??;
     assert!(copy.len() == 2 && copy.get("/app/a").is_none());
 
-    client.delete("/app/b").await.expect_err("kine has only conditional deletes");
+    client
+        .delete("/app/b")
+        .await
+        .expect_err("kine has only conditional deletes");
     Ok(())
 }

@@ -28,11 +28,16 @@ fn contents(directory: &Path) -> Result<BTreeMap<PathBuf, Vec<u8>>> {
 
 fn dump(ctl: &Tool, data: &Path) -> Result<Vec<Value>> {
     let dumped = ctl.run(&["log", "dump", "--data-dir", &data.to_string_lossy()])?;
-    dumped.lines().map(|line| Ok(serde_json::from_str(line)?)).collect()
+    dumped
+        .lines()
+        .map(|line| Ok(serde_json::from_str(line)?))
+        .collect()
 }
 
 fn text(value: &Value) -> Result<String> {
-    Ok(String::from_utf8(STANDARD.decode(value.as_str().context("no bytes")?)?)?)
+    Ok(String::from_utf8(
+        STANDARD.decode(value.as_str().context("no bytes")?)?,
+    )?)
 }
 
 #[test]
@@ -46,16 +51,29 @@ fn the_log_contains_acknowledged_writes_once_and_in_order() -> Result<()> {
         ctl.prints(&["put", &key, &value], "OK\n")?;
         expected.push((key, value));
     }
-    let txn = ctl.run_with(&["txn"], "mod(\"k0\") > \"0\"\n\nput k0 again\n\ndel k1\n\n");
+    let txn = ctl.run_with(
+        &["txn"],
+        "mod(\"k0\") > \"0\"\n\nput k0 again\n\ndel k1\n\n",
+    );
     ensure!(txn.code == 0, "{txn:?}");
     ctl.prints(&["del", "k2"], "1\n")?;
     let granted = ctl.run(&["lease", "grant", "1000"])?;
-    let lease = granted.split_whitespace().nth(1).context("no lease id")?.to_owned();
-    ctl.prints(&["lease", "revoke", &lease], &format!("lease {lease} revoked\n"))?;
+    let lease = granted
+        .split_whitespace()
+        .nth(1)
+        .context("no lease id")?
+        .to_owned();
+    ctl.prints(
+        &["lease", "revoke", &lease],
+        &format!("lease {lease} revoked\n"),
+    )?;
     ctl.prints(&["compaction", "5"], "compacted revision 5\n")?;
 
     let refused = ctl.run_with(&["log", "dump", "--data-dir", &data.to_string_lossy()], "");
-    ensure!(refused.code == 1 && refused.err.contains("in use by a running server"), "{refused:?}");
+    ensure!(
+        refused.code == 1 && refused.err.contains("in use by a running server"),
+        "{refused:?}"
+    );
 
     server.kill();
     let before = contents(&data)?;
@@ -66,17 +84,53 @@ fn the_log_contains_acknowledged_writes_once_and_in_order() -> Result<()> {
     // The first entry represents the initial members, and is not stored in the log.
     let all: Vec<_> = (2..).take(lines.len()).map(Some).collect();
     assert_eq!(indexes, all, "entries must be consecutive");
-    let of = |kind: &str| lines.iter().filter(|line| line["type"] == kind).collect::<Vec<_>>();
-    let put = |line: &Value| Ok((text(&line["request"]["key"])?, text(&line["request"]["value"])?));
+    let of = |kind: &str| {
+        lines
+            .iter()
+            .filter(|line| line["type"] == kind)
+            .collect::<Vec<_>>()
+    };
+    let put = |line: &Value| {
+        Ok((
+            text(&line["request"]["key"])?,
+            text(&line["request"]["value"])?,
+        ))
+    };
     let puts = of("put").into_iter().map(put).collect::<Result<Vec<_>>>()?;
     assert_eq!(puts, expected);
-    let others: Vec<_> = lines.iter().filter_map(|line| line["type"].as_str()).filter(|kind| *kind != "put").collect();
-    let others: Vec<_> = others.into_iter().filter(|kind| !["empty", "member"].contains(kind)).collect();
-    assert_eq!(others, ["txn", "delete_range", "lease_grant", "lease_revoke", "compact"]);
-    let [txn] = of("txn")[..] else { panic!("one txn") };
-    assert_eq!(text(&txn["request"]["success"][0]["request_put"]["value"])?, "again");
-    assert_eq!(text(&txn["request"]["failure"][0]["request_delete_range"]["key"])?, "k1");
-    let [grant] = of("lease_grant")[..] else { panic!("one lease") };
+    let others: Vec<_> = lines
+        .iter()
+        .filter_map(|line| line["type"].as_str())
+        .filter(|kind| *kind != "put")
+        .collect();
+    let others: Vec<_> = others
+        .into_iter()
+        .filter(|kind| !["empty", "member"].contains(kind))
+        .collect();
+    assert_eq!(
+        others,
+        [
+            "txn",
+            "delete_range",
+            "lease_grant",
+            "lease_revoke",
+            "compact"
+        ]
+    );
+    let [txn] = of("txn")[..] else {
+        panic!("one txn")
+    };
+    assert_eq!(
+        text(&txn["request"]["success"][0]["request_put"]["value"])?,
+        "again"
+    );
+    assert_eq!(
+        text(&txn["request"]["failure"][0]["request_delete_range"]["key"])?,
+        "k1"
+    );
+    let [grant] = of("lease_grant")[..] else {
+        panic!("one lease")
+    };
     let id: i64 = grant["request"]["ID"].as_str().context("no id")?.parse()?;
     assert_eq!(format!("{id:x}"), lease.trim_start_matches('0'));
 
@@ -92,8 +146,14 @@ fn the_log_contains_acknowledged_writes_once_and_in_order() -> Result<()> {
         std::fs::write(copy.join(path.file_name().context("no name")?), bytes)?;
     }
     let (data, copy) = (data.to_string_lossy(), copy.to_string_lossy());
-    let damaged = ctl.run_with(&["log", "dump", "--data-dir", &data, "--wal-dir", &copy], "");
-    ensure!(damaged.code == 1 && damaged.err.contains("the log is damaged: "), "{damaged:?}");
+    let damaged = ctl.run_with(
+        &["log", "dump", "--data-dir", &data, "--wal-dir", &copy],
+        "",
+    );
+    ensure!(
+        damaged.code == 1 && damaged.err.contains("the log is damaged: "),
+        "{damaged:?}"
+    );
 
     server.restart()?;
     ctl.prints(&["get", "k0", "--print-value-only"], "again\n")

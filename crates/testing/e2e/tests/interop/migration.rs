@@ -31,7 +31,17 @@ struct Content {
 
 fn content(ctl: &Tool, compacted: i64, newest: i64) -> Result<Content> {
     let at = |revision: i64| -> Result<Result<Value, String>> {
-        let output = ctl.run_with(&["get", "", "--prefix", &format!("--rev={revision}"), "-w", "json"], "");
+        let output = ctl.run_with(
+            &[
+                "get",
+                "",
+                "--prefix",
+                &format!("--rev={revision}"),
+                "-w",
+                "json",
+            ],
+            "",
+        );
         if output.code != 0 {
             return Ok(Err(output.err));
         }
@@ -47,10 +57,16 @@ fn content(ctl: &Tool, compacted: i64, newest: i64) -> Result<Content> {
     ids.sort();
     let lease = |id: String| {
         let lease = ctl.json(&["lease", "timetolive", &id, "--keys"])?;
-        Ok((lease["id"].clone(), lease["granted-ttl"].clone(), lease["keys"].clone()))
+        Ok((
+            lease["id"].clone(),
+            lease["granted-ttl"].clone(),
+            lease["keys"].clone(),
+        ))
     };
     Ok(Content {
-        revisions: (compacted - 1..=newest + 1).map(at).collect::<Result<_>>()?,
+        revisions: (compacted - 1..=newest + 1)
+            .map(at)
+            .collect::<Result<_>>()?,
         events,
         leases: ids.into_iter().map(lease).collect::<Result<_>>()?,
         accounts: vec![
@@ -63,7 +79,12 @@ fn content(ctl: &Tool, compacted: i64, newest: i64) -> Result<Content> {
 }
 
 fn leases(ctl: &Tool) -> Result<Vec<String>> {
-    Ok(ctl.run(&["lease", "list"])?.lines().skip(1).map(str::to_owned).collect())
+    Ok(ctl
+        .run(&["lease", "list"])?
+        .lines()
+        .skip(1)
+        .map(str::to_owned)
+        .collect())
 }
 
 /// Writes revisions 2 to 9 and compacts the first of them.
@@ -105,7 +126,10 @@ fn check_logins(ctl: impl Fn(&str) -> Tool) -> Result<()> {
         ("reader:secret", ["get", "a", "b"], "authentication failed"),
     ] {
         let refused = ctl(user).run_with(&command, "");
-        ensure!(refused.code != 0 && refused.err.contains(error), "{user} {command:?}: {refused:?}");
+        ensure!(
+            refused.code != 0 && refused.err.contains(error),
+            "{user} {command:?}: {refused:?}"
+        );
     }
     Ok(())
 }
@@ -120,18 +144,37 @@ fn check_countdown(ctl: &Tool) -> Result<()> {
         if left.context("no TTL")? < granted.context("no granted TTL")? {
             return Ok(());
         }
-        ensure!(Instant::now() < deadline, "the lease doesn't expire: {lease}");
+        ensure!(
+            Instant::now() < deadline,
+            "the lease doesn't expire: {lease}"
+        );
     }
 }
 
 /// Restores a snapshot into a new server, which is not started yet. `restorer` may be a tool of etcd or Stentor.
 fn restored(server: &Path, restorer: &Tool, file: &Path, flags: &[&str]) -> Result<Server> {
     let server = Server::new(server, &[])?;
-    let Peer { name, url, cluster, .. } = server.peer.as_ref().context("no peer URL")?;
+    let Peer {
+        name, url, cluster, ..
+    } = server.peer.as_ref().context("no peer URL")?;
     let data = server.data_dir();
     let (file, data) = (file.to_string_lossy(), data.to_string_lossy());
-    let place = ["--name", name, "--initial-cluster", cluster, "--initial-advertise-peer-urls", url];
-    restorer.run(&[&["snapshot", "restore", &file, "--data-dir", &data], &place[..], flags].concat())?;
+    let place = [
+        "--name",
+        name,
+        "--initial-cluster",
+        cluster,
+        "--initial-advertise-peer-urls",
+        url,
+    ];
+    restorer.run(
+        &[
+            &["snapshot", "restore", &file, "--data-dir", &data],
+            &place[..],
+            flags,
+        ]
+        .concat(),
+    )?;
     Ok(server)
 }
 
@@ -139,21 +182,38 @@ fn move_and_back(release: &Release) -> Result<()> {
     let stentor = programs::stentor();
     let ctl = programs::stentorctl();
     let Release { etcd, etcdctl, .. } = release;
-    let etcdutl = release.restorer().context("the variable for etcdutl is not set")?;
+    let etcdutl = release
+        .restorer()
+        .context("the variable for etcdutl is not set")?;
     let user = |server: &Server, user: &str| {
         Tool::new(ctl, &server.endpoint()).with_flags(&["--user".to_owned(), user.to_owned()])
     };
     let root = |server: &Server| user(server, "root:secret");
     let directory = tempfile::tempdir()?;
     let file = |name: &str| directory.path().join(name);
-    let (from_etcd, from_stentor, for_etcd) = (file("from-etcd.db"), file("from-stentor.snap"), file("for-etcd.db"));
+    let (from_etcd, from_stentor, for_etcd) = (
+        file("from-etcd.db"),
+        file("from-stentor.snap"),
+        file("for-etcd.db"),
+    );
 
     let old = Server::start(etcd, &[])?;
     fill(&Tool::new(ctl, &old.endpoint()))?;
     let newest = 10;
     let expected = content(&root(&old), 3, newest)?;
-    ensure!(expected.revisions.iter().filter(|revision| revision.is_ok()).count() == 8, "{expected:?}");
-    ensure!(expected.leases.len() == 2 && expected.events.contains(&"DELETE".to_owned()), "{expected:?}");
+    ensure!(
+        expected
+            .revisions
+            .iter()
+            .filter(|revision| revision.is_ok())
+            .count()
+            == 8,
+        "{expected:?}"
+    );
+    ensure!(
+        expected.leases.len() == 2 && expected.events.contains(&"DELETE".to_owned()),
+        "{expected:?}"
+    );
     let flags = ["--user".to_owned(), "root:secret".to_owned()];
     let saver = Tool::new(etcdctl, &old.endpoint()).with_flags(&flags);
     saver.run(&["snapshot", "save", &from_etcd.to_string_lossy()])?;
@@ -161,7 +221,10 @@ fn move_and_back(release: &Release) -> Result<()> {
 
     let offline = Tool::offline(ctl);
     let status = offline.json(&["snapshot", "status", &from_etcd.to_string_lossy()])?;
-    ensure!(status["revision"] == newest && status["totalKey"] == 6, "{status}");
+    ensure!(
+        status["revision"] == newest && status["totalKey"] == 6,
+        "{status}"
+    );
     let mut new = restored(stentor, &offline, &from_etcd, &["--bump-revision=0"])?;
     new.restart()?;
     assert_eq!(content(&root(&new), 3, newest)?, expected);
@@ -170,12 +233,25 @@ fn move_and_back(release: &Release) -> Result<()> {
     root(&new).run(&["snapshot", "save", &from_stentor.to_string_lossy()])?;
     drop(new);
 
-    offline.run(&["snapshot", "export", &from_stentor.to_string_lossy(), &for_etcd.to_string_lossy()])?;
+    offline.run(&[
+        "snapshot",
+        "export",
+        &from_stentor.to_string_lossy(),
+        &for_etcd.to_string_lossy(),
+    ])?;
     let mut back = restored(etcd, &Tool::offline(&etcdutl), &for_etcd, &[])?;
     // The database file of a member has no hash.
     let database = back.data_dir().join("member/snap/db");
-    ensure!(restored(stentor, &offline, &database, &[]).is_err(), "the missing hash was ignored");
-    let mut copy = restored(stentor, &offline, &database, &["--bump-revision=0", "--skip-hash-check"])?;
+    ensure!(
+        restored(stentor, &offline, &database, &[]).is_err(),
+        "the missing hash was ignored"
+    );
+    let mut copy = restored(
+        stentor,
+        &offline,
+        &database,
+        &["--bump-revision=0", "--skip-hash-check"],
+    )?;
     back.restart()?;
     assert_eq!(content(&root(&back), 3, newest)?, expected);
     check_logins(|name| user(&back, name))?;
@@ -188,5 +264,7 @@ fn move_and_back(release: &Release) -> Result<()> {
 
 #[test]
 fn data_moves_from_etcd_and_back() -> Result<()> {
-    Release::all_or_skip().iter().try_for_each(|release| move_and_back(release).with_context(|| format!("{release:?}")))
+    Release::all_or_skip()
+        .iter()
+        .try_for_each(|release| move_and_back(release).with_context(|| format!("{release:?}")))
 }

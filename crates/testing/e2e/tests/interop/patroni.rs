@@ -31,8 +31,15 @@ const MAX_STEP_TIME: Duration = Duration::from_secs(180);
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// Starts a program with its own process ids, so that its children end with it. PostgreSQL refuses to run as root, so
 /// the program also gets another user id.
-const UNSHARE: [&str; 7] =
-    ["--user", "--map-user=1000", "--map-group=1000", "--pid", "--fork", "--kill-child", "--mount-proc"];
+const UNSHARE: [&str; 7] = [
+    "--user",
+    "--map-user=1000",
+    "--map-group=1000",
+    "--pid",
+    "--fork",
+    "--kill-child",
+    "--mount-proc",
+];
 
 /// PostgreSQL, managed by Patroni.
 struct Node {
@@ -82,20 +89,39 @@ impl Node {
             },
         });
         // JSON is valid YAML.
-        std::fs::write(directory.path().join("patroni.yml"), configuration.to_string())?;
+        std::fs::write(
+            directory.path().join("patroni.yml"),
+            configuration.to_string(),
+        )?;
         let (packages, postgresql) = (packages.to_path_buf(), postgresql.to_path_buf());
-        let mut node = Node { directory, packages, postgresql, api_port, port, patroni: None };
+        let mut node = Node {
+            directory,
+            packages,
+            postgresql,
+            api_port,
+            port,
+            patroni: None,
+        };
         node.restart()?;
         Ok(node)
     }
 
     fn restart(&mut self) -> Result<()> {
-        let mut log = File::options().create(true).append(true).open(self.directory.path().join("log"))?;
+        let mut log = File::options()
+            .create(true)
+            .append(true)
+            .open(self.directory.path().join("log"))?;
         let [program, flag] = ENDS_WITH_PARENT;
         let mut command = Command::new(program);
         command.args([flag, "unshare"]);
-        command.args(UNSHARE).args(["python3", "-m", "patroni"]).arg(self.directory.path().join("patroni.yml"));
-        command.env("PYTHONPATH", &self.packages).stdin(Stdio::null()).stdout(Stdio::null());
+        command
+            .args(UNSHARE)
+            .args(["python3", "-m", "patroni"])
+            .arg(self.directory.path().join("patroni.yml"));
+        command
+            .env("PYTHONPATH", &self.packages)
+            .stdin(Stdio::null())
+            .stdout(Stdio::null());
         let mut process = command.stderr(Stdio::piped()).spawn()?;
         let mut output = process.stderr.take().context("no standard error")?;
         let logger = std::thread::spawn(move || drop(std::io::copy(&mut output, &mut log)));
@@ -105,7 +131,10 @@ impl Node {
 
     /// Kills Patroni and PostgreSQL with SIGKILL.
     fn kill(&mut self) -> Result<()> {
-        let Patroni { mut process, logger } = self.patroni.take().context("Patroni is not running")?;
+        let Patroni {
+            mut process,
+            logger,
+        } = self.patroni.take().context("Patroni is not running")?;
         process.kill()?;
         process.wait()?;
         logger.join().map_err(|_| anyhow!("can't write the log"))
@@ -115,7 +144,9 @@ impl Node {
     async fn is(&self, role: &str) -> bool {
         let status = async {
             let mut connection = TcpStream::connect(("127.0.0.1", self.api_port)).await?;
-            connection.write_all(format!("GET /{role} HTTP/1.0\r\n\r\n").as_bytes()).await?;
+            connection
+                .write_all(format!("GET /{role} HTTP/1.0\r\n\r\n").as_bytes())
+                .await?;
             let mut response = String::new();
             connection.read_to_string(&mut response).await?;
             anyhow::Ok(response.split(' ').nth(1) == Some("200"))
@@ -126,10 +157,23 @@ impl Node {
     /// Executes an SQL statement and returns its result as text.
     fn sql(&self, statement: &str) -> Result<String> {
         let mut psql = Command::new(self.postgresql.join("psql"));
-        psql.args(["--host=127.0.0.1", "--username=admin", "--dbname=postgres", "--no-align", "--tuples-only"]);
-        psql.arg(format!("--port={}", self.port)).arg("--command").arg(statement).env("PGCONNECT_TIMEOUT", "10");
+        psql.args([
+            "--host=127.0.0.1",
+            "--username=admin",
+            "--dbname=postgres",
+            "--no-align",
+            "--tuples-only",
+        ]);
+        psql.arg(format!("--port={}", self.port))
+            .arg("--command")
+            .arg(statement)
+            .env("PGCONNECT_TIMEOUT", "10");
         let output = psql.output()?;
-        ensure!(output.status.success(), "{statement}: {}", String::from_utf8_lossy(&output.stderr));
+        ensure!(
+            output.status.success(),
+            "{statement}: {}",
+            String::from_utf8_lossy(&output.stderr)
+        );
         Ok(String::from_utf8(output.stdout)?.trim_end().to_owned())
     }
 
@@ -149,11 +193,19 @@ impl Drop for Node {
 }
 
 /// Waits until a condition holds.
-async fn until(what: &str, nodes: &[Node; 2], mut condition: impl AsyncFnMut() -> bool) -> Result<()> {
+async fn until(
+    what: &str,
+    nodes: &[Node; 2],
+    mut condition: impl AsyncFnMut() -> bool,
+) -> Result<()> {
     let deadline = Instant::now() + MAX_STEP_TIME;
     while !condition().await {
         if Instant::now() >= deadline {
-            let logs = nodes.iter().map(Node::log_tail).collect::<Vec<_>>().join("\n\n");
+            let logs = nodes
+                .iter()
+                .map(Node::log_tail)
+                .collect::<Vec<_>>()
+                .join("\n\n");
             bail!("{what}: not within {MAX_STEP_TIME:?}; the ends of the logs:\n{logs}");
         }
         tokio::time::sleep(POLL_INTERVAL).await;
@@ -167,7 +219,12 @@ async fn enable_authentication(client: &mut Client) -> Result<()> {
     let name = || USER.to_owned();
     for (name, password) in [("root", "other"), (USER, PASSWORD)] {
         let (name, password) = (name.to_owned(), password.to_owned());
-        auth.user_add(AuthUserAddRequest { name, password, ..AuthUserAddRequest::default() }).await?;
+        auth.user_add(AuthUserAddRequest {
+            name,
+            password,
+            ..AuthUserAddRequest::default()
+        })
+        .await?;
     }
     auth.role_add(AuthRoleAddRequest { name: name() }).await?;
     let perm = Permission {
@@ -175,20 +232,46 @@ async fn enable_authentication(client: &mut Client) -> Result<()> {
         key: "/service/demo/".into(),
         range_end: "/service/demo0".into(),
     };
-    auth.role_grant_permission(AuthRoleGrantPermissionRequest { name: name(), perm: Some(perm) }).await?;
-    auth.user_grant_role(AuthUserGrantRoleRequest { user: name(), role: name() }).await?;
-    auth.user_grant_role(AuthUserGrantRoleRequest { user: "root".into(), role: "root".into() }).await?;
+    auth.role_grant_permission(AuthRoleGrantPermissionRequest {
+        name: name(),
+        perm: Some(perm),
+    })
+    .await?;
+    auth.user_grant_role(AuthUserGrantRoleRequest {
+        user: name(),
+        role: name(),
+    })
+    .await?;
+    auth.user_grant_role(AuthUserGrantRoleRequest {
+        user: "root".into(),
+        role: "root".into(),
+    })
+    .await?;
     auth.auth_enable(AuthEnableRequest {}).await?;
-    let refused = client.kv.range(RangeRequest { key: "a".into(), ..RangeRequest::default() }).await;
+    let refused = client
+        .kv
+        .range(RangeRequest {
+            key: "a".into(),
+            ..RangeRequest::default()
+        })
+        .await;
     ensure!(refused.is_err_and(|status| status.message() == EtcdError::UserEmpty.text()));
     Ok(())
 }
 
 #[tokio::test]
 async fn patroni_replaces_a_failed_postgresql_with_authentication() -> Result<()> {
-    let Some(packages) = third_party_or_skip("STENTOR_TEST_PATRONI") else { return Ok(()) };
-    let Some(postgresql) = programs::postgresql_or_skip() else { return Ok(()) };
-    let namespaces = Command::new("unshare").args(UNSHARE).arg("true").output().context("cannot run unshare")?;
+    let Some(packages) = third_party_or_skip("STENTOR_TEST_PATRONI") else {
+        return Ok(());
+    };
+    let Some(postgresql) = programs::postgresql_or_skip() else {
+        return Ok(());
+    };
+    let namespaces = Command::new("unshare")
+        .args(UNSHARE)
+        .arg("true")
+        .output()
+        .context("cannot run unshare")?;
     if !namespaces.status.success() {
         stentor_harness::skip(String::from_utf8_lossy(&namespaces.stderr).trim());
         return Ok(());
@@ -199,13 +282,22 @@ async fn patroni_replaces_a_failed_postgresql_with_authentication() -> Result<()
     let start = |name| Node::start(name, &address, &packages, &postgresql);
     let mut nodes = [start("first")?, start("second")?];
 
-    until("one node leads", &nodes, async || nodes[0].is("primary").await || nodes[1].is("primary").await).await?;
+    until("one node leads", &nodes, async || {
+        nodes[0].is("primary").await || nodes[1].is("primary").await
+    })
+    .await?;
     let leader = usize::from(nodes[1].is("primary").await);
     let replica = 1 - leader;
-    until("the other one is a replica", &nodes, async || nodes[replica].is("replica").await).await?;
+    until("the other one is a replica", &nodes, async || {
+        nodes[replica].is("replica").await
+    })
+    .await?;
     nodes[leader].sql("CREATE TABLE written (number int); INSERT INTO written VALUES (1)")?;
     let count = |node: &Node| node.sql("SELECT count(*) FROM written").unwrap_or_default();
-    until("the replica has the row", &nodes, async || count(&nodes[replica]) == "1").await?;
+    until("the replica has the row", &nodes, async || {
+        count(&nodes[replica]) == "1"
+    })
+    .await?;
 
     // The server forgets its tokens, so Patroni has to log in again.
     server.stop().await?;
@@ -213,8 +305,17 @@ async fn patroni_replaces_a_failed_postgresql_with_authentication() -> Result<()
 
     nodes[leader].kill()?;
     let insert = "INSERT INTO written VALUES (2)";
-    until("the replica takes over", &nodes, async || nodes[replica].sql(insert).is_ok()).await?;
+    until("the replica takes over", &nodes, async || {
+        nodes[replica].sql(insert).is_ok()
+    })
+    .await?;
     nodes[leader].restart()?;
-    until("the former leader has the new row", &nodes, async || count(&nodes[leader]) == "2").await?;
-    until("the former leader is a replica", &nodes, async || nodes[leader].is("replica").await).await
+    until("the former leader has the new row", &nodes, async || {
+        count(&nodes[leader]) == "2"
+    })
+    .await?;
+    until("the former leader is a replica", &nodes, async || {
+        nodes[leader].is("replica").await
+    })
+    .await
 }

@@ -10,17 +10,26 @@ use super::tool::Tool;
 /// Checks that a server ends by itself, and says how to go on.
 async fn refuses_to_continue(server: &mut Server) -> Result<()> {
     let status = server.ended().await?;
-    ensure!(status.code() == Some(1) && server.log().contains("postgresql.md"), "{status}:\n{}", server.log_tail());
+    ensure!(
+        status.code() == Some(1) && server.log().contains("postgresql.md"),
+        "{status}:\n{}",
+        server.log_tail()
+    );
     Ok(())
 }
 
 #[tokio::test]
 async fn members_stop_after_an_asynchronous_failover_that_lost_writes() -> Result<()> {
-    let Some(postgresql) = programs::postgresql_or_skip() else { return Ok(()) };
+    let Some(postgresql) = programs::postgresql_or_skip() else {
+        return Ok(());
+    };
     let mut postgres = Postgres::start_with_standby(&postgresql, &[])?;
     create_journal(programs::stentor(), &postgres.url(), "default")?;
     let mut cluster = Processes::new(programs::stentor(), 2, &[])?;
-    cluster.servers.iter_mut().for_each(|server| server.use_journal(&postgres.url()));
+    cluster
+        .servers
+        .iter_mut()
+        .for_each(|server| server.use_journal(&postgres.url()));
     let mut cluster = cluster.start()?;
     cluster.put(0, "kept", "1").await?;
 
@@ -48,10 +57,19 @@ async fn members_stop_after_an_asynchronous_failover_that_lost_writes() -> Resul
     // The cache of this member still has the lost write.
     cluster[0].restart()?;
     assert_eq!(cluster.get(0, "kept").await?.as_deref(), Some("1"));
-    assert_eq!((cluster.get(0, "lost").await?, cluster.get(0, "after").await?), (None, None));
+    assert_eq!(
+        (
+            cluster.get(0, "lost").await?,
+            cluster.get(0, "after").await?
+        ),
+        (None, None)
+    );
     assert!(cluster.put(0, "next", "1").await? > lost);
     let watch = ["watch", "", "--prefix", &format!("--rev={}", lost + 1)];
     let watch = Tool::new(programs::stentorctl(), &new.endpoint()).run_with(&watch, "");
-    assert!(watch.code != 0 && watch.err.contains("compacted") && !watch.out.contains("PUT"), "{watch:?}");
+    assert!(
+        watch.code != 0 && watch.err.contains("compacted") && !watch.out.contains("PUT"),
+        "{watch:?}"
+    );
     Ok(())
 }

@@ -27,7 +27,10 @@ fn start(source: &Path, flags: &[&str]) -> Result<(Server, Server)> {
 fn etcdctl_works_through_a_relay() -> Result<()> {
     for Release { etcd, etcdctl, .. } in Release::all_or_skip() {
         let (source, relay) = start(&etcd, &[IN_MEMORY])?;
-        let (tool, direct) = (Tool::new(&etcdctl, &relay.endpoint()), Tool::new(&etcdctl, &source.endpoint()));
+        let (tool, direct) = (
+            Tool::new(&etcdctl, &relay.endpoint()),
+            Tool::new(&etcdctl, &source.endpoint()),
+        );
         for value in ["1", "2"] {
             tool.prints(&["put", "a", value], "OK\n")?;
             tool.prints(&["get", "a"], &format!("a\n{value}\n"))?;
@@ -36,32 +39,65 @@ fn etcdctl_works_through_a_relay() -> Result<()> {
         direct.prints(&["put", "b", "3"], "OK\n")?;
         tool.prints(&["get", "b"], "b\n3\n")?;
         tool.prints(&["get", "a", "--rev=2"], "a\n1\n")?;
-        assert_eq!(tool.json(&["get", "a"])?["kvs"], direct.json(&["get", "a"])?["kvs"]);
+        assert_eq!(
+            tool.json(&["get", "a"])?["kvs"],
+            direct.json(&["get", "a"])?["kvs"]
+        );
         assert_eq!(
             tool.json(&["get", "a"])?["header"]["cluster_id"],
             direct.json(&["get", "a"])?["header"]["cluster_id"]
         );
 
-        let done = tool.run_with(&["txn"], "value(\"a\") = \"2\"\n\nput c 4\nget a\n\ndel a\n\n");
-        assert_eq!((done.code, done.out.as_str()), (0, "SUCCESS\n\nOK\n\na\n2\n"), "{}", done.err);
+        let done = tool.run_with(
+            &["txn"],
+            "value(\"a\") = \"2\"\n\nput c 4\nget a\n\ndel a\n\n",
+        );
+        assert_eq!(
+            (done.code, done.out.as_str()),
+            (0, "SUCCESS\n\nOK\n\na\n2\n"),
+            "{}",
+            done.err
+        );
         tool.prints(&["get", "c"], "c\n4\n")?;
 
         let granted = tool.run(&["lease", "grant", "100"])?;
-        let lease = granted.split_whitespace().nth(1).context("no lease id")?.to_owned();
+        let lease = granted
+            .split_whitespace()
+            .nth(1)
+            .context("no lease id")?
+            .to_owned();
         tool.prints(&["put", "held", "x", &format!("--lease={lease}")], "OK\n")?;
-        tool.prints(&["lease", "keep-alive", "--once", &lease], &format!("lease {lease} keepalived with TTL(100)\n"))?;
+        tool.prints(
+            &["lease", "keep-alive", "--once", &lease],
+            &format!("lease {lease} keepalived with TTL(100)\n"),
+        )?;
         tool.prints(&["get", "held"], "held\nx\n")?;
-        tool.prints(&["lease", "revoke", &lease], &format!("lease {lease} revoked\n"))?;
+        tool.prints(
+            &["lease", "revoke", &lease],
+            &format!("lease {lease} revoked\n"),
+        )?;
         tool.prints(&["get", "held"], "")?;
 
         // One more member would cost this source its quorum.
-        let refused = tool.run_with(&["member", "add", "second", "--peer-urls=http://127.0.0.1:1"], "");
-        ensure!(refused.code != 0 && refused.err.contains(&source.address()), "{refused:?}");
-        assert_eq!(tool.json(&["member", "list"])?["members"][0]["clientURLs"][0], relay.endpoint());
+        let refused = tool.run_with(
+            &["member", "add", "second", "--peer-urls=http://127.0.0.1:1"],
+            "",
+        );
+        ensure!(
+            refused.code != 0 && refused.err.contains(&source.address()),
+            "{refused:?}"
+        );
+        assert_eq!(
+            tool.json(&["member", "list"])?["members"][0]["clientURLs"][0],
+            relay.endpoint()
+        );
 
         tool.prints(&["compaction", "4"], "compacted revision 4\n")?;
         let refused = tool.run_with(&["get", "a", "--rev=2"], "");
-        ensure!(refused.err.contains("required revision has been compacted"), "{refused:?}");
+        ensure!(
+            refused.err.contains("required revision has been compacted"),
+            "{refused:?}"
+        );
     }
     Ok(())
 }
@@ -72,8 +108,13 @@ type Seen = (i64, EventKind, Vec<u8>, Vec<u8>);
 /// Takes events until `last`.
 async fn events(watch: &mut Watch, last: Revision) -> Result<Vec<Seen>> {
     let mut seen: Vec<Seen> = Vec::new();
-    while seen.last().is_none_or(|(revision, ..)| *revision < last.get()) {
-        let item = tokio::time::timeout(TIMEOUT, watch.next()).await.context("no event")?;
+    while seen
+        .last()
+        .is_none_or(|(revision, ..)| *revision < last.get())
+    {
+        let item = tokio::time::timeout(TIMEOUT, watch.next())
+            .await
+            .context("no event")?;
         match item.context("the watch has ended")?? {
             WatchItem::Events(batch) => seen.extend(batch.iter().map(|event| {
                 let key = event.kv().key().to_vec();
@@ -90,16 +131,31 @@ async fn events(watch: &mut Watch, last: Revision) -> Result<Vec<Seen>> {
 async fn watches_are_complete_after_kills_of_source_and_relay() -> Result<()> {
     for flags in [&[IN_MEMORY][..], &[]] {
         let (mut source, mut relay) = start(&programs::etcd_or_stentor(), flags)?;
-        let client = Client::builder([relay.endpoint()]).call_timeout(TIMEOUT).build()?;
-        let direct = Client::builder([source.endpoint()]).call_timeout(TIMEOUT).build()?;
-        let mut watch = client.watch(KeyRange::all()).from(Revision::FIRST.next()).await?;
+        let client = Client::builder([relay.endpoint()])
+            .call_timeout(TIMEOUT)
+            .build()?;
+        let direct = Client::builder([source.endpoint()])
+            .call_timeout(TIMEOUT)
+            .build()?;
+        let mut watch = client
+            .watch(KeyRange::all())
+            .from(Revision::FIRST.next())
+            .await?;
         let mut last = Revision::FIRST;
         for round in 0..6 {
             for n in 0..20 {
-                client.put(format!("/{}", n % 7), format!("{round} {n}")).await?;
-                last = direct.put(format!("/{}", n % 5), format!("{round} {n}, directly")).await?;
+                client
+                    .put(format!("/{}", n % 7), format!("{round} {n}"))
+                    .await?;
+                last = direct
+                    .put(format!("/{}", n % 5), format!("{round} {n}, directly"))
+                    .await?;
             }
-            last = client.delete_range(KeyRange::prefix("/1")).await?.revision.max(last);
+            last = client
+                .delete_range(KeyRange::prefix("/1"))
+                .await?
+                .revision
+                .max(last);
             match round % 3 {
                 0 => source.restart()?,
                 1 => relay.restart()?,
@@ -111,10 +167,19 @@ async fn watches_are_complete_after_kills_of_source_and_relay() -> Result<()> {
                 }
             }
         }
-        let mut at_source = direct.watch(KeyRange::all()).from(Revision::FIRST.next()).await?;
-        let (seen, due) = (events(&mut watch, last).await?, events(&mut at_source, last).await?);
+        let mut at_source = direct
+            .watch(KeyRange::all())
+            .from(Revision::FIRST.next())
+            .await?;
+        let (seen, due) = (
+            events(&mut watch, last).await?,
+            events(&mut at_source, last).await?,
+        );
         assert_eq!(seen, due);
-        let (ours, theirs) = (client.list(KeyRange::all()).await?, direct.list(KeyRange::all()).await?);
+        let (ours, theirs) = (
+            client.list(KeyRange::all()).await?,
+            direct.list(KeyRange::all()).await?,
+        );
         assert_eq!(ours.pairs(), theirs.pairs());
     }
     Ok(())
@@ -123,7 +188,11 @@ async fn watches_are_complete_after_kills_of_source_and_relay() -> Result<()> {
 #[tokio::test]
 async fn a_copy_on_disk_that_cannot_be_continued_is_replaced() -> Result<()> {
     let (source, mut relay) = start(&programs::etcd_or_stentor(), &[])?;
-    let connect = |server: &Server| Client::builder([server.endpoint()]).call_timeout(TIMEOUT).build();
+    let connect = |server: &Server| {
+        Client::builder([server.endpoint()])
+            .call_timeout(TIMEOUT)
+            .build()
+    };
     let direct = connect(&source)?;
     // The first copy is overtaken by a compaction, and the second lacks keys of the next one.
     relay.kill();
@@ -141,13 +210,24 @@ async fn a_copy_on_disk_that_cannot_be_continued_is_replaced() -> Result<()> {
 #[tokio::test]
 async fn a_restored_source_is_noticed_although_its_last_change_is_the_same() -> Result<()> {
     let (mut source, mut relay) = start(&programs::etcd_or_stentor(), &[])?;
-    let connect = |server: &Server| Client::builder([server.endpoint()]).call_timeout(TIMEOUT).build();
+    let connect = |server: &Server| {
+        Client::builder([server.endpoint()])
+            .call_timeout(TIMEOUT)
+            .build()
+    };
     let (client, direct) = (connect(&relay)?, connect(&source)?);
     client.put("db", "old").await?;
     // A copy of the data directory has the same cluster id, and the same lineage.
     source.kill();
     let backup = source.path("backup");
-    ensure!(Command::new("cp").arg("-a").arg(source.data_dir()).arg(&backup).status()?.success());
+    ensure!(
+        Command::new("cp")
+            .arg("-a")
+            .arg(source.data_dir())
+            .arg(&backup)
+            .status()?
+            .success()
+    );
     source.restart()?;
     client.get("db").await?;
     let mut watch = client.watch(KeyRange::key("db")).await?;
@@ -162,8 +242,13 @@ async fn a_restored_source_is_noticed_although_its_last_change_is_the_same() -> 
     direct.put("db", "right").await?;
     direct.put("deployed", "true").await?;
     relay.signal(Signal::CONT)?;
-    let ended = tokio::time::timeout(TIMEOUT, watch.next()).await?.context("no error")?;
-    assert_eq!(ended.err().map(|error| error.kind()), Some(ErrorKind::Compacted));
+    let ended = tokio::time::timeout(TIMEOUT, watch.next())
+        .await?
+        .context("no error")?;
+    assert_eq!(
+        ended.err().map(|error| error.kind()),
+        Some(ErrorKind::Compacted)
+    );
     assert_eq!(client.get("db").await?.context("no key")?.value(), "right");
     relay.wait_for_log("the copy differs from the source in the key db")
 }

@@ -14,12 +14,25 @@ fn events(watch: &mut Running, count: usize) -> Result<Vec<Value>> {
     let mut events = Vec::new();
     while events.len() < count {
         let line = watch.line();
-        let response: Value = serde_json::from_str(&line).with_context(|| format!("not JSON: {line:?}"))?;
-        for event in response.get("Events").and_then(Value::as_array).into_iter().flatten() {
+        let response: Value =
+            serde_json::from_str(&line).with_context(|| format!("not JSON: {line:?}"))?;
+        for event in response
+            .get("Events")
+            .and_then(Value::as_array)
+            .into_iter()
+            .flatten()
+        {
             ensure!(event.get("type").is_none(), "not a PUT: {line}");
-            let kv = event.get("kv").with_context(|| format!("no pair: {line}"))?;
+            let kv = event
+                .get("kv")
+                .with_context(|| format!("no pair: {line}"))?;
             let fields = ["key", "create_revision", "mod_revision", "version", "value"];
-            events.push(fields.iter().map(|field| kv.get(field).cloned().unwrap_or_default()).collect());
+            events.push(
+                fields
+                    .iter()
+                    .map(|field| kv.get(field).cloned().unwrap_or_default())
+                    .collect(),
+            );
         }
     }
     Ok(events)
@@ -44,11 +57,16 @@ fn session(tool: &Path) -> Result<()> {
     let mut watch = tool.start(&["watch", "hello", "--rev=1", "-w", "json"]);
     assert_eq!(events(&mut watch, 3)?, [one, two, three]);
     tool.prints(&["put", "hello", "world4"], "OK\n")?;
-    assert_eq!(events(&mut watch, 1)?, [json!(["aGVsbG8=", 2, 5, 4, "d29ybGQ0"])]);
+    assert_eq!(
+        events(&mut watch, 1)?,
+        [json!(["aGVsbG8=", 2, 5, 4, "d29ybGQ0"])]
+    );
     Ok(())
 }
 
 #[test]
 fn the_readme_session_works_with_each_tool() -> Result<()> {
-    all_tools().iter().try_for_each(|tool| session(tool).with_context(|| tool.display().to_string()))
+    all_tools()
+        .iter()
+        .try_for_each(|tool| session(tool).with_context(|| tool.display().to_string()))
 }

@@ -20,13 +20,19 @@ struct Content {
 }
 
 fn field(value: &Value, path: &str) -> Result<Value> {
-    value.pointer(path).cloned().with_context(|| format!("no {path} in {value}"))
+    value
+        .pointer(path)
+        .cloned()
+        .with_context(|| format!("no {path} in {value}"))
 }
 
 fn content(ctl: &Tool) -> Result<Content> {
     let hash = ctl.json(&["endpoint", "hashkv"])?;
     Ok(Content {
-        revision: field(&ctl.json(&["endpoint", "status"])?, "/0/Status/header/revision")?,
+        revision: field(
+            &ctl.json(&["endpoint", "status"])?,
+            "/0/Status/header/revision",
+        )?,
         hash: field(&hash, "/0/HashKV/hash")?,
         compacted: field(&hash, "/0/HashKV/compact_revision")?,
         pairs: field(&ctl.json(&["get", "", "--prefix"])?, "/kvs")?,
@@ -37,19 +43,29 @@ fn content(ctl: &Tool) -> Result<Content> {
 /// Returns the ids of the cluster and the member.
 fn ids(ctl: &Tool) -> Result<[Value; 2]> {
     let status = ctl.json(&["endpoint", "status"])?;
-    Ok([field(&status, "/0/Status/header/cluster_id")?, field(&status, "/0/Status/header/member_id")?])
+    Ok([
+        field(&status, "/0/Status/header/cluster_id")?,
+        field(&status, "/0/Status/header/member_id")?,
+    ])
 }
 
 fn saved_with(saver: &Path) -> Result<()> {
     let mut server = Server::start(programs::stentor(), &[])?;
-    let (saver, ctl) = (Tool::new(saver, &server.endpoint()), Tool::new(programs::stentorctl(), &server.endpoint()));
+    let (saver, ctl) = (
+        Tool::new(saver, &server.endpoint()),
+        Tool::new(programs::stentorctl(), &server.endpoint()),
+    );
     ctl.prints(&["put", "a", "1"], "OK\n")?;
     ctl.prints(&["put", "a", "2"], "OK\n")?;
     ctl.prints(&["compaction", "3"], "compacted revision 3\n")?;
     ctl.prints(&["put", "b", "1"], "OK\n")?;
     ctl.prints(&["del", "b"], "1\n")?;
     let granted = ctl.run(&["lease", "grant", "1000"])?;
-    let lease = granted.split_whitespace().nth(1).context("no lease id")?.to_owned();
+    let lease = granted
+        .split_whitespace()
+        .nth(1)
+        .context("no lease id")?
+        .to_owned();
     ctl.prints(&["put", "held", "x", &format!("--lease={lease}")], "OK\n")?;
     let before = content(&ctl)?;
     let ids_before = ids(&ctl)?;
@@ -64,15 +80,31 @@ fn saved_with(saver: &Path) -> Result<()> {
 
     server.kill();
     std::fs::remove_dir_all(&data)?;
-    ctl.run(&["snapshot", "restore", &path, "--bump-revision", "0", "--data-dir", &data.to_string_lossy()])?;
+    ctl.run(&[
+        "snapshot",
+        "restore",
+        &path,
+        "--bump-revision",
+        "0",
+        "--data-dir",
+        &data.to_string_lossy(),
+    ])?;
     server.restart()?;
     assert_eq!(content(&ctl)?, before);
     let ids_after = ids(&ctl)?;
-    ensure!(ids_before.iter().zip(&ids_after).all(|(old, new)| old != new), "{ids_before:?}, then {ids_after:?}");
+    ensure!(
+        ids_before
+            .iter()
+            .zip(&ids_after)
+            .all(|(old, new)| old != new),
+        "{ids_before:?}, then {ids_after:?}"
+    );
 
     // History was restored and continues.
     let mut watch = ctl.start(&["watch", "", "--prefix", "--rev=3"]);
-    for line in ["PUT", "a", "2", "PUT", "b", "1", "DELETE", "b", "", "PUT", "held", "x"] {
+    for line in [
+        "PUT", "a", "2", "PUT", "b", "1", "DELETE", "b", "", "PUT", "held", "x",
+    ] {
         assert_eq!(watch.line(), line);
     }
     ctl.prints(&["put", "a", "3"], "OK\n")?;
@@ -80,7 +112,10 @@ fn saved_with(saver: &Path) -> Result<()> {
         assert_eq!(watch.line(), line);
     }
     drop(watch);
-    ctl.prints(&["lease", "revoke", &lease], &format!("lease {lease} revoked\n"))?;
+    ctl.prints(
+        &["lease", "revoke", &lease],
+        &format!("lease {lease} revoked\n"),
+    )?;
     ctl.prints(&["get", "held"], "")?;
 
     let before = content(&ctl)?;
@@ -108,25 +143,58 @@ fn snapshots_restore_a_cluster_of_three() -> Result<()> {
     for member in &members {
         let Peer { name, cluster, .. } = member.peer.as_ref().context("no peer URL")?;
         let data = member.data_dir();
-        let flags = ["--name", name, "--initial-cluster", cluster, "--data-dir", &data.to_string_lossy()];
-        at(member).run(&[&["snapshot", "restore", &file.to_string_lossy()][..], &flags].concat())?;
+        let flags = [
+            "--name",
+            name,
+            "--initial-cluster",
+            cluster,
+            "--data-dir",
+            &data.to_string_lossy(),
+        ];
+        at(member).run(
+            &[
+                &["snapshot", "restore", &file.to_string_lossy()][..],
+                &flags,
+            ]
+            .concat(),
+        )?;
     }
     Server::start_all(&mut members)?;
     at(&members[1]).prints(&["put", "b", "1"], "OK\n")?;
     for member in &members {
         at(member).prints(&["get", "a", "--print-value-only"], "1\n")?;
     }
-    let all = members.iter().map(|member| content(&at(member))).collect::<Result<Vec<_>>>()?;
+    let all = members
+        .iter()
+        .map(|member| content(&at(member)))
+        .collect::<Result<Vec<_>>>()?;
     assert!(all.iter().all(|content| content == &all[0]), "{all:?}");
     let bumped = all[0].compacted.as_i64().context("no compacted revision")?;
-    ensure!(bumped > 1_000_000_000 && all[0].revision == bumped + 1, "{all:?}");
-    let new_ids = members.iter().map(|member| ids(&at(member))).collect::<Result<Vec<_>>>()?;
-    ensure!(new_ids.iter().all(|ids| ids[0] == new_ids[0][0] && ids[0] != old_ids[0]), "{old_ids:?}, {new_ids:?}");
-    ensure!(new_ids[0][1] != new_ids[1][1] && new_ids[1][1] != new_ids[2][1], "{new_ids:?}");
+    ensure!(
+        bumped > 1_000_000_000 && all[0].revision == bumped + 1,
+        "{all:?}"
+    );
+    let new_ids = members
+        .iter()
+        .map(|member| ids(&at(member)))
+        .collect::<Result<Vec<_>>>()?;
+    ensure!(
+        new_ids
+            .iter()
+            .all(|ids| ids[0] == new_ids[0][0] && ids[0] != old_ids[0]),
+        "{old_ids:?}, {new_ids:?}"
+    );
+    ensure!(
+        new_ids[0][1] != new_ids[1][1] && new_ids[1][1] != new_ids[2][1],
+        "{new_ids:?}"
+    );
 
     // A client that has seen the second put of the old cluster learns that its history is gone.
     let output = at(&members[2]).run_with(&["watch", "a", "--rev=4"], "");
-    ensure!(output.code != 0 && output.err.contains("compacted"), "{output:?}");
+    ensure!(
+        output.code != 0 && output.err.contains("compacted"),
+        "{output:?}"
+    );
     // The restored data survives a restart.
     members.iter_mut().for_each(Server::kill);
     Server::start_all(&mut members)?;
@@ -136,5 +204,7 @@ fn snapshots_restore_a_cluster_of_three() -> Result<()> {
 
 #[test]
 fn snapshots_of_each_tool_are_restored() -> Result<()> {
-    all_tools().iter().try_for_each(|tool| saved_with(tool).with_context(|| tool.display().to_string()))
+    all_tools()
+        .iter()
+        .try_for_each(|tool| saved_with(tool).with_context(|| tool.display().to_string()))
 }

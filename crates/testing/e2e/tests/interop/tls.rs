@@ -17,7 +17,10 @@ fn flags(directory: &Path, authority: &str, shown: Option<&str>) -> Vec<String> 
     let file = |flag: &str, name: &str| format!("--{flag}={}", directory.join(name).display());
     let mut flags = vec![file("cacert", &format!("{authority}.crt"))];
     if let Some(shown) = shown {
-        flags.extend([file("cert", &format!("{shown}.crt")), file("key", &format!("{shown}.key"))]);
+        flags.extend([
+            file("cert", &format!("{shown}.crt")),
+            file("key", &format!("{shown}.key")),
+        ]);
     }
     flags
 }
@@ -33,14 +36,18 @@ fn servers_and_clients_verify_certificates() -> Result<()> {
         authority.sign(name, &["127.0.0.1"]).write(directory, name);
     }
     let file = |flag: &str, name: &str| format!("--{flag}={}", directory.join(name).display());
-    let server_flags =
-        [file("cert-file", "server.crt"), file("key-file", "server.key"), file("trusted-ca-file", "ours.crt")];
+    let server_flags = [
+        file("cert-file", "server.crt"),
+        file("key-file", "server.key"),
+        file("trusted-ca-file", "ours.crt"),
+    ];
     for binary in all_tools() {
         let [certificate, key, trusted] = &server_flags;
-        let server =
-            Server::start_with(programs::stentor(), &[certificate, key, trusted, "--client-cert-auth"], |server| {
-                server.https = true
-            })?;
+        let server = Server::start_with(
+            programs::stentor(),
+            &[certificate, key, trusted, "--client-cert-auth"],
+            |server| server.https = true,
+        )?;
         let tool = |flags: &[String]| Tool::new(&binary, &server.endpoint()).with_flags(flags);
         let known = tool(&flags(directory, "ours", Some("client")));
         known.prints(&["put", "a", "1"], "OK\n")?;
@@ -48,35 +55,57 @@ fn servers_and_clients_verify_certificates() -> Result<()> {
         let mut watch = known.start(&["watch", "a", "--rev=1"]);
         ensure!(watch.line() == "PUT", "{binary:?}: no event");
         drop(watch);
-        let refused =
-            [("ours", None), ("ours", Some("stranger")), ("theirs", Some("client"))].map(|(authority, shown)| {
-                tool(&flags(directory, authority, shown)).start(&[&SHORT_TIMEOUTS[..], &["get", "a"]].concat())
-            });
+        let refused = [
+            ("ours", None),
+            ("ours", Some("stranger")),
+            ("theirs", Some("client")),
+        ]
+        .map(|(authority, shown)| {
+            tool(&flags(directory, authority, shown))
+                .start(&[&SHORT_TIMEOUTS[..], &["get", "a"]].concat())
+        });
         let outputs = refused.map(Running::end);
-        ensure!(outputs.iter().all(|output| output.code != 0 && output.out.is_empty()), "{binary:?}: {outputs:?}");
+        ensure!(
+            outputs
+                .iter()
+                .all(|output| output.code != 0 && output.out.is_empty()),
+            "{binary:?}: {outputs:?}"
+        );
     }
     Ok(())
 }
 
 #[test]
 fn skipping_verification_connects_and_other_errors_explain_why() -> Result<()> {
-    let server = Server::start_with(programs::stentor(), &["--auto-tls"], |server| server.https = true)?;
+    let server = Server::start_with(programs::stentor(), &["--auto-tls"], |server| {
+        server.https = true
+    })?;
     let tool = |flags: &[&str]| {
         let flags: Vec<_> = flags.iter().map(|flag| (*flag).to_owned()).collect();
         Tool::new(programs::stentorctl(), &server.endpoint()).with_flags(&flags)
     };
     tool(&["--insecure-skip-tls-verify"]).prints(&["put", "a", "1"], "OK\n")?;
-    tool(&["--insecure-skip-tls-verify", "--insecure-transport=false"]).prints(&["get", "a"], "a\n1\n")?;
+    tool(&["--insecure-skip-tls-verify", "--insecure-transport=false"])
+        .prints(&["get", "a"], "a\n1\n")?;
     let folder = tempfile::tempdir()?;
     Authority::new().write(folder.path(), "other");
     for (flags, word) in [
-        (flags(folder.path(), "other", None), "invalid peer certificate"),
+        (
+            flags(folder.path(), "other", None),
+            "invalid peer certificate",
+        ),
         (flags(folder.path(), "absent", None), "absent.crt"),
     ] {
         let refused = Tool::new(programs::stentorctl(), &server.endpoint()).with_flags(&flags);
         // These errors are final. A short timeout would only hide them on a busy machine.
-        let output = refused.run_with(&["get", "a", "--command-timeout=100s", "--dial-timeout=100s"], "");
-        ensure!(output.code != 0 && output.err.contains(word), "{word}: {output:?}");
+        let output = refused.run_with(
+            &["get", "a", "--command-timeout=100s", "--dial-timeout=100s"],
+            "",
+        );
+        ensure!(
+            output.code != 0 && output.err.contains(word),
+            "{word}: {output:?}"
+        );
     }
     Ok(())
 }

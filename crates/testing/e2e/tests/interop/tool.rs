@@ -8,8 +8,13 @@ use stentor_harness::programs::{self, Release};
 
 /// Returns stentorctl and each available etcdctl.
 pub(crate) fn all_tools() -> Vec<PathBuf> {
-    let etcdctls = Release::available().into_iter().map(|release| release.etcdctl);
-    [programs::stentorctl().to_owned()].into_iter().chain(etcdctls).collect()
+    let etcdctls = Release::available()
+        .into_iter()
+        .map(|release| release.etcdctl);
+    [programs::stentorctl().to_owned()]
+        .into_iter()
+        .chain(etcdctls)
+        .collect()
 }
 
 /// etcdctl or stentorctl with the endpoint of a server.
@@ -23,7 +28,11 @@ pub(crate) struct Tool {
 impl Tool {
     pub(crate) fn new(binary: &Path, endpoint: &str) -> Tool {
         // Keep the scheme: etcdctl 3.4 sends it in `:authority`.
-        Tool { binary: binary.to_path_buf(), endpoint: endpoint.to_owned(), flags: Vec::new() }
+        Tool {
+            binary: binary.to_path_buf(),
+            endpoint: endpoint.to_owned(),
+            flags: Vec::new(),
+        }
     }
 
     /// Creates a tool for commands that only use files.
@@ -33,7 +42,10 @@ impl Tool {
 
     /// Adds these flags before every command.
     pub(crate) fn with_flags(self, flags: &[String]) -> Tool {
-        Tool { flags: flags.to_vec(), ..self }
+        Tool {
+            flags: flags.to_vec(),
+            ..self
+        }
     }
 
     /// Starts a command.
@@ -53,14 +65,22 @@ impl Tool {
     /// Runs a command that must succeed. Returns its standard output.
     pub(crate) fn run(&self, arguments: &[&str]) -> Result<String> {
         let output = self.run_with(arguments, "");
-        ensure!(output.code == 0, "{} {arguments:?}: {output:?}", self.binary.display());
+        ensure!(
+            output.code == 0,
+            "{} {arguments:?}: {output:?}",
+            self.binary.display()
+        );
         Ok(output.out)
     }
 
     /// Runs a command that must print exactly this.
     pub(crate) fn prints(&self, arguments: &[&str], stdout: &str) -> Result<()> {
         let printed = self.run(arguments)?;
-        ensure!(printed == stdout, "{} {arguments:?} printed {printed:?}, not {stdout:?}", self.binary.display());
+        ensure!(
+            printed == stdout,
+            "{} {arguments:?} printed {printed:?}, not {stdout:?}",
+            self.binary.display()
+        );
         Ok(())
     }
 

@@ -11,8 +11,8 @@ use stentor_harness::programs::{self, Release};
 use stentor_proto::etcdserverpb::request_op::Request as Op;
 use stentor_proto::etcdserverpb::watch_request::RequestUnion;
 use stentor_proto::etcdserverpb::{
-    CompactionRequest, DeleteRangeRequest, LeaseGrantRequest, PutRequest, RequestOp, TxnRequest, WatchCancelRequest,
-    WatchCreateRequest, WatchProgressRequest, WatchRequest, WatchResponse,
+    CompactionRequest, DeleteRangeRequest, LeaseGrantRequest, PutRequest, RequestOp, TxnRequest,
+    WatchCancelRequest, WatchCreateRequest, WatchProgressRequest, WatchRequest, WatchResponse,
 };
 use stentor_proto::mvccpb::Event;
 use stentor_proto::mvccpb::event::EventType;
@@ -35,24 +35,51 @@ struct Side {
 fn format_event(event: &Event) -> String {
     let kv = event.kv.clone().unwrap_or_default();
     let text = |bytes: &[u8]| bytes.escape_ascii().to_string();
-    let kind = if event.r#type == EventType::Put as i32 { 'P' } else { 'D' };
-    let before = event.prev_kv.as_ref().map(|kv| format!(" [{}@{}]", text(&kv.value), kv.mod_revision));
+    let kind = if event.r#type == EventType::Put as i32 {
+        'P'
+    } else {
+        'D'
+    };
+    let before = event
+        .prev_kv
+        .as_ref()
+        .map(|kv| format!(" [{}@{}]", text(&kv.value), kv.mod_revision));
     let (key, value) = (text(&kv.key), text(&kv.value));
     let revisions = format!("{}/{}/{}", kv.create_revision, kv.mod_revision, kv.version);
-    format!("{kind} {key}={value} {revisions}{}", before.unwrap_or_default())
+    format!(
+        "{kind} {key}={value} {revisions}{}",
+        before.unwrap_or_default()
+    )
 }
 
 fn line(response: &WatchResponse) -> String {
-    let WatchResponse { watch_id, created, canceled, compact_revision, cancel_reason, events, .. } = response;
+    let WatchResponse {
+        watch_id,
+        created,
+        canceled,
+        compact_revision,
+        cancel_reason,
+        events,
+        ..
+    } = response;
     let revision = response.header.unwrap_or_default().revision;
     match (created, canceled, events.is_empty()) {
         (true, true, _) => format!("{watch_id} refused: {cancel_reason}"),
         (true, false, _) => format!("{watch_id} created @{revision}"),
         // etcd's header is 0 when compaction cancels a watcher.
-        (false, true, _) if *compact_revision != 0 => format!("{watch_id} compacted {compact_revision}"),
+        (false, true, _) if *compact_revision != 0 => {
+            format!("{watch_id} compacted {compact_revision}")
+        }
         (false, true, _) => format!("{watch_id} canceled @{revision} {cancel_reason}"),
         (false, false, true) => format!("{watch_id} notification @{revision}"),
-        _ => format!("{watch_id}: {}", events.iter().map(format_event).collect::<Vec<_>>().join(", ")),
+        _ => format!(
+            "{watch_id}: {}",
+            events
+                .iter()
+                .map(format_event)
+                .collect::<Vec<_>>()
+                .join(", ")
+        ),
     }
 }
 
@@ -60,12 +87,20 @@ impl Side {
     async fn open(server: &Server) -> Result<Side> {
         let client = Client::connect(&server.endpoint()).await?;
         let (requests, responses) = Side::stream(&client);
-        Ok(Side { client, requests: Some(requests), responses, recorded: Vec::new() })
+        Ok(Side {
+            client,
+            requests: Some(requests),
+            responses,
+            recorded: Vec::new(),
+        })
     }
 
     fn stream(
         client: &Client,
-    ) -> (mpsc::UnboundedSender<WatchRequest>, mpsc::UnboundedReceiver<Result<WatchResponse, Status>>) {
+    ) -> (
+        mpsc::UnboundedSender<WatchRequest>,
+        mpsc::UnboundedReceiver<Result<WatchResponse, Status>>,
+    ) {
         let (requests, to_send) = mpsc::unbounded_channel();
         let (received, responses) = mpsc::unbounded_channel();
         let mut watch = client.watch.clone();
@@ -91,7 +126,11 @@ impl Side {
     }
 
     fn send(&self, request_union: Option<RequestUnion>) -> Result<()> {
-        Ok(self.requests.as_ref().context("half-closed")?.send(WatchRequest { request_union })?)
+        Ok(self
+            .requests
+            .as_ref()
+            .context("half-closed")?
+            .send(WatchRequest { request_union })?)
     }
 
     fn create(&self, create: WatchCreateRequest) -> Result<()> {
@@ -99,7 +138,9 @@ impl Side {
     }
 
     fn cancel(&self, watch_id: i64) -> Result<()> {
-        self.send(Some(RequestUnion::CancelRequest(WatchCancelRequest { watch_id })))
+        self.send(Some(RequestUnion::CancelRequest(WatchCancelRequest {
+            watch_id,
+        })))
     }
 
     async fn response(&mut self) -> Result<WatchResponse> {
@@ -132,28 +173,56 @@ impl Side {
 
     async fn delete(&mut self, key: &str, end: &str) -> Result<()> {
         let (key, range_end) = (key.to_owned().into(), end.to_owned().into());
-        self.client.kv.delete_range(DeleteRangeRequest { key, range_end, prev_kv: false }).await?;
+        self.client
+            .kv
+            .delete_range(DeleteRangeRequest {
+                key,
+                range_end,
+                prev_kv: false,
+            })
+            .await?;
         Ok(())
     }
 
     async fn txn(&mut self, ops: impl IntoIterator<Item = Op>) -> Result<()> {
-        let success = ops.into_iter().map(|op| RequestOp { request: Some(op) }).collect();
-        self.client.kv.txn(TxnRequest { success, ..TxnRequest::default() }).await?;
+        let success = ops
+            .into_iter()
+            .map(|op| RequestOp { request: Some(op) })
+            .collect();
+        self.client
+            .kv
+            .txn(TxnRequest {
+                success,
+                ..TxnRequest::default()
+            })
+            .await?;
         Ok(())
     }
 }
 
 fn put(key: &str, value: &str) -> PutRequest {
-    PutRequest { key: key.to_owned().into(), value: value.to_owned().into(), ..PutRequest::default() }
+    PutRequest {
+        key: key.to_owned().into(),
+        value: value.to_owned().into(),
+        ..PutRequest::default()
+    }
 }
 
 fn range(key: &[u8], end: &[u8], start_revision: i64) -> WatchCreateRequest {
     let (key, range_end) = (Bytes::copy_from_slice(key), Bytes::copy_from_slice(end));
-    WatchCreateRequest { key, range_end, start_revision, ..WatchCreateRequest::default() }
+    WatchCreateRequest {
+        key,
+        range_end,
+        start_revision,
+        ..WatchCreateRequest::default()
+    }
 }
 
 fn with_prev_kv(create: WatchCreateRequest) -> WatchCreateRequest {
-    WatchCreateRequest { prev_kv: true, ..create }
+    WatchCreateRequest {
+        prev_kv: true,
+        ..create
+    }
 }
 
 async fn half_closed(side: &mut Side) -> Result<()> {
@@ -168,9 +237,19 @@ async fn half_closed(side: &mut Side) -> Result<()> {
 }
 
 async fn ids_cancels_and_refusals(side: &mut Side) -> Result<()> {
-    let with_id = |watch_id| WatchCreateRequest { watch_id, ..range(b"a", b"", 0) };
+    let with_id = |watch_id| WatchCreateRequest {
+        watch_id,
+        ..range(b"a", b"", 0)
+    };
     side.send(None)?;
-    for create in [with_id(0), with_id(7), with_id(7), range(b"b", b"a", 0), with_id(-5), with_id(0)] {
+    for create in [
+        with_id(0),
+        with_id(7),
+        with_id(7),
+        range(b"b", b"a", 0),
+        with_id(-5),
+        with_id(0),
+    ] {
         side.create(create)?;
     }
     side.record(6).await?;
@@ -201,7 +280,10 @@ async fn ranges(side: &mut Side) -> Result<()> {
     }
     side.record(ranges.len()).await?;
     for key in [&b"a"[..], b"b", b"c", b"\0", b"\xff", b"\xff\xff"] {
-        let put = PutRequest { key: Bytes::copy_from_slice(key), ..put("", "v") };
+        let put = PutRequest {
+            key: Bytes::copy_from_slice(key),
+            ..put("", "v")
+        };
         side.client.kv.put(put).await?;
         let matching = ranges.iter().filter(|(start, end)| match (*start, *end) {
             (b"", b"") => key == b"\0",
@@ -225,17 +307,39 @@ async fn changes(side: &mut Side) -> Result<()> {
     }
     let delete = |key: &str, end: &str| {
         let (key, range_end) = (key.to_owned().into(), end.to_owned().into());
-        Op::RequestDeleteRange(DeleteRangeRequest { key, range_end, prev_kv: false })
+        Op::RequestDeleteRange(DeleteRangeRequest {
+            key,
+            range_end,
+            prev_kv: false,
+        })
     };
-    side.txn([Op::RequestPut(put("d", "2")), delete("b", ""), Op::RequestPut(put("c", "2"))]).await?;
+    side.txn([
+        Op::RequestPut(put("d", "2")),
+        delete("b", ""),
+        Op::RequestPut(put("c", "2")),
+    ])
+    .await?;
     side.record(1).await?;
     side.delete("a", "d").await?;
     side.record(1).await?;
-    let leased = || ["y", "x"].map(|key| Op::RequestPut(PutRequest { lease: 7, ..put(key, "leased") }));
-    side.client.lease.lease_grant(LeaseGrantRequest { id: 7, ttl: 1 }).await?;
+    let leased = || {
+        ["y", "x"].map(|key| {
+            Op::RequestPut(PutRequest {
+                lease: 7,
+                ..put(key, "leased")
+            })
+        })
+    };
+    side.client
+        .lease
+        .lease_grant(LeaseGrantRequest { id: 7, ttl: 1 })
+        .await?;
     while side.txn(leased()).await.is_err() {
         // The machine stalled and the lease has expired without a trace.
-        side.client.lease.lease_grant(LeaseGrantRequest { id: 7, ttl: 1 }).await?;
+        side.client
+            .lease
+            .lease_grant(LeaseGrantRequest { id: 7, ttl: 1 })
+            .await?;
     }
     side.record(2).await
 }
@@ -246,7 +350,13 @@ async fn compaction(side: &mut Side) -> Result<()> {
     }
     side.delete("a", "").await?;
     side.put("a", "4").await?;
-    side.client.kv.compact(CompactionRequest { revision: 4, physical: true }).await?;
+    side.client
+        .kv
+        .compact(CompactionRequest {
+            revision: 4,
+            physical: true,
+        })
+        .await?;
     side.create(range(b"a", b"", 3))?;
     side.record(2).await?;
     // The server sends two responses: one confirms the watcher, the other contains the replay.
@@ -260,7 +370,10 @@ async fn compaction(side: &mut Side) -> Result<()> {
 
 async fn filters(side: &mut Side) -> Result<()> {
     for filters in [vec![0], vec![1], vec![0, 1], vec![7]] {
-        side.create(WatchCreateRequest { filters, ..range(b"a", b"", 0) })?;
+        side.create(WatchCreateRequest {
+            filters,
+            ..range(b"a", b"", 0)
+        })?;
     }
     side.record(4).await?;
     for _ in 0..2 {
@@ -277,7 +390,10 @@ async fn filters(side: &mut Side) -> Result<()> {
 async fn fragments(side: &mut Side) -> Result<()> {
     const LIMIT: usize = 2 << 20;
     let value = "v".repeat(15_000);
-    let fragment = |fragment| WatchCreateRequest { fragment, ..with_prev_kv(range(b"k", b"l", 0)) };
+    let fragment = |fragment| WatchCreateRequest {
+        fragment,
+        ..with_prev_kv(range(b"k", b"l", 0))
+    };
     side.create(fragment(true))?;
     side.record(1).await?;
     let puts = || (0..100).map(|n| Op::RequestPut(put(&format!("k{n:02}"), &value)));
@@ -288,14 +404,24 @@ async fn fragments(side: &mut Side) -> Result<()> {
         let mut more = true;
         while more {
             let part = side.response().await?;
-            ensure!(prost::Message::encoded_len(&part) < LIMIT && !part.events.is_empty(), "part {parts}");
+            ensure!(
+                prost::Message::encoded_len(&part) < LIMIT && !part.events.is_empty(),
+                "part {parts}"
+            );
             (parts, more) = (parts + 1, part.fragment);
             events.extend(part.events);
         }
-        let keys: Vec<_> = events.iter().filter_map(|event| Some(event.kv.as_ref()?.key.clone())).collect();
+        let keys: Vec<_> = events
+            .iter()
+            .filter_map(|event| Some(event.kv.as_ref()?.key.clone()))
+            .collect();
         ensure!(keys.is_sorted() && keys.len() == 100, "{keys:?}");
-        let before = events.iter().filter(|event| event.prev_kv.is_some()).count();
-        side.recorded.push(format!("split: {}, previous values: {before}", parts > 1));
+        let before = events
+            .iter()
+            .filter(|event| event.prev_kv.is_some())
+            .count();
+        side.recorded
+            .push(format!("split: {}, previous values: {before}", parts > 1));
     }
     Ok(())
 }
@@ -303,7 +429,10 @@ async fn fragments(side: &mut Side) -> Result<()> {
 /// Idle watchers regularly receive the store's revision, addressed to their own id.
 async fn periodic_progress(side: &mut Side) -> Result<()> {
     side.create(range(b"quiet", b"", 0))?;
-    side.create(WatchCreateRequest { progress_notify: true, ..range(b"quiet", b"", 0) })?;
+    side.create(WatchCreateRequest {
+        progress_notify: true,
+        ..range(b"quiet", b"", 0)
+    })?;
     side.record(2).await?;
     side.put("other", "v").await?;
     let mut reported = 0;
@@ -339,7 +468,16 @@ async fn all(binary: &Path) -> Result<Vec<(&'static str, Vec<String>)>> {
             all.push((name, side.recorded));
         })*};
     }
-    run!(half_closed, ids_cancels_and_refusals, ranges, changes, compaction, filters, fragments, periodic_progress);
+    run!(
+        half_closed,
+        ids_cancels_and_refusals,
+        ranges,
+        changes,
+        compaction,
+        filters,
+        fragments,
+        periodic_progress
+    );
     Ok(all)
 }
 
@@ -348,7 +486,12 @@ async fn watch_responses_match_etcd() -> Result<()> {
     let ours = all(programs::stentor()).await?;
     for Release { etcd, .. } in Release::since_or_skip(35) {
         for ((name, ours), (_, theirs)) in ours.iter().zip(&all(&etcd).await?) {
-            assert_eq!(ours, theirs, "{name}: left is Stentor, right is {}", etcd.display());
+            assert_eq!(
+                ours,
+                theirs,
+                "{name}: left is Stentor, right is {}",
+                etcd.display()
+            );
         }
     }
     Ok(())

@@ -24,7 +24,12 @@ async fn start(binary: &Path) -> Result<(Server, Client)> {
 }
 
 async fn log_in(endpoint: &str, user: &str, password: &str) -> stentor_client::Result<Client> {
-    Client::builder([endpoint]).credentials(user, password).call_timeout(TIMEOUT).seed(1).connect().await
+    Client::builder([endpoint])
+        .credentials(user, password)
+        .call_timeout(TIMEOUT)
+        .seed(1)
+        .connect()
+        .await
 }
 
 async fn enable(root: &Client) -> Result<()> {
@@ -35,7 +40,10 @@ async fn enable(root: &Client) -> Result<()> {
 
 fn fails<T>(result: std::result::Result<T, Error>, expected: ErrorKind) -> Result<()> {
     let kind = result.err().map(|error| error.kind());
-    ensure!(kind.as_ref() == Some(&expected), "{kind:?} instead of {expected:?}");
+    ensure!(
+        kind.as_ref() == Some(&expected),
+        "{kind:?} instead of {expected:?}"
+    );
     Ok(())
 }
 
@@ -47,16 +55,27 @@ async fn users_and_roles_work(binary: &Path) -> Result<()> {
     match root.auth_status().await {
         Ok(status) => ensure!(status.enabled && status.revision > 1, "{status:?}"),
         Err(error) => {
-            ensure!(Version::of(binary)?.is_etcd_before((3, 5, 0)) && error.kind() == ErrorKind::Unsupported, "{error}")
+            ensure!(
+                Version::of(binary)?.is_etcd_before((3, 5, 0))
+                    && error.kind() == ErrorKind::Unsupported,
+                "{error}"
+            )
         }
     }
 
     let tasks = Permission::read_write(KeyRange::prefix("/task/"));
     root.role_add("worker").await?;
     root.role_grant_permission("worker", tasks.clone()).await?;
-    root.role_grant_permission("worker", Permission::read(KeyRange::segment("/config"))).await?;
-    let config = [Permission::read(KeyRange::key("/config")), Permission::read(KeyRange::prefix("/config/"))];
-    assert_eq!(root.role_get("worker").await?, [&config[..], &[tasks]].concat());
+    root.role_grant_permission("worker", Permission::read(KeyRange::segment("/config")))
+        .await?;
+    let config = [
+        Permission::read(KeyRange::key("/config")),
+        Permission::read(KeyRange::prefix("/config/")),
+    ];
+    assert_eq!(
+        root.role_get("worker").await?,
+        [&config[..], &[tasks]].concat()
+    );
     let in_namespace = root.namespaced("/task/").role_get("worker").await?;
     assert_eq!(in_namespace, [Permission::read_write(KeyRange::all())]);
     root.user_add("me", "mine").await?;
@@ -70,11 +89,19 @@ async fn users_and_roles_work(binary: &Path) -> Result<()> {
     me.get("/config/a").await?;
     fails(me.put("/config/a", "x").await, ErrorKind::PermissionDenied)?;
     fails(me.get("/other").await, ErrorKind::PermissionDenied)?;
-    fails(me.watch(KeyRange::key("/other")).await, ErrorKind::PermissionDenied)?;
+    fails(
+        me.watch(KeyRange::key("/other")).await,
+        ErrorKind::PermissionDenied,
+    )?;
     fails(me.user_list().await, ErrorKind::PermissionDenied)?;
     assert_eq!(me.user_get("me").await?, ["worker"]);
-    fails(log_in(&server.endpoint(), "me", "wrong").await, ErrorKind::Unauthenticated)?;
-    let nobody = Client::builder([server.endpoint()]).call_timeout(TIMEOUT).build()?;
+    fails(
+        log_in(&server.endpoint(), "me", "wrong").await,
+        ErrorKind::Unauthenticated,
+    )?;
+    let nobody = Client::builder([server.endpoint()])
+        .call_timeout(TIMEOUT)
+        .build()?;
     fails(nobody.get("/task/1").await, ErrorKind::Unauthenticated)?;
 
     fails(root.user_add("me", "mine").await, ErrorKind::UserExists)?;
@@ -84,13 +111,26 @@ async fn users_and_roles_work(binary: &Path) -> Result<()> {
     fails(root.user_delete(ROOT).await, ErrorKind::InvalidArgument)?;
     fails(root.role_add("worker").await, ErrorKind::RoleExists)?;
     fails(root.role_get("boss").await, ErrorKind::RoleNotFound)?;
-    fails(root.user_revoke_role("me", "boss").await, ErrorKind::NotGranted)?;
-    fails(root.role_revoke_permission("worker", KeyRange::key("/task/1")).await, ErrorKind::NotGranted)?;
+    fails(
+        root.user_revoke_role("me", "boss").await,
+        ErrorKind::NotGranted,
+    )?;
+    fails(
+        root.role_revoke_permission("worker", KeyRange::key("/task/1"))
+            .await,
+        ErrorKind::NotGranted,
+    )?;
 
     // A segment can be revoked after one of its parts.
-    root.role_revoke_permission("worker", KeyRange::key("/config")).await?;
-    root.role_revoke_permission("worker", KeyRange::segment("/config")).await?;
-    fails(root.role_revoke_permission("worker", KeyRange::segment("/config")).await, ErrorKind::NotGranted)?;
+    root.role_revoke_permission("worker", KeyRange::key("/config"))
+        .await?;
+    root.role_revoke_permission("worker", KeyRange::segment("/config"))
+        .await?;
+    fails(
+        root.role_revoke_permission("worker", KeyRange::segment("/config"))
+            .await,
+        ErrorKind::NotGranted,
+    )?;
     fails(me.get("/config").await, ErrorKind::PermissionDenied)?;
     root.user_revoke_role("me", "worker").await?;
     fails(me.get("/task/1").await, ErrorKind::PermissionDenied)?;
@@ -111,7 +151,10 @@ impl Vault {
     }
 
     fn secret(&self) -> Secret {
-        Secret::password("me", &*self.0.lock().unwrap_or_else(PoisonError::into_inner))
+        Secret::password(
+            "me",
+            &*self.0.lock().unwrap_or_else(PoisonError::into_inner),
+        )
     }
 }
 
@@ -120,13 +163,15 @@ async fn watches_survive_a_changed_password(binary: &Path) -> Result<()> {
     let (server, root) = start(binary).await?;
     enable(&root).await?;
     root.role_add("worker").await?;
-    root.role_grant_permission("worker", Permission::read_write(KeyRange::prefix("/task/"))).await?;
+    root.role_grant_permission("worker", Permission::read_write(KeyRange::prefix("/task/")))
+        .await?;
     root.user_add("me", "old").await?;
     root.user_grant_role("me", "worker").await?;
     let proxy = Proxy::start(&server.endpoint())?;
     let vault = Vault(Arc::new(Mutex::new("old".to_owned())));
     let source = vault.clone();
-    let me = Client::builder([proxy.endpoint()]).credentials_from(move || std::future::ready(Ok(source.secret())));
+    let me = Client::builder([proxy.endpoint()])
+        .credentials_from(move || std::future::ready(Ok(source.secret())));
     let me = me.call_timeout(TIMEOUT).seed(1).connect().await?;
     let mut events = me.watch(KeyRange::prefix("/task/")).await?.into_events();
 
@@ -140,17 +185,31 @@ async fn watches_survive_a_changed_password(binary: &Path) -> Result<()> {
             loop {
                 match hurried.get("/task/1").await {
                     // The client has not reconnected, or the server has not checked the password yet.
-                    Err(error) if matches!(error.kind(), ErrorKind::Unavailable | ErrorKind::DeadlineExceeded) => {}
+                    Err(error)
+                        if matches!(
+                            error.kind(),
+                            ErrorKind::Unavailable | ErrorKind::DeadlineExceeded
+                        ) => {}
                     result => break result,
                 }
             }
         };
-        fails(within("the refusal", refused).await?, ErrorKind::Unauthenticated)?;
+        fails(
+            within("the refusal", refused).await?,
+            ErrorKind::Unauthenticated,
+        )?;
         vault.put(password);
-        let event = within("the event", events.next()).await?.context("the watch has ended")??;
-        assert_eq!((event.revision(), &event.kv().value()[..]), (written, password.as_bytes()));
+        let event = within("the event", events.next())
+            .await?
+            .context("the watch has ended")??;
+        assert_eq!(
+            (event.revision(), &event.kv().value()[..]),
+            (written, password.as_bytes())
+        );
         me.put("/task/2", password).await?;
-        within("the next event", events.next()).await?.context("the watch has ended")??;
+        within("the next event", events.next())
+            .await?
+            .context("the watch has ended")??;
     }
     Ok(())
 }
@@ -165,10 +224,16 @@ async fn writes_arrive(client: &Client, watches: &mut [WatchEvents]) -> Result<(
     }
     for (number, events) in watches.iter_mut().enumerate() {
         for revision in &written {
-            let event = within(&format!("revision {revision} for watch {number}"), events.next())
-                .await?
-                .context("the watch has ended")??;
-            ensure!(event.revision() == *revision, "received {event:?} instead of revision {revision}");
+            let event = within(
+                &format!("revision {revision} for watch {number}"),
+                events.next(),
+            )
+            .await?
+            .context("the watch has ended")??;
+            ensure!(
+                event.revision() == *revision,
+                "received {event:?} instead of revision {revision}"
+            );
         }
     }
     Ok(())
@@ -196,4 +261,8 @@ async fn watches_survive_lost_tokens(binary: &Path) -> Result<()> {
     Ok(())
 }
 
-with_each_server!(users_and_roles_work, watches_survive_a_changed_password, watches_survive_lost_tokens);
+with_each_server!(
+    users_and_roles_work,
+    watches_survive_a_changed_password,
+    watches_survive_lost_tokens
+);

@@ -45,12 +45,24 @@ async fn the_controller_keeps_all_routes(binary: &Path) -> Result<()> {
     let mut expected = BTreeMap::new();
     let mut put = async |name: u16, port: u16| {
         expected.insert(format!("{name:02}"), format!("http://a:{port}"));
-        sites.put(format!("{name:02}"), &controller::Site { host: "a".to_owned(), port }).await
+        sites
+            .put(
+                format!("{name:02}"),
+                &controller::Site {
+                    host: "a".to_owned(),
+                    port,
+                },
+            )
+            .await
     };
     for name in 0..SITES {
         put(name, 80).await?;
     }
-    within("all routes", routes.wait_until(|routes| routes.len() == usize::from(SITES))).await??;
+    within(
+        "all routes",
+        routes.wait_until(|routes| routes.len() == usize::from(SITES)),
+    )
+    .await??;
 
     // Changes before and after the restart. The controller still processes the first ones when the server is killed.
     for name in (0..SITES).step_by(2) {
@@ -65,14 +77,23 @@ async fn the_controller_keeps_all_routes(binary: &Path) -> Result<()> {
         expected.remove(&format!("{name:02}"));
     }
     let content = |routes: &Snapshot<Entry<String>>| -> BTreeMap<_, _> {
-        routes.iter().map(|route| (text(route.pair().key()), route.value().clone())).collect()
+        routes
+            .iter()
+            .map(|route| (text(route.pair().key()), route.value().clone()))
+            .collect()
     };
-    within("the right routes", routes.wait_until(|routes| content(routes) == expected)).await??;
+    within(
+        "the right routes",
+        routes.wait_until(|routes| content(routes) == expected),
+    )
+    .await??;
 
     // Routes that somebody else changes are repaired.
     fixture.client.delete("/routes/01").await?;
     let damaged = fixture.client.put("/routes/02", "\"elsewhere\"").await?;
-    let repaired = |routes: &Snapshot<Entry<String>>| routes.revision() > damaged && content(routes) == expected;
+    let repaired = |routes: &Snapshot<Entry<String>>| {
+        routes.revision() > damaged && content(routes) == expected
+    };
     within("the repaired routes", routes.wait_until(repaired)).await??;
     stop.send(()).ok().context("the controller has ended")?;
     within("the end", running).await???;
@@ -93,15 +114,30 @@ async fn instances_see_each_other(binary: &Path) -> Result<()> {
     };
     let (first, mut seen_by_first) = run(fixture.client.clone(), "a");
     let (second, mut seen_by_second) = run(fixture.client.clone(), "b");
-    within("two instances", seen_by_first.wait_for(|seen| *seen == ["a", "b"])).await??;
+    within(
+        "two instances",
+        seen_by_first.wait_for(|seen| *seen == ["a", "b"]),
+    )
+    .await??;
     fixture.kill_and_restart().await?;
     let (third, mut seen_by_third) = run(fixture.client.clone(), "c");
     for seen in [&mut seen_by_first, &mut seen_by_second, &mut seen_by_third] {
-        within("three instances", seen.wait_for(|seen| *seen == ["a", "b", "c"])).await??;
+        within(
+            "three instances",
+            seen.wait_for(|seen| *seen == ["a", "b", "c"]),
+        )
+        .await??;
     }
     first.abort();
-    within("two instances", seen_by_third.wait_for(|seen| *seen == ["b", "c"])).await??;
-    ensure!(!second.is_finished() && !third.is_finished(), "they run until they are stopped");
+    within(
+        "two instances",
+        seen_by_third.wait_for(|seen| *seen == ["b", "c"]),
+    )
+    .await??;
+    ensure!(
+        !second.is_finished() && !third.is_finished(),
+        "they run until they are stopped"
+    );
     Ok(())
 }
 
@@ -109,10 +145,20 @@ async fn settings_are_applied_in_order(binary: &Path) -> Result<()> {
     let mut fixture = Fixture::start(binary).await?;
     let (apply, mut applied) = mpsc::unbounded_channel();
     let client = fixture.client.clone();
-    let running = tokio::spawn(async move { config::run(&client, |settings| drop(apply.send(settings))).await });
-    let mut next = async || within("settings", applied.recv()).await?.context("it has ended");
+    let running =
+        tokio::spawn(
+            async move { config::run(&client, |settings| drop(apply.send(settings))).await },
+        );
+    let mut next = async || {
+        within("settings", applied.recv())
+            .await?
+            .context("it has ended")
+    };
     assert_eq!(next().await?, config::Settings::default());
-    let settings = |limit| config::Settings { limit, greeting: "Hello".to_owned() };
+    let settings = |limit| config::Settings {
+        limit,
+        greeting: "Hello".to_owned(),
+    };
     let stored = fixture.client.json("/config/");
     stored.put("app", &settings(1)).await?;
     assert_eq!(next().await?, settings(1));
@@ -135,17 +181,36 @@ async fn each_invoice_is_sent_once(binary: &Path) -> Result<()> {
         tokio::spawn(async move { leader::run(&client, name, INVOICES).await })
     };
     let programs = [run("one"), run("two")];
-    let invoices = fixture.client.reflect(KeyRange::prefix("/invoices/")).start();
-    within("some invoices", invoices.wait_until(|invoices| invoices.len() >= 50)).await??;
+    let invoices = fixture
+        .client
+        .reflect(KeyRange::prefix("/invoices/"))
+        .start();
+    within(
+        "some invoices",
+        invoices.wait_until(|invoices| invoices.len() >= 50),
+    )
+    .await??;
     fixture.kill_and_restart().await?;
     for program in programs {
         within("the end", program).await???;
     }
     let invoices = fixture.client.list(KeyRange::prefix("/invoices/")).await?;
-    let numbers: Vec<_> = invoices.pairs().iter().map(|invoice| text(invoice.key())).collect();
-    let expected: Vec<_> = (1..=INVOICES).map(|number| format!("/invoices/{number:06}")).collect();
+    let numbers: Vec<_> = invoices
+        .pairs()
+        .iter()
+        .map(|invoice| text(invoice.key()))
+        .collect();
+    let expected: Vec<_> = (1..=INVOICES)
+        .map(|number| format!("/invoices/{number:06}"))
+        .collect();
     assert_eq!(numbers, expected);
-    ensure!(invoices.pairs().iter().all(|invoice| invoice.version() == 1), "an invoice was sent twice");
+    ensure!(
+        invoices
+            .pairs()
+            .iter()
+            .all(|invoice| invoice.version() == 1),
+        "an invoice was sent twice"
+    );
     Ok(())
 }
 
@@ -153,13 +218,18 @@ async fn all_keys_are_copied(binary: &Path) -> Result<()> {
     const KEYS: usize = 20_000;
     let mut fixture = Fixture::start(binary).await?;
     let [old, new] = ["/old/", "/new/"].map(|prefix| fixture.client.namespaced(prefix));
-    old.put_all((0..KEYS).map(|n| (format!("{n:05}"), format!("value {n}")))).await?;
+    old.put_all((0..KEYS).map(|n| (format!("{n:05}"), format!("value {n}"))))
+        .await?;
     let running = tokio::spawn({
         let (old, new) = (old.clone(), new.clone());
         async move { copy::run(&old, &new).await }
     });
     let copied = new.reflect(KeyRange::all()).start();
-    within("some copies", copied.wait_until(|copied| !copied.is_empty())).await??;
+    within(
+        "some copies",
+        copied.wait_until(|copied| !copied.is_empty()),
+    )
+    .await??;
     fixture.kill_and_restart().await?;
     // Later changes are not copied.
     old.put("00000", "changed").await?;
@@ -167,10 +237,17 @@ async fn all_keys_are_copied(binary: &Path) -> Result<()> {
     ensure!(keys == KEYS, "{keys} keys were copied");
     let pairs = async |client: &Client, revision| -> Result<Vec<_>> {
         let list = client.list(KeyRange::all());
-        let list = if let Some(revision) = revision { list.at(revision).await? } else { list.await? };
+        let list = if let Some(revision) = revision {
+            list.at(revision).await?
+        } else {
+            list.await?
+        };
         Ok(list.into_iter().map(|pair| pair.into_parts()).collect())
     };
-    ensure!(pairs(&old, Some(revision)).await? == pairs(&new, None).await?, "the copy is different");
+    ensure!(
+        pairs(&old, Some(revision)).await? == pairs(&new, None).await?,
+        "the copy is different"
+    );
     Ok(())
 }
 
@@ -180,25 +257,46 @@ async fn each_user_gets_all_messages(binary: &Path) -> Result<()> {
     let begin = fixture.put("/begin", "").await?;
     let (deliver, mut delivered) = mpsc::unbounded_channel();
     let client = fixture.client.clone();
-    let running = tokio::spawn(async move { watches::run(&client, USERS, at(begin), deliver).await });
-    let send = async |message: &str| fixture.client.put_all((0..USERS).map(|user| (inbox(user), message))).await;
+    let running =
+        tokio::spawn(async move { watches::run(&client, USERS, at(begin), deliver).await });
+    let send = async |message: &str| {
+        fixture
+            .client
+            .put_all((0..USERS).map(|user| (inbox(user), message)))
+            .await
+    };
     send("1").await?;
     send("2").await?;
     // The first messages are still being delivered.
-    within("a message", delivered.recv()).await?.context("it has ended")?;
+    within("a message", delivered.recv())
+        .await?
+        .context("it has ended")?;
     fixture.kill_and_restart().await?;
     let client = fixture.client.clone();
-    client.put_all((0..USERS).map(|user| (inbox(user), "3"))).await?;
+    client
+        .put_all((0..USERS).map(|user| (inbox(user), "3")))
+        .await?;
     let mut received = vec![String::new(); USERS];
     for _ in 1..3 * USERS {
-        let (user, message) = within("a message", delivered.recv()).await?.context("it has ended")?;
+        let (user, message) = within("a message", delivered.recv())
+            .await?
+            .context("it has ended")?;
         received[user] += &message;
     }
     // The first message of one user was received before the restart.
-    let complete = received.iter().filter(|messages| *messages == "123").count();
-    ensure!(complete == USERS - 1 && received.contains(&"23".to_owned()), "{complete} users got all messages in order");
+    let complete = received
+        .iter()
+        .filter(|messages| *messages == "123")
+        .count();
+    ensure!(
+        complete == USERS - 1 && received.contains(&"23".to_owned()),
+        "{complete} users got all messages in order"
+    );
     client.close().await?;
-    ensure!(within("the end", running).await??.is_err(), "a closed client is reported");
+    ensure!(
+        within("the end", running).await??.is_err(),
+        "a closed client is reported"
+    );
     Ok(())
 }
 

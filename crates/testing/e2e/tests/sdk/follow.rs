@@ -26,25 +26,32 @@ async fn updates_add_up_to_the_store(binary: &Path) -> Result<()> {
 
 /// Returns a client that counts the bytes that it sends and receives.
 fn counting_client(endpoint: String, bytes: Arc<AtomicUsize>) -> Result<Client> {
-    let builder = Client::builder([endpoint]).call_timeout(TIMEOUT).connector(move |endpoint| {
-        let bytes = bytes.clone();
-        async move {
-            let (responses, requests) = TcpStream::connect(endpoint.authority()).await?.into_split();
-            let (near, far) = tokio::io::duplex(1 << 16);
-            let (sent, received) = tokio::io::split(far);
-            tokio::spawn(async move {
-                tokio::select! {
-                    _ = carry(sent, requests, &bytes) => {}
-                    _ = carry(responses, received, &bytes) => {}
-                }
-            });
-            Ok(near)
-        }
-    });
+    let builder = Client::builder([endpoint])
+        .call_timeout(TIMEOUT)
+        .connector(move |endpoint| {
+            let bytes = bytes.clone();
+            async move {
+                let (responses, requests) =
+                    TcpStream::connect(endpoint.authority()).await?.into_split();
+                let (near, far) = tokio::io::duplex(1 << 16);
+                let (sent, received) = tokio::io::split(far);
+                tokio::spawn(async move {
+                    tokio::select! {
+                        _ = carry(sent, requests, &bytes) => {}
+                        _ = carry(responses, received, &bytes) => {}
+                    }
+                });
+                Ok(near)
+            }
+        });
     Ok(builder.build()?)
 }
 
-async fn carry(mut from: impl AsyncRead + Unpin, mut to: impl AsyncWrite + Unpin, bytes: &AtomicUsize) -> Result<()> {
+async fn carry(
+    mut from: impl AsyncRead + Unpin,
+    mut to: impl AsyncWrite + Unpin,
+    bytes: &AtomicUsize,
+) -> Result<()> {
     let mut buffer = vec![0; 1 << 16];
     while let count @ 1.. = from.read(&mut buffer).await? {
         bytes.fetch_add(count, Ordering::Relaxed);
@@ -57,7 +64,10 @@ async fn carry(mut from: impl AsyncRead + Unpin, mut to: impl AsyncWrite + Unpin
 async fn count_updates(follow: &mut Follow) -> Result<[usize; 3]> {
     let [mut gaps, mut puts, mut deletes] = [0; 3];
     loop {
-        match within("an update", follow.next()).await?.context("it ended")?? {
+        match within("an update", follow.next())
+            .await?
+            .context("it ended")??
+        {
             Update::Gap(_) => gaps += 1,
             Update::Put(_) => puts += 1,
             Update::Delete(_) => deletes += 1,
@@ -72,10 +82,12 @@ async fn measure_a_gap(binary: &Path, thousands: usize) -> Result<()> {
     let mut fixture = Fixture::start(binary).await?;
     let writer = fixture.direct_client()?;
     let value = bytes::Bytes::from("a".repeat(2048));
-    writer.put_all((0..thousands * 1000).map(|n| (key(n), value.clone()))).await?;
+    writer
+        .put_all((0..thousands * 1000).map(|n| (key(n), value.clone())))
+        .await?;
     let bytes = Arc::new(AtomicUsize::new(0));
-    let mut follow =
-        counting_client(fixture.server.proxies[0].endpoint(), bytes.clone())?.follow(KeyRange::prefix("/k/"));
+    let mut follow = counting_client(fixture.server.proxies[0].endpoint(), bytes.clone())?
+        .follow(KeyRange::prefix("/k/"));
     assert_eq!(count_updates(&mut follow).await?, [0, thousands * 1000, 0]);
     let list = bytes.swap(0, Ordering::Relaxed);
     fixture.disconnect().await?;
@@ -88,7 +100,10 @@ async fn measure_a_gap(binary: &Path, thousands: usize) -> Result<()> {
     fixture.reconnect();
     assert_eq!(count_updates(&mut follow).await?, [1, thousands, thousands]);
     let gap = bytes.load(Ordering::Relaxed);
-    println!("{}: {list} bytes for the list, {gap} for the gap", binary.display());
+    println!(
+        "{}: {list} bytes for the list, {gap} for the gap",
+        binary.display()
+    );
     ensure!(gap * 20 <= list, "the gap took more than 5 %");
     Ok(())
 }
@@ -101,7 +116,9 @@ async fn a_gap_costs_a_fraction_of_a_list(binary: &Path) -> Result<()> {
 #[ignore = "writes 200 MB to each server"]
 async fn a_gap_in_100_000_keys_costs_a_fraction_of_a_list() -> Result<()> {
     measure_a_gap(programs::stentor(), 100).await?;
-    let Some(release) = Release::newest_or_skip() else { return Ok(()) };
+    let Some(release) = Release::newest_or_skip() else {
+        return Ok(());
+    };
     measure_a_gap(&release.etcd, 100).await
 }
 

@@ -13,6 +13,8 @@ async fn clients_leave_half_open_connections_to_stentor() -> Result<()> {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn clients_leave_half_open_connections_to_etcd() -> Result<()> {
-    let Some(release) = Release::newest_or_skip() else { return Ok(()) };
+    let Some(release) = Release::newest_or_skip() else {
+        return Ok(());
+    };
     half_open(Fixture::start(&release.etcd).await?).await
 }

@@ -18,7 +18,9 @@ fn interrupt(etcdctl: Running) {
 }
 
 async fn leader(leaders: &mut Observation) -> Result<Option<String>> {
-    let leader = within("a leader", leaders.next()).await?.context("it goes on")??;
+    let leader = within("a leader", leaders.next())
+        .await?
+        .context("it goes on")??;
     Ok(leader.and_then(|leader| leader.value_str().map(str::to_owned)))
 }
 
@@ -26,7 +28,11 @@ async fn leader(leaders: &mut Observation) -> Result<Option<String>> {
 async fn share_with_etcdctl(server: &Path, etcdctl: &Path) -> Result<()> {
     let fixture = Fixture::start(server).await?;
     let start = |arguments: &[&str]| {
-        Running::start(ctl_command(etcdctl).args(["--endpoints", &fixture.server.process.address()]).args(arguments))
+        Running::start(
+            ctl_command(etcdctl)
+                .args(["--endpoints", &fixture.server.process.address()])
+                .args(arguments),
+        )
     };
     let client = &fixture.client;
 
@@ -42,7 +48,10 @@ async fn share_with_etcdctl(server: &Path, etcdctl: &Path) -> Result<()> {
     ensure!(client.lock("/l").try_lock().await?.is_none());
     interrupt(theirs);
     let guard = within("the lock", last).await???;
-    assert_eq!(queued(client, "/l/", 1).await?, [std::str::from_utf8(guard.key())?]);
+    assert_eq!(
+        queued(client, "/l/", 1).await?,
+        [std::str::from_utf8(guard.key())?]
+    );
 
     let election = client.election("/e");
     let mut leaders = election.observe().await?;
@@ -50,7 +59,10 @@ async fn share_with_etcdctl(server: &Path, etcdctl: &Path) -> Result<()> {
     let ours = election.campaign("ours").await?;
     assert_eq!(leader(&mut leaders).await?.as_deref(), Some("ours"));
     let mut observer = start(&["elect", "-l", "/e"]);
-    assert_eq!((observer.line(), observer.line()), (std::str::from_utf8(ours.key())?.into(), "ours".into()));
+    assert_eq!(
+        (observer.line(), observer.line()),
+        (std::str::from_utf8(ours.key())?.into(), "ours".into())
+    );
     let mut theirs = start(&["elect", "/e", "theirs"]);
     queued(client, "/e/", 2).await?;
     ours.proclaim("ours, busy").await?;
@@ -61,7 +73,10 @@ async fn share_with_etcdctl(server: &Path, etcdctl: &Path) -> Result<()> {
     let key = theirs.line();
     assert_eq!(theirs.line(), "theirs");
     assert_eq!(leader(&mut leaders).await?.as_deref(), Some("theirs"));
-    assert_eq!(election.leader().await?.context("they lead")?.key_str(), Some(&key[..]));
+    assert_eq!(
+        election.leader().await?.context("they lead")?.key_str(),
+        Some(&key[..])
+    );
     interrupt(theirs);
     assert_eq!(leader(&mut leaders).await?, None);
     Ok(())
@@ -71,7 +86,9 @@ async fn share_with_etcdctl(server: &Path, etcdctl: &Path) -> Result<()> {
 async fn locks_are_shared_with_etcdctl() -> Result<()> {
     for Release { etcd, etcdctl, .. } in Release::all_or_skip() {
         for server in [programs::stentor(), &etcd] {
-            share_with_etcdctl(server, &etcdctl).await.with_context(|| format!("{etcdctl:?} with {server:?}"))?;
+            share_with_etcdctl(server, &etcdctl)
+                .await
+                .with_context(|| format!("{etcdctl:?} with {server:?}"))?;
         }
     }
     Ok(())

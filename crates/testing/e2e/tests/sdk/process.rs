@@ -37,7 +37,12 @@ impl Process {
         let process = process::Server::start(binary, &[])?;
         let url = process.endpoint();
         let proxies = [Proxy::start(&url)?, Proxy::start(&url)?];
-        Ok(Process { binary: binary.to_owned(), process, proxies, endpoint: url.try_into()? })
+        Ok(Process {
+            binary: binary.to_owned(),
+            process,
+            proxies,
+            endpoint: url.try_into()?,
+        })
     }
 
     /// Makes the copy that [`Data::RolledBack`] needs.
@@ -97,6 +102,14 @@ impl Server for Process {
 }
 
 fn copy_directory(from: &Path, to: &Path) -> Result<()> {
-    ensure!(Command::new("cp").arg("-Rp").args([from, to]).status()?.success(), "can't copy {}", from.display());
+    ensure!(
+        Command::new("cp")
+            .arg("-Rp")
+            .args([from, to])
+            .status()?
+            .success(),
+        "can't copy {}",
+        from.display()
+    );
     Ok(())
 }

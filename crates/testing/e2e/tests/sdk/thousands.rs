@@ -26,17 +26,30 @@ async fn ten_thousand_watches_survive_a_restart() -> Result<()> {
     let connections: usize = fixture.links.iter().map(|link| link.connections()).sum();
     ensure!(connections <= CONNECTIONS, "{connections} connections");
 
-    let accepted = |fixture: &Fixture| fixture.links.iter().map(|link| link.accepted()).sum::<u64>();
+    let accepted = |fixture: &Fixture| {
+        fixture
+            .links
+            .iter()
+            .map(|link| link.accepted())
+            .sum::<u64>()
+    };
     let before = accepted(&fixture);
     fixture.kill_and_restart().await?;
     let ready = Instant::now();
     for reader in &mut readers {
-        reader.until("a resume", |progress| progress.resumes > 0).await?;
+        reader
+            .until("a resume", |progress| progress.resumes > 0)
+            .await?;
     }
     let elapsed = ready.elapsed();
     let reconnects = accepted(&fixture) - before;
-    println!("{WATCHES} watches resumed within {elapsed:?} of the server's return, over {reconnects} new connections");
-    ensure!(reconnects <= RECONNECTS, "{reconnects} connections for {WATCHES} watches to resume");
+    println!(
+        "{WATCHES} watches resumed within {elapsed:?} of the server's return, over {reconnects} new connections"
+    );
+    ensure!(
+        reconnects <= RECONNECTS,
+        "{reconnects} connections for {WATCHES} watches to resume"
+    );
     let last = fixture.put("/w", "1").await?;
     let history = fixture.history(last).await?;
     for reader in &mut readers {

@@ -9,7 +9,13 @@ use crate::{Outcome, Target};
 
 /// Input: a checkpoint of the sample store. Its checksums are corrected first; otherwise they would refuse every
 /// mutation.
-pub const INDEX_CHECKPOINT: Target = Target { name: "index_checkpoint", decode, samples, refuses: true, cost: 2 };
+pub const INDEX_CHECKPOINT: Target = Target {
+    name: "index_checkpoint",
+    decode,
+    samples,
+    refuses: true,
+    cost: 2,
+};
 
 /// Name of the checkpoint in the engine.
 const NAME: &str = "index";
@@ -21,7 +27,11 @@ const WORD: usize = 4;
 fn decode(bytes: &[u8]) -> Outcome {
     let as_it_came = opened(bytes);
     let repaired = with_right_checksums(bytes);
-    if repaired == bytes { as_it_came } else { opened(&repaired) }
+    if repaired == bytes {
+        as_it_came
+    } else {
+        opened(&repaired)
+    }
 }
 
 /// Opens the sample store with this checkpoint. A refused checkpoint must have no effect. An accepted one may be wrong,
@@ -34,7 +44,11 @@ fn opened(bytes: &[u8]) -> Outcome {
                 let taken = store.index_checkpoint().is_some();
                 store::read_everything(&store).map(|()| taken)
             });
-            if matches!(result, Ok(true)) { Outcome::Accepted } else { Outcome::Refused }
+            if matches!(result, Ok(true)) {
+                Outcome::Accepted
+            } else {
+                Outcome::Refused
+            }
         }
     }
 }
@@ -65,7 +79,9 @@ fn correct(bytes: &mut [u8], start: usize) -> Option<usize> {
     let (length, rest) = bytes.get(start..)?.split_first_chunk::<WORD>()?;
     let len = usize::try_from(u32::from_be_bytes(*length)).ok()?;
     let crc = crc32c::crc32c(rest.get(WORD..)?.get(..len)?);
-    bytes.get_mut(start + WORD..start + 2 * WORD)?.copy_from_slice(&crc.to_be_bytes());
+    bytes
+        .get_mut(start + WORD..start + 2 * WORD)?
+        .copy_from_slice(&crc.to_be_bytes());
     Some(start + 2 * WORD + len)
 }
 
@@ -75,7 +91,8 @@ fn samples() -> Vec<Vec<u8>> {
         store::open(&disk)?.checkpoint_index()?;
         let mut bytes = Vec::new();
         if let Some(mut blob) = MemoryEngine::open(&disk)?.load_blob(NAME)? {
-            blob.read_to_end(&mut bytes).unwrap_or_else(|e| unreachable!("memory can be read: {e}"));
+            blob.read_to_end(&mut bytes)
+                .unwrap_or_else(|e| unreachable!("memory can be read: {e}"));
         }
         Ok(bytes)
     };

@@ -8,26 +8,43 @@ use stentor_server::config;
 use crate::{Outcome, Target};
 
 /// Input: one flag per line. A line `$NAME=value` sets an environment variable.
-pub const CONFIG_FLAGS: Target =
-    Target { name: "config_flags", decode: flags, samples: flag_samples, refuses: true, cost: 1 };
+pub const CONFIG_FLAGS: Target = Target {
+    name: "config_flags",
+    decode: flags,
+    samples: flag_samples,
+    refuses: true,
+    cost: 1,
+};
 
 /// Input: a YAML file.
-pub const CONFIG_FILE: Target =
-    Target { name: "config_file", decode: file, samples: file_samples, refuses: true, cost: 1 };
+pub const CONFIG_FILE: Target = Target {
+    name: "config_file",
+    decode: file,
+    samples: file_samples,
+    refuses: true,
+    cost: 1,
+};
 
 fn flags(bytes: &[u8]) -> Outcome {
     let text = String::from_utf8_lossy(bytes);
-    let (variables, flags): (Vec<&str>, Vec<&str>) = text.lines().partition(|line| line.starts_with('$'));
+    let (variables, flags): (Vec<&str>, Vec<&str>) =
+        text.lines().partition(|line| line.starts_with('$'));
     // Refuse file names, which could refer to any file on this machine.
     if text.contains("config-file") || text.contains("CONFIG_FILE") {
         return Outcome::Refused;
     }
-    let variables = variables.into_iter().filter_map(|line| line.trim_start_matches('$').split_once('='));
-    load(flags.into_iter().map(OsString::from), variables.map(|(name, value)| (name.into(), value.into())))
+    let variables = variables
+        .into_iter()
+        .filter_map(|line| line.trim_start_matches('$').split_once('='));
+    load(
+        flags.into_iter().map(OsString::from),
+        variables.map(|(name, value)| (name.into(), value.into())),
+    )
 }
 
 fn file(bytes: &[u8]) -> Outcome {
-    let written = tempfile::NamedTempFile::new().and_then(|mut file| file.write_all(bytes).map(|()| file));
+    let written =
+        tempfile::NamedTempFile::new().and_then(|mut file| file.write_all(bytes).map(|()| file));
     match written {
         Ok(file) => load(["--config-file".into(), file.path().into()], []),
         Err(e) => unreachable!("no temporary file: {e}"),
@@ -41,7 +58,10 @@ fn load(
     let outcome = config::load(flags, variables);
     if let Err(e) = &outcome {
         let text = e.to_string();
-        assert!(!text.trim().is_empty() && e.exit_code() != 0, "an error without a message: {e:?}");
+        assert!(
+            !text.trim().is_empty() && e.exit_code() != 0,
+            "an error without a message: {e:?}"
+        );
     }
     Outcome::of(&outcome)
 }

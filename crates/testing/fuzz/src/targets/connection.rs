@@ -7,7 +7,8 @@ use std::time::Duration;
 use prost::Message;
 use stentor_node::{Disks, Environment, Workers};
 use stentor_proto::etcdserverpb::{
-    LeaseGrantRequest, RangeRequest, WatchCancelRequest, WatchCreateRequest, WatchRequest, watch_request,
+    LeaseGrantRequest, RangeRequest, WatchCancelRequest, WatchCreateRequest, WatchRequest,
+    watch_request,
 };
 use stentor_server::config::Config;
 use stentor_server::member::Member;
@@ -18,7 +19,13 @@ use super::{http2, store};
 use crate::{Outcome, Target};
 
 /// Input: the bytes that a client sends at once before it only listens.
-pub const CONNECTION: Target = Target { name: "connection", decode, samples, refuses: true, cost: 20 };
+pub const CONNECTION: Target = Target {
+    name: "connection",
+    decode,
+    samples,
+    refuses: true,
+    cost: 20,
+};
 
 /// The server has finished after this much silence, measured on tokio's paused clock.
 const IDLE_TIME: Duration = Duration::from_secs(1);
@@ -28,7 +35,11 @@ const PREFACE: &[u8] = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n";
 
 fn decode(bytes: &[u8]) -> Outcome {
     let panics = crate::panics();
-    let response = match tokio::runtime::Builder::new_current_thread().enable_time().start_paused(true).build() {
+    let response = match tokio::runtime::Builder::new_current_thread()
+        .enable_time()
+        .start_paused(true)
+        .build()
+    {
         Ok(runtime) => runtime.block_on(exchange(bytes)),
         Err(e) => unreachable!("no runtime: {e}"),
     };
@@ -46,7 +57,9 @@ async fn exchange(bytes: &[u8]) -> io::Result<Vec<u8>> {
     let failed = |e: &dyn std::fmt::Display| io::Error::other(e.to_string());
     let config = Config::from_flags(&[]).map_err(|e| failed(&e))?;
     let disks = Disks::new();
-    store::open(&disks.engine()).and_then(|store| store::fill(&store)).map_err(|e| failed(&e))?;
+    store::open(&disks.engine())
+        .and_then(|store| store::fill(&store))
+        .map_err(|e| failed(&e))?;
     let storage = disks.storage().map_err(|e| failed(&e))?;
     let environment = Environment {
         wall_unix_ms: Arc::new(|| 1_790_000_000_000),
@@ -71,7 +84,9 @@ fn has_response(mut response: &[u8]) -> bool {
     if response.starts_with(b"HTTP/1.1") {
         return response.starts_with(b"HTTP/1.1 2");
     }
-    while let Some((&[high, mid, low, kind, ..], rest)) = response.split_first_chunk::<{ http2::FRAME_HEAD }>() {
+    while let Some((&[high, mid, low, kind, ..], rest)) =
+        response.split_first_chunk::<{ http2::FRAME_HEAD }>()
+    {
         if kind == http2::HEADERS {
             return true;
         }
@@ -82,23 +97,51 @@ fn has_response(mut response: &[u8]) -> bool {
 }
 
 fn samples() -> Vec<Vec<u8>> {
-    let range = RangeRequest { key: "a".into(), range_end: "\0".into(), limit: 2, ..RangeRequest::default() };
-    let watch = |union| WatchRequest { request_union: Some(union) };
-    let create = WatchCreateRequest { key: "a".into(), start_revision: 4, prev_kv: true, ..Default::default() };
+    let range = RangeRequest {
+        key: "a".into(),
+        range_end: "\0".into(),
+        limit: 2,
+        ..RangeRequest::default()
+    };
+    let watch = |union| WatchRequest {
+        request_union: Some(union),
+    };
+    let create = WatchCreateRequest {
+        key: "a".into(),
+        start_revision: 4,
+        prev_kv: true,
+        ..Default::default()
+    };
     let watches = [
         watch(watch_request::RequestUnion::CreateRequest(create)),
-        watch(watch_request::RequestUnion::CancelRequest(WatchCancelRequest { watch_id: 0 })),
+        watch(watch_request::RequestUnion::CancelRequest(
+            WatchCancelRequest { watch_id: 0 },
+        )),
     ];
     vec![
         b"GET /health HTTP/1.1\r\nHost: a\r\n\r\n".to_vec(),
         b"GET /version HTTP/1.1\r\nHost: a\r\nConnection: close\r\n\r\n".to_vec(),
-        b"POST /v3/kv/range HTTP/1.1\r\nHost: a\r\nContent-Length: 14\r\n\r\n{\"key\":\"YQ==\"}".to_vec(),
+        b"POST /v3/kv/range HTTP/1.1\r\nHost: a\r\nContent-Length: 14\r\n\r\n{\"key\":\"YQ==\"}"
+            .to_vec(),
         b"GET /watch?prefix=&rev=4&wait=true HTTP/1.1\r\nHost: a\r\n\r\n".to_vec(),
         call("/etcdserverpb.KV/Range", &[range.encode_to_vec()]),
-        call_to("#initially=[127.0.0.1:2379]", "/etcdserverpb.KV/Range", &[range.encode_to_vec()]),
-        call("/etcdserverpb.KV/Put", &[store::put("k", "v", 77).encode_to_vec()]),
-        call("/etcdserverpb.Lease/LeaseGrant", &[LeaseGrantRequest { id: 3, ttl: 10 }.encode_to_vec()]),
-        call("/etcdserverpb.Watch/Watch", &watches.map(|request| request.encode_to_vec())),
+        call_to(
+            "#initially=[127.0.0.1:2379]",
+            "/etcdserverpb.KV/Range",
+            &[range.encode_to_vec()],
+        ),
+        call(
+            "/etcdserverpb.KV/Put",
+            &[store::put("k", "v", 77).encode_to_vec()],
+        ),
+        call(
+            "/etcdserverpb.Lease/LeaseGrant",
+            &[LeaseGrantRequest { id: 3, ttl: 10 }.encode_to_vec()],
+        ),
+        call(
+            "/etcdserverpb.Watch/Watch",
+            &watches.map(|request| request.encode_to_vec()),
+        ),
         call("/etcdserverpb.Auth/AuthStatus", &[Vec::new()]),
     ]
 }
@@ -117,6 +160,15 @@ fn call_to(authority: &str, path: &str, messages: &[Vec<u8>]) -> Vec<u8> {
         ("te", "trailers"),
         ("content-type", "application/grpc"),
     ];
-    let body: Vec<u8> = messages.iter().flat_map(|message| http2::message(message)).collect();
-    [PREFACE, &http2::settings(), &http2::headers(1, &fields, false), &http2::data(1, &body, true)].concat()
+    let body: Vec<u8> = messages
+        .iter()
+        .flat_map(|message| http2::message(message))
+        .collect();
+    [
+        PREFACE,
+        &http2::settings(),
+        &http2::headers(1, &fields, false),
+        &http2::data(1, &body, true),
+    ]
+    .concat()
 }

@@ -5,10 +5,18 @@ use stentor_mvcc::internal::parse::format::{self, Format};
 use crate::{Outcome, Target};
 
 /// Input: the content of the file.
-pub const DATA_FORMAT: Target = Target { name: "data_format", decode, samples, refuses: true, cost: 1 };
+pub const DATA_FORMAT: Target = Target {
+    name: "data_format",
+    decode,
+    samples,
+    refuses: true,
+    cost: 1,
+};
 
 fn decode(bytes: &[u8]) -> Outcome {
-    let Some(found) = format::parse(bytes) else { return Outcome::Refused };
+    let Some(found) = format::parse(bytes) else {
+        return Outcome::Refused;
+    };
     assert_eq!(format::parse(format::line(found).as_bytes()), Some(found));
     Outcome::Accepted
 }

@@ -10,7 +10,13 @@ use super::{snapshot, store};
 use crate::{Outcome, Target};
 
 /// Input: the first bytes of each page of a database. The rest of a page is zeros, which are not worth changing.
-pub const ETCD_SNAPSHOT: Target = Target { name: "etcd_snapshot", decode, samples, refuses: true, cost: 2 };
+pub const ETCD_SNAPSHOT: Target = Target {
+    name: "etcd_snapshot",
+    decode,
+    samples,
+    refuses: true,
+    cost: 2,
+};
 
 /// Size of a page in bytes.
 const PAGE: usize = 4096;
@@ -24,12 +30,17 @@ fn decode(parts: &[u8]) -> Outcome {
         database.resize(database.len().next_multiple_of(PAGE), 0);
     }
     let opened = EtcdSnapshot::open(Cursor::new(database));
-    let Ok(converted) = opened.and_then(|snapshot| snapshot.convert(Vec::new())) else { return Outcome::Refused };
+    let Ok(converted) = opened.and_then(|snapshot| snapshot.convert(Vec::new())) else {
+        return Outcome::Refused;
+    };
     let disk = Disk::new();
     let restored = MemoryEngine::open(&disk)
         .map_err(Into::into)
         .and_then(|engine| restore(&mut &converted[..], &engine, &RestoreOptions::default()));
-    assert!(restored.is_ok(), "the converted snapshot is invalid: {restored:?}");
+    assert!(
+        restored.is_ok(),
+        "the converted snapshot is invalid: {restored:?}"
+    );
     let read = store::open(&disk).and_then(|store| store::read_everything(&store));
     assert!(read.is_ok(), "the restored store is invalid: {read:?}");
     Outcome::Accepted
@@ -41,7 +52,11 @@ fn samples() -> Vec<Vec<u8>> {
         if let Err(e) = export(&snapshot[..], &mut database) {
             unreachable!("a valid snapshot can't be exported: {e}");
         }
-        database.into_inner().chunks(PAGE).flat_map(|page| page[..PART].to_vec()).collect()
+        database
+            .into_inner()
+            .chunks(PAGE)
+            .flat_map(|page| page[..PART].to_vec())
+            .collect()
     };
     snapshot::samples().into_iter().map(exported).collect()
 }
@@ -52,6 +67,10 @@ mod tests {
 
     #[test]
     fn samples_are_complete() {
-        assert!(samples().iter().all(|sample| decode(sample) == Outcome::Accepted));
+        assert!(
+            samples()
+                .iter()
+                .all(|sample| decode(sample) == Outcome::Accepted)
+        );
     }
 }

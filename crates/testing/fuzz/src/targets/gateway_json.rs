@@ -15,7 +15,13 @@ use tower::Service as _;
 use crate::{Outcome, Target};
 
 /// Input: the index of a method, and the body of a request.
-pub const GATEWAY_JSON: Target = Target { name: "gateway_json", decode, samples, refuses: true, cost: 2 };
+pub const GATEWAY_JSON: Target = Target {
+    name: "gateway_json",
+    decode,
+    samples,
+    refuses: true,
+    cost: 2,
+};
 
 /// Returns whether a message can be decoded.
 type IsValid = fn(&[u8]) -> bool;
@@ -23,7 +29,9 @@ type IsValid = fn(&[u8]) -> bool;
 /// Paths with functions that decode their requests.
 const METHODS: [(&str, IsValid); 4] = [
     ("/v3/kv/put", |message| PutRequest::decode(message).is_ok()),
-    ("/v3/kv/range", |message| RangeRequest::decode(message).is_ok()),
+    ("/v3/kv/range", |message| {
+        RangeRequest::decode(message).is_ok()
+    }),
     ("/v3/kv/txn", |message| TxnRequest::decode(message).is_ok()),
     ("/v3/watch", |message| WatchRequest::decode(message).is_ok()),
 ];
@@ -39,19 +47,33 @@ struct Checks {
 
 impl GrpcService for Checks {
     fn call(&self, request: Request<Body>) -> BoxFuture<'static, Response<Body>> {
-        let Some(Ok(body)) = request.into_body().collect().now_or_never() else { unreachable!("the body is complete") };
+        let Some(Ok(body)) = request.into_body().collect().now_or_never() else {
+            unreachable!("the body is complete")
+        };
         let mut messages = &body.to_bytes()[..];
         while let Some(([0, length @ ..], rest)) = messages.split_first_chunk::<5>() {
-            let Some((message, rest)) = rest.split_at_checked(u32::from_be_bytes(*length) as usize) else {
+            let Some((message, rest)) = rest.split_at_checked(u32::from_be_bytes(*length) as usize)
+            else {
                 unreachable!("a message is incomplete");
             };
-            assert!((self.is_valid)(message), "the gateway made an invalid message");
+            assert!(
+                (self.is_valid)(message),
+                "the gateway made an invalid message"
+            );
             messages = rest;
         }
         assert!(messages.is_empty(), "{messages:?} is no message");
-        let response = [&[0][..], &(self.response.len() as u32).to_be_bytes(), &self.response].concat();
-        let trailers = http::HeaderMap::from_iter([(http::HeaderName::from_static("grpc-status"), 0.into())]);
-        let body = Body::new(http_body_util::Full::from(response).with_trailers(ready(Some(Ok(trailers)))));
+        let response = [
+            &[0][..],
+            &(self.response.len() as u32).to_be_bytes(),
+            &self.response,
+        ]
+        .concat();
+        let trailers =
+            http::HeaderMap::from_iter([(http::HeaderName::from_static("grpc-status"), 0.into())]);
+        let body = Body::new(
+            http_body_util::Full::from(response).with_trailers(ready(Some(Ok(trailers)))),
+        );
         ready(Response::new(body)).boxed()
     }
 
@@ -59,16 +81,30 @@ impl GrpcService for Checks {
 }
 
 fn decode(bytes: &[u8]) -> Outcome {
-    let Some((method, json)) = bytes.split_first() else { return Outcome::Refused };
+    let Some((method, json)) = bytes.split_first() else {
+        return Outcome::Refused;
+    };
     let (path, is_valid) = METHODS[usize::from(*method) % METHODS.len()];
     let mut router = stentor_server::api::http::gateway::router::<Checks>(MAX_MESSAGE_BYTES);
-    let service = Checks { is_valid, response: json.to_vec() };
-    let Ok(request) = Request::post(path).extension(service).body(Body::from(json.to_vec())) else {
+    let service = Checks {
+        is_valid,
+        response: json.to_vec(),
+    };
+    let Ok(request) = Request::post(path)
+        .extension(service)
+        .body(Body::from(json.to_vec()))
+    else {
         unreachable!("the request is valid");
     };
-    let Some(Ok(response)) = router.call(request).now_or_never() else { unreachable!("nothing to wait for") };
+    let Some(Ok(response)) = router.call(request).now_or_never() else {
+        unreachable!("nothing to wait for")
+    };
     // A request that is accepted fails later, because of its response.
-    if response.status().is_client_error() { Outcome::Refused } else { Outcome::Accepted }
+    if response.status().is_client_error() {
+        Outcome::Refused
+    } else {
+        Outcome::Accepted
+    }
 }
 
 fn samples() -> Vec<Vec<u8>> {

@@ -16,7 +16,13 @@ pub(super) fn settings() -> Vec<u8> {
 pub(super) fn headers(stream: u32, fields: &[(&str, &str)], is_last: bool) -> Vec<u8> {
     // Literals without indexing are the simplest form: lengths and text.
     let literal = |(name, value): &(&str, &str)| {
-        [&[0, name.len() as u8], name.as_bytes(), &[value.len() as u8], value.as_bytes()].concat()
+        [
+            &[0, name.len() as u8],
+            name.as_bytes(),
+            &[value.len() as u8],
+            value.as_bytes(),
+        ]
+        .concat()
     };
     let block: Vec<u8> = fields.iter().flat_map(literal).collect();
     frame(HEADERS, END_HEADERS | last(is_last), stream, &block)
@@ -37,5 +43,10 @@ fn last(is_last: bool) -> u8 {
 
 fn frame(kind: u8, flags: u8, stream: u32, payload: &[u8]) -> Vec<u8> {
     let [_, high, mid, low] = (payload.len() as u32).to_be_bytes();
-    [&[high, mid, low, kind, flags], &stream.to_be_bytes()[..], payload].concat()
+    [
+        &[high, mid, low, kind, flags],
+        &stream.to_be_bytes()[..],
+        payload,
+    ]
+    .concat()
 }

@@ -3,32 +3,66 @@
 use std::time::Duration;
 
 use bytes::Bytes;
-use stentor_journal::{Batch, Cursor, Head, Heartbeat, Label, Options, Place, Protocol, Response, Row};
+use stentor_journal::{
+    Batch, Cursor, Head, Heartbeat, Label, Options, Place, Protocol, Response, Row,
+};
 
 use crate::{Outcome, Target};
 
 /// Input: a row without its CRC, so that the decoder behind that is reached. It also serves as a status and as a label.
-pub const JOURNAL_ROW: Target = Target { name: "journal_row", decode, samples, refuses: true, cost: 1 };
+pub const JOURNAL_ROW: Target = Target {
+    name: "journal_row",
+    decode,
+    samples,
+    refuses: true,
+    cost: 1,
+};
 
-const LABEL: Label = Label { cluster_id: 1, generation: 1, is_restored: false, reopening: 0 };
+const LABEL: Label = Label {
+    cluster_id: 1,
+    generation: 1,
+    is_restored: false,
+    reopening: 0,
+};
 
 fn decode(bytes: &[u8]) -> Outcome {
     let _ = Label::from_bytes(bytes);
     let data = [bytes, &crc32c::crc32c(bytes).to_be_bytes()].concat();
-    let Some(batch) = Batch::from_data(data.into()) else { return Outcome::Refused };
+    let Some(batch) = Batch::from_data(data.into()) else {
+        return Outcome::Refused;
+    };
     let place = Place::default().next(batch.digest);
     let time = Duration::from_secs(1);
     let response = Response {
-        head: Head { label: LABEL.to_bytes(), end: place, ..Head::default() },
-        rows: vec![Row { place, data: batch.data }],
-        heartbeats: vec![Heartbeat { member: 2, status: Bytes::copy_from_slice(bytes) }],
+        head: Head {
+            label: LABEL.to_bytes(),
+            end: place,
+            ..Head::default()
+        },
+        rows: vec![Row {
+            place,
+            data: batch.data,
+        }],
+        heartbeats: vec![Heartbeat {
+            member: 2,
+            status: Bytes::copy_from_slice(bytes),
+        }],
         ..Response::default()
     };
-    let options = Options { member: 1, election_timeout: time, heartbeat_interval: time, is_bookkeeping: |_| false };
+    let options = Options {
+        member: 1,
+        election_timeout: time,
+        heartbeat_interval: time,
+        is_bookkeeping: |_| false,
+    };
     let mut protocol = Protocol::new(options, LABEL, Cursor::default());
     protocol.begin(time, Bytes::new());
-    let Ok(ready) = protocol.finish(time, response) else { return Outcome::Refused };
-    assert!(ready.rows.len() == 1 && protocol.cursor().term <= 2 && protocol.peers().contains_key(&2));
+    let Ok(ready) = protocol.finish(time, response) else {
+        return Outcome::Refused;
+    };
+    assert!(
+        ready.rows.len() == 1 && protocol.cursor().term <= 2 && protocol.peers().contains_key(&2)
+    );
     Outcome::Accepted
 }
 

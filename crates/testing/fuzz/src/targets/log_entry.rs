@@ -5,8 +5,9 @@ use stentor_mvcc::engine::memory::Disk;
 use stentor_mvcc::{Error, Hashed, KvHash, LeaseId, LogPosition, check};
 use stentor_proto::Revision;
 use stentor_proto::etcdserverpb::{
-    AlarmRequest, CompactionRequest, Compare, DeleteRangeRequest, LeaseCheckpoint, LeaseCheckpointRequest,
-    LeaseGrantRequest, LeaseRevokeRequest, RangeRequest, RequestOp, TxnRequest, compare, request_op,
+    AlarmRequest, CompactionRequest, Compare, DeleteRangeRequest, LeaseCheckpoint,
+    LeaseCheckpointRequest, LeaseGrantRequest, LeaseRevokeRequest, RangeRequest, RequestOp,
+    TxnRequest, compare, request_op,
 };
 use stentor_proto::log_entry::{self, ProposalId};
 use stentor_proto::storagepb::{LogEntry, log_entry::Op};
@@ -16,11 +17,21 @@ use super::store;
 use crate::{Outcome, Target};
 
 /// Input: an encoded log entry.
-pub const LOG_ENTRY: Target = Target { name: "log_entry", decode, samples, refuses: true, cost: 1 };
+pub const LOG_ENTRY: Target = Target {
+    name: "log_entry",
+    decode,
+    samples,
+    refuses: true,
+    cost: 1,
+};
 
 fn decode(bytes: &[u8]) -> Outcome {
-    let Ok((id, rest)) = log_entry::split(Bytes::copy_from_slice(bytes)) else { return Outcome::Refused };
-    let Ok(entry) = log_entry::decode(rest) else { return Outcome::Refused };
+    let Ok((id, rest)) = log_entry::split(Bytes::copy_from_slice(bytes)) else {
+        return Outcome::Refused;
+    };
+    let Ok(entry) = log_entry::decode(rest) else {
+        return Outcome::Refused;
+    };
     let again = log_entry::split(log_entry::encode(id, &entry)).and_then(|(again, rest)| {
         assert_eq!(again, id);
         log_entry::decode(rest)
@@ -65,7 +76,11 @@ fn applied_and_read_back(entry: &LogEntry) -> Result<(), Error> {
         "an entry creates at most one revision"
     );
     if outcomes.iter().any(Result::is_err) {
-        assert_eq!(after.revision, before.revision(), "a refused entry has no effect");
+        assert_eq!(
+            after.revision,
+            before.revision(),
+            "a refused entry has no effect"
+        );
     }
     disk.crash();
     assert_eq!(Content::of(&store::open(&disk)?.view())?, after);
@@ -88,7 +103,10 @@ struct Content {
 
 impl Content {
     fn of(view: &View) -> Result<Content, Error> {
-        let attached = view.attachments().iter().map(|(key, lease)| (key.clone(), lease));
+        let attached = view
+            .attachments()
+            .iter()
+            .map(|(key, lease)| (key.clone(), lease));
         Ok(Content {
             revision: view.revision(),
             compacted: view.compacted(),
@@ -96,7 +114,11 @@ impl Content {
             keys: view.keys(),
             logical_bytes: view.logical_bytes(),
             hash: view.hash(Hashed::History(None))?,
-            leases: sorted(view.leases().iter().map(|(id, lease)| (id, lease.ttl_seconds, lease.remaining_seconds))),
+            leases: sorted(
+                view.leases()
+                    .iter()
+                    .map(|(id, lease)| (id, lease.ttl_seconds, lease.remaining_seconds)),
+            ),
             attached: sorted(attached),
             alarms: view.all_alarms().collect(),
         })
@@ -111,7 +133,9 @@ fn sorted<T: Ord>(items: impl Iterator<Item = T>) -> Vec<T> {
 
 fn samples() -> Vec<Vec<u8>> {
     let put = |key, lease| Op::Put(store::put(key, "5", lease));
-    let op = |request| RequestOp { request: Some(request) };
+    let op = |request| RequestOp {
+        request: Some(request),
+    };
     let txn = TxnRequest {
         compare: vec![Compare {
             key: "a".into(),
@@ -127,32 +151,65 @@ fn samples() -> Vec<Vec<u8>> {
                 ..Default::default()
             })),
             op(request_op::Request::RequestTxn(TxnRequest {
-                success: vec![op(request_op::Request::RequestPut(store::put("n", "6", 77)))],
+                success: vec![op(request_op::Request::RequestPut(store::put(
+                    "n", "6", 77,
+                )))],
                 ..Default::default()
             })),
         ],
-        failure: vec![op(request_op::Request::RequestDeleteRange(DeleteRangeRequest {
-            key: "c".into(),
-            ..Default::default()
-        }))],
+        failure: vec![op(request_op::Request::RequestDeleteRange(
+            DeleteRangeRequest {
+                key: "c".into(),
+                ..Default::default()
+            },
+        ))],
     };
-    let delete = DeleteRangeRequest { key: "a".into(), range_end: "d".into(), prev_kv: true };
+    let delete = DeleteRangeRequest {
+        key: "a".into(),
+        range_end: "d".into(),
+        prev_kv: true,
+    };
     let ops = [
         put("a", 0),
         put("new", 77),
         put("new", 78),
         Op::DeleteRange(delete),
         Op::Txn(txn),
-        Op::Compact(CompactionRequest { revision: 5, physical: true }),
+        Op::Compact(CompactionRequest {
+            revision: 5,
+            physical: true,
+        }),
         Op::LeaseGrant(LeaseGrantRequest { id: 5, ttl: 10 }),
         Op::LeaseRevoke(LeaseRevokeRequest { id: 77 }),
         Op::LeaseCheckpoint(LeaseCheckpointRequest {
-            checkpoints: vec![LeaseCheckpoint { id: 77, remaining_ttl: 30 }],
+            checkpoints: vec![LeaseCheckpoint {
+                id: 77,
+                remaining_ttl: 30,
+            }],
         }),
         store::alarm(),
-        Op::Alarm(AlarmRequest { action: 2, member_id: 2, alarm: 1 }),
+        Op::Alarm(AlarmRequest {
+            action: 2,
+            member_id: 2,
+            alarm: 1,
+        }),
     ];
-    let entry =
-        |op| LogEntry { time_unix_ms: 1_790_000_000_001, user: "root".into(), op: Some(op), ..LogEntry::default() };
-    ops.into_iter().map(|op| log_entry::encode(ProposalId { member_id: 1, number: 2 }, &entry(op)).to_vec()).collect()
+    let entry = |op| LogEntry {
+        time_unix_ms: 1_790_000_000_001,
+        user: "root".into(),
+        op: Some(op),
+        ..LogEntry::default()
+    };
+    ops.into_iter()
+        .map(|op| {
+            log_entry::encode(
+                ProposalId {
+                    member_id: 1,
+                    number: 2,
+                },
+                &entry(op),
+            )
+            .to_vec()
+        })
+        .collect()
 }

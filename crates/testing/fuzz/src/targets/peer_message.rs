@@ -10,7 +10,13 @@ use stentor_raft::{Committed, Membership, Message, Options, Outputs, RaftStatus,
 use crate::{Outcome, Target};
 
 /// The input is a sequence of messages, each preceded by its length, sender and receiver.
-pub const PEER_MESSAGE: Target = Target { name: "peer_message", decode, samples, refuses: true, cost: 4 };
+pub const PEER_MESSAGE: Target = Target {
+    name: "peer_message",
+    decode,
+    samples,
+    refuses: true,
+    cost: 4,
+};
 
 /// This member, and another one.
 const OWN_ID: u64 = 1;
@@ -30,8 +36,12 @@ const PRE_VOTE_RESPONSE: u32 = 18;
 fn decode(mut bytes: &[u8]) -> Outcome {
     let mut messages = Vec::new();
     while !bytes.is_empty() {
-        let Ok(wire) = RaftMessage::decode_length_delimited(&mut bytes) else { return Outcome::Refused };
-        let Ok(message) = Message::from_wire(wire) else { return Outcome::Refused };
+        let Ok(wire) = RaftMessage::decode_length_delimited(&mut bytes) else {
+            return Outcome::Refused;
+        };
+        let Ok(message) = Message::from_wire(wire) else {
+            return Outcome::Refused;
+        };
         messages.push(message);
     }
     let mut outcome = Outcome::Accepted;
@@ -68,18 +78,36 @@ impl Member {
         let created = Log::create(Arc::new(disk.clone()), START, log::Options::default());
         let log = created.unwrap_or_else(|error| unreachable!("a log in memory: {error}"));
         let replica = replica(log, START, &membership);
-        let mut member = Member { replica, disk, applied: START, membership };
-        let entries = (2..6).map(|index| RaftEntry { term: 1, index, data: "data".into(), ..RaftEntry::default() });
+        let mut member = Member {
+            replica,
+            disk,
+            applied: START,
+            membership,
+        };
+        let entries = (2..6).map(|index| RaftEntry {
+            term: 1,
+            index,
+            data: "data".into(),
+            ..RaftEntry::default()
+        });
         let log_term = START.term;
         let index = START.index;
         let commit = 4;
-        member.receive(RaftMessage { log_term, index, commit, entries: entries.collect(), ..message_of(APPEND, 1) });
+        member.receive(RaftMessage {
+            log_term,
+            index,
+            commit,
+            entries: entries.collect(),
+            ..message_of(APPEND, 1)
+        });
         member
     }
 
     /// Makes the replica the leader in term 2.
     fn lead(&mut self) {
-        self.replica.campaign().unwrap_or_else(|error| unreachable!("it may: {error}"));
+        self.replica
+            .campaign()
+            .unwrap_or_else(|error| unreachable!("it may: {error}"));
         self.advance();
         self.receive(message_of(PRE_VOTE_RESPONSE, 2));
         self.receive(message_of(VOTE_RESPONSE, 2));
@@ -87,7 +115,8 @@ impl Member {
     }
 
     fn receive(&mut self, wire: RaftMessage) {
-        let message = Message::from_wire(wire).unwrap_or_else(|error| unreachable!("it is one: {error}"));
+        let message =
+            Message::from_wire(wire).unwrap_or_else(|error| unreachable!("it is one: {error}"));
         assert_eq!(self.replica.step(message, NOW), Ok(()));
         self.advance();
     }
@@ -95,12 +124,18 @@ impl Member {
     fn advance(&mut self) {
         let mut taken = RecordedOutputs::default();
         let advanced = self.replica.advance(&mut taken);
-        assert!(advanced.is_ok(), "a message has stopped a member: {advanced:?}");
+        assert!(
+            advanced.is_ok(),
+            "a message has stopped a member: {advanced:?}"
+        );
         if let Some((position, membership)) = taken.installed {
             self.applied = position;
             self.membership = membership;
         }
-        if let Some(position) = taken.committed.filter(|position| position.index > self.applied.index) {
+        if let Some(position) = taken
+            .committed
+            .filter(|position| position.index > self.applied.index)
+        {
             self.applied = position;
         }
         self.replica.applied(self.applied);
@@ -108,7 +143,12 @@ impl Member {
 
     /// Checks that the replica can start again with its log.
     fn restart(self) {
-        let Member { replica: ended, disk, applied, membership } = self;
+        let Member {
+            replica: ended,
+            disk,
+            applied,
+            membership,
+        } = self;
         drop(ended);
         let Ok(Some(log)) = Log::open(Arc::new(disk), log::Options::default()) else {
             unreachable!("the log is damaged");
@@ -118,7 +158,11 @@ impl Member {
 }
 
 fn replica(log: Log, applied: LogPosition, membership: &Membership) -> Replica {
-    let started = Replica::new(log, Options::new(OWN_ID, applied, membership.clone()), Box::new(|| 0));
+    let started = Replica::new(
+        log,
+        Options::new(OWN_ID, applied, membership.clone()),
+        Box::new(|| 0),
+    );
     started.unwrap_or_else(|error| unreachable!("a member fails to start: {error}"))
 }
 
@@ -141,21 +185,60 @@ impl Outputs for RecordedOutputs {
 }
 
 fn message_of(kind: u32, term: u64) -> RaftMessage {
-    RaftMessage { kind, term, from: PEER_ID, to: OWN_ID, ..RaftMessage::default() }
+    RaftMessage {
+        kind,
+        term,
+        from: PEER_ID,
+        to: OWN_ID,
+        ..RaftMessage::default()
+    }
 }
 
 fn samples() -> Vec<Vec<u8>> {
-    let entry = |index| RaftEntry { term: 2, index, data: "more".into(), ..RaftEntry::default() };
-    let append =
-        RaftMessage { log_term: 1, index: 5, commit: 6, entries: vec![entry(6), entry(7)], ..message_of(APPEND, 3) };
-    let snapshot = RaftSnapshot { term: 2, index: 9, voters: vec![OWN_ID, PEER_ID], learners: vec![3] };
+    let entry = |index| RaftEntry {
+        term: 2,
+        index,
+        data: "more".into(),
+        ..RaftEntry::default()
+    };
+    let append = RaftMessage {
+        log_term: 1,
+        index: 5,
+        commit: 6,
+        entries: vec![entry(6), entry(7)],
+        ..message_of(APPEND, 3)
+    };
+    let snapshot = RaftSnapshot {
+        term: 2,
+        index: 9,
+        voters: vec![OWN_ID, PEER_ID],
+        learners: vec![3],
+    };
     let messages = [
         append,
-        RaftMessage { commit: 5, ..message_of(HEARTBEAT, 3) },
-        RaftMessage { index: 6, commit: 4, ..message_of(APPEND_RESPONSE, 2) },
-        RaftMessage { snapshot: Some(snapshot), ..message_of(SNAPSHOT, 3) },
+        RaftMessage {
+            commit: 5,
+            ..message_of(HEARTBEAT, 3)
+        },
+        RaftMessage {
+            index: 6,
+            commit: 4,
+            ..message_of(APPEND_RESPONSE, 2)
+        },
+        RaftMessage {
+            snapshot: Some(snapshot),
+            ..message_of(SNAPSHOT, 3)
+        },
         message_of(TIMEOUT_NOW, 1),
     ];
-    let together = messages.iter().take(2).flat_map(|message| message.encode_length_delimited_to_vec()).collect();
-    messages.iter().map(|message| message.encode_length_delimited_to_vec()).chain([together]).collect()
+    let together = messages
+        .iter()
+        .take(2)
+        .flat_map(|message| message.encode_length_delimited_to_vec())
+        .collect();
+    messages
+        .iter()
+        .map(|message| message.encode_length_delimited_to_vec())
+        .chain([together])
+        .collect()
 }

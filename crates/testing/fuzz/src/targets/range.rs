@@ -8,15 +8,31 @@ use stentor_proto::etcdserverpb::RangeRequest;
 use crate::{Outcome, Target};
 
 /// Input: a `RangeRequest`.
-pub const KEY_RANGE: Target = Target { name: "key_range", decode, samples, refuses: true, cost: 1 };
+pub const KEY_RANGE: Target = Target {
+    name: "key_range",
+    decode,
+    samples,
+    refuses: true,
+    cost: 1,
+};
 
 fn decode(bytes: &[u8]) -> Outcome {
-    let Ok(request) = RangeRequest::decode(bytes) else { return Outcome::Refused };
+    let Ok(request) = RangeRequest::decode(bytes) else {
+        return Outcome::Refused;
+    };
     let range = KeyInterval::from_wire(request.key.clone(), request.range_end.clone());
     let (key, range_end) = range.to_wire();
-    assert_eq!((&key, &range_end), (&request.key, &request.range_end), "the encoded range equals the input");
+    assert_eq!(
+        (&key, &range_end),
+        (&request.key, &request.range_end),
+        "the encoded range equals the input"
+    );
     assert_eq!(KeyInterval::from_wire(key.clone(), range_end), range);
-    assert_eq!(range.contains(&key), !range.is_empty(), "a range that is not empty must contain its start: {range:?}");
+    assert_eq!(
+        range.contains(&key),
+        !range.is_empty(),
+        "a range that is not empty must contain its start: {range:?}"
+    );
     Outcome::Accepted
 }
 
@@ -31,9 +47,22 @@ fn samples() -> Vec<Vec<u8>> {
     ];
     let request = |range: KeyInterval| {
         let (key, range_end) = range.to_wire();
-        RangeRequest { key, range_end, revision: 7, limit: 100, ..RangeRequest::default() }.encode_to_vec()
+        RangeRequest {
+            key,
+            range_end,
+            revision: 7,
+            limit: 100,
+            ..RangeRequest::default()
+        }
+        .encode_to_vec()
     };
     let mut samples = Vec::from(ranges.map(request));
-    samples.push(RangeRequest { key: Bytes::from_static(b"\0"), ..RangeRequest::default() }.encode_to_vec());
+    samples.push(
+        RangeRequest {
+            key: Bytes::from_static(b"\0"),
+            ..RangeRequest::default()
+        }
+        .encode_to_vec(),
+    );
     samples
 }

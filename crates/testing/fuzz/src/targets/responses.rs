@@ -14,7 +14,13 @@ use crate::{Outcome, Target};
 
 /// Input: a byte that selects the request (a get or a watch), then the bytes that the server sends on every connection
 /// after the request. The read at the start of a watch gets a correct response.
-pub const RESPONSES: Target = Target { name: "responses", decode, samples, refuses: true, cost: 40 };
+pub const RESPONSES: Target = Target {
+    name: "responses",
+    decode,
+    samples,
+    refuses: true,
+    cost: 40,
+};
 
 /// Measured on tokio's paused clock, which advances when all tasks are idle.
 const TIMEOUT: Duration = Duration::from_secs(2);
@@ -28,15 +34,25 @@ const WATCH: u8 = 1;
 const REVISION_REQUEST: &[u8] = b"\n\x01\0H\x01";
 
 fn decode(bytes: &[u8]) -> Outcome {
-    let Some((selector, bytes)) = bytes.split_first() else { return Outcome::Refused };
+    let Some((selector, bytes)) = bytes.split_first() else {
+        return Outcome::Refused;
+    };
     let panics = crate::panics();
-    let completed = match tokio::runtime::Builder::new_current_thread().enable_time().start_paused(true).build() {
+    let completed = match tokio::runtime::Builder::new_current_thread()
+        .enable_time()
+        .start_paused(true)
+        .build()
+    {
         Ok(runtime) => runtime.block_on(send_request(*selector, bytes.to_vec())),
         Err(e) => unreachable!("no runtime: {e}"),
     };
     // A panic in a task doesn't end the process, so count it.
     assert_eq!(crate::panics(), panics, "the client has panicked");
-    if completed { Outcome::Accepted } else { Outcome::Refused }
+    if completed {
+        Outcome::Accepted
+    } else {
+        Outcome::Refused
+    }
 }
 
 /// Returns whether the client accepted the responses.
@@ -46,13 +62,27 @@ async fn send_request(selector: u8, bytes: Vec<u8>) -> bool {
         tokio::spawn(serve(server, bytes.clone()));
         async { Ok::<_, io::Error>(client) }
     };
-    let builder = Client::builder(["a:1"]).connector(connect).seed(1).call_timeout(TIMEOUT).try_timeout(TIMEOUT / 2);
-    let Ok(client) = builder.build() else { return false };
+    let builder = Client::builder(["a:1"])
+        .connector(connect)
+        .seed(1)
+        .call_timeout(TIMEOUT)
+        .try_timeout(TIMEOUT / 2);
+    let Ok(client) = builder.build() else {
+        return false;
+    };
     if selector % 2 == GET {
         return client.get("a").await.is_ok();
     }
-    match client.watch(KeyRange::all()).from(Revision::FIRST).prev_kv().progress().await {
-        Ok(watch) => tokio::time::timeout(TIMEOUT, follow(watch)).await.unwrap_or(true),
+    match client
+        .watch(KeyRange::all())
+        .from(Revision::FIRST)
+        .prev_kv()
+        .progress()
+        .await
+    {
+        Ok(watch) => tokio::time::timeout(TIMEOUT, follow(watch))
+            .await
+            .unwrap_or(true),
         Err(error) => error.kind() == ErrorKind::Compacted,
     }
 }
@@ -65,12 +95,18 @@ async fn follow(mut watch: Watch) -> bool {
         match item {
             WatchItem::Events(batch) => {
                 for (revision, events) in batch.revisions() {
-                    assert!(revision > reached && !events.is_empty(), "{revision} after {reached}");
+                    assert!(
+                        revision > reached && !events.is_empty(),
+                        "{revision} after {reached}"
+                    );
                     reached = revision;
                 }
             }
             WatchItem::Progress(revision) => {
-                assert!(revision >= reached, "progress {revision} after revision {reached}");
+                assert!(
+                    revision >= reached,
+                    "progress {revision} after revision {reached}"
+                );
                 reached = revision;
             }
             _ => {}
@@ -83,14 +119,21 @@ async fn serve(mut pipe: DuplexStream, bytes: Vec<u8>) {
     // Without this frame the client sends no request.
     let _ = pipe.write_all(&http2::settings()).await;
     let mut received = Vec::with_capacity(4 << 10);
-    let is_revision_request =
-        |selector: &[u8]| selector.windows(REVISION_REQUEST.len()).any(|part| part == REVISION_REQUEST);
+    let is_revision_request = |selector: &[u8]| {
+        selector
+            .windows(REVISION_REQUEST.len())
+            .any(|part| part == REVISION_REQUEST)
+    };
     // Respond only after the request. The watch continues once it knows the current revision.
     while !is_revision_request(&received)
         && let Ok(Ok(1..)) = tokio::time::timeout(IDLE_TIME, pipe.read_buf(&mut received)).await
-    {}
+    {
+    }
     let current_revision = is_revision_request(&received).then(|| {
-        let current_revision = RangeResponse { header: header(3), ..RangeResponse::default() };
+        let current_revision = RangeResponse {
+            header: header(3),
+            ..RangeResponse::default()
+        };
         call(GET, &[current_revision.encode_to_vec()], Some("0")).split_off(1)
     });
     // The client closes the connection if it can't read the data.
@@ -100,7 +143,12 @@ async fn serve(mut pipe: DuplexStream, bytes: Vec<u8>) {
 }
 
 fn header(revision: i64) -> Option<ResponseHeader> {
-    Some(ResponseHeader { cluster_id: 7, member_id: 8, revision, raft_term: 2 })
+    Some(ResponseHeader {
+        cluster_id: 7,
+        member_id: 8,
+        revision,
+        raft_term: 2,
+    })
 }
 
 fn samples() -> Vec<Vec<u8>> {
@@ -112,35 +160,90 @@ fn samples() -> Vec<Vec<u8>> {
         version: revision - 1,
         lease: 0,
     };
-    let range = RangeResponse { header: header(3), kvs: vec![pair(3)], more: false, count: 1 };
+    let range = RangeResponse {
+        header: header(3),
+        kvs: vec![pair(3)],
+        more: false,
+        count: 1,
+    };
     let put = |revision| Event {
         r#type: EventType::Put as i32,
         kv: Some(pair(revision)),
         prev_kv: (revision > 2).then(|| pair(revision - 1)),
     };
-    let created = WatchResponse { header: header(1), created: true, ..WatchResponse::default() };
+    let created = WatchResponse {
+        header: header(1),
+        created: true,
+        ..WatchResponse::default()
+    };
     let events = |revisions: &[i64], fragment| WatchResponse {
         header: header(9),
         events: revisions.iter().map(|revision| put(*revision)).collect(),
         fragment,
         ..WatchResponse::default()
     };
-    let note = WatchResponse { header: header(9), watch_id: -1, ..WatchResponse::default() };
-    let compacted =
-        WatchResponse { header: header(9), canceled: true, compact_revision: 5, ..WatchResponse::default() };
+    let note = WatchResponse {
+        header: header(9),
+        watch_id: -1,
+        ..WatchResponse::default()
+    };
+    let compacted = WatchResponse {
+        header: header(9),
+        canceled: true,
+        compact_revision: 5,
+        ..WatchResponse::default()
+    };
     vec![
         call(GET, &[range.encode_to_vec()], Some("0")),
-        call(GET, &[RangeResponse { header: header(3), ..RangeResponse::default() }.encode_to_vec()], Some("0")),
-        call(WATCH, &[created.encode_to_vec(), events(&[2, 3, 4], false).encode_to_vec()], None),
-        call(WATCH, &[&created, &events(&[2], true), &events(&[2, 3], false), &note].map(Message::encode_to_vec), None),
-        call(WATCH, &[created.encode_to_vec(), compacted.encode_to_vec()], Some("0")),
+        call(
+            GET,
+            &[RangeResponse {
+                header: header(3),
+                ..RangeResponse::default()
+            }
+            .encode_to_vec()],
+            Some("0"),
+        ),
+        call(
+            WATCH,
+            &[
+                created.encode_to_vec(),
+                events(&[2, 3, 4], false).encode_to_vec(),
+            ],
+            None,
+        ),
+        call(
+            WATCH,
+            &[
+                &created,
+                &events(&[2], true),
+                &events(&[2, 3], false),
+                &note,
+            ]
+            .map(Message::encode_to_vec),
+            None,
+        ),
+        call(
+            WATCH,
+            &[created.encode_to_vec(), compacted.encode_to_vec()],
+            Some("0"),
+        ),
     ]
 }
 
 /// Returns the selector byte, and the frames that respond to the first call.
 fn call(selector: u8, messages: &[Vec<u8>], status: Option<&str>) -> Vec<u8> {
-    let head = http2::headers(1, &[(":status", "200"), ("content-type", "application/grpc")], false);
-    let body: Vec<u8> = messages.iter().flat_map(|message| http2::message(message)).collect();
-    let tail = status.map(|status| http2::headers(1, &[("grpc-status", status)], true)).unwrap_or_default();
+    let head = http2::headers(
+        1,
+        &[(":status", "200"), ("content-type", "application/grpc")],
+        false,
+    );
+    let body: Vec<u8> = messages
+        .iter()
+        .flat_map(|message| http2::message(message))
+        .collect();
+    let tail = status
+        .map(|status| http2::headers(1, &[("grpc-status", status)], true))
+        .unwrap_or_default();
     [&[selector][..], &head, &http2::data(1, &body, false), &tail].concat()
 }

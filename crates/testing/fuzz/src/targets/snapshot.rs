@@ -12,7 +12,13 @@ use super::store;
 use crate::{Outcome, Target};
 
 /// Input: a snapshot. Its checksums are corrected first; otherwise they would refuse every mutation.
-pub const SNAPSHOT: Target = Target { name: "snapshot", decode, samples, refuses: true, cost: 1 };
+pub const SNAPSHOT: Target = Target {
+    name: "snapshot",
+    decode,
+    samples,
+    refuses: true,
+    cost: 1,
+};
 
 /// Size in bytes of a length and of a checksum.
 const WORD: usize = 4;
@@ -22,18 +28,32 @@ const FRAME_HEAD: usize = 1 + WORD;
 fn decode(bytes: &[u8]) -> Outcome {
     let as_it_came = restored(bytes);
     let repaired = with_right_checksums(bytes);
-    if repaired == bytes { as_it_came } else { restored(&repaired) }
+    if repaired == bytes {
+        as_it_came
+    } else {
+        restored(&repaired)
+    }
 }
 
 /// Restores the bytes into an empty store, which must then open or be refused.
 fn restored(bytes: &[u8]) -> Outcome {
     let disk = Disk::new();
-    let options = RestoreOptions { bump_revision: 10, mark_compacted: true, ..RestoreOptions::default() };
-    let result = MemoryEngine::open(&disk).map_err(Into::into).and_then(|e| restore(&mut &bytes[..], &e, &options));
+    let options = RestoreOptions {
+        bump_revision: 10,
+        mark_compacted: true,
+        ..RestoreOptions::default()
+    };
+    let result = MemoryEngine::open(&disk)
+        .map_err(Into::into)
+        .and_then(|e| restore(&mut &bytes[..], &e, &options));
     let opened = store::open(&disk);
     match (&result, &opened) {
         (Ok(restored), Ok(store)) => assert_eq!(store.view().revision(), restored.revision),
-        (Err(_), Ok(store)) => assert_eq!(store.view().keys(), 0, "an incomplete snapshot must not open as a store"),
+        (Err(_), Ok(store)) => assert_eq!(
+            store.view().keys(),
+            0,
+            "an incomplete snapshot must not open as a store"
+        ),
         (_, Err(_)) => {}
     }
     Outcome::of(&result)
@@ -54,7 +74,9 @@ pub(super) fn with_right_checksums(bytes: &[u8]) -> Vec<u8> {
 /// part.
 fn correct(bytes: &mut [u8], head: Range<usize>) -> Option<usize> {
     let length = bytes.get(head.clone())?.last_chunk::<WORD>()?;
-    let end = head.end.checked_add(usize::try_from(u32::from_be_bytes(*length)).ok()?)?;
+    let end = head
+        .end
+        .checked_add(usize::try_from(u32::from_be_bytes(*length)).ok()?)?;
     let crc = crc32c::crc32c(bytes.get(head.start..end)?);
     let place = bytes.get_mut(end..end.checked_add(WORD)?)?;
     place.copy_from_slice(&crc.to_be_bytes());
@@ -72,7 +94,10 @@ pub(super) fn samples() -> Vec<Vec<u8>> {
         }
         Ok(bytes)
     };
-    match [sample(|_| Ok(())), sample(store::fill)].into_iter().collect() {
+    match [sample(|_| Ok(())), sample(store::fill)]
+        .into_iter()
+        .collect()
+    {
         Ok(samples) => samples,
         Err(e) => unreachable!("the sample store has no snapshot: {e}"),
     }

@@ -7,7 +7,13 @@ use super::snapshot;
 use crate::{Outcome, Target};
 
 /// Input: a file. It is read again after its hash and checksums were corrected.
-pub const SNAPSHOT_FILE: Target = Target { name: "snapshot_file", decode, samples, refuses: true, cost: 1 };
+pub const SNAPSHOT_FILE: Target = Target {
+    name: "snapshot_file",
+    decode,
+    samples,
+    refuses: true,
+    cost: 1,
+};
 
 fn decode(bytes: &[u8]) -> Outcome {
     let as_it_came = summary(bytes);
@@ -23,17 +29,32 @@ fn decode(bytes: &[u8]) -> Outcome {
     }
     let size = repaired.len() - found.actual.len();
     repaired[size..].copy_from_slice(&found.actual);
-    let Some(whole) = summary(&repaired) else { unreachable!("only the hash differs") };
+    let Some(whole) = summary(&repaired) else {
+        unreachable!("only the hash differs")
+    };
     assert!(whole.verify().is_ok());
-    assert_eq!((whole.size, whole.format, &whole.head), (size as u64, found.format, &found.head));
-    assert!(whole.format == Format::Stentor || whole.head.is_none(), "a foreign file has a Stentor header");
-    if whole.head.is_some() { Outcome::Accepted } else { Outcome::Refused }
+    assert_eq!(
+        (whole.size, whole.format, &whole.head),
+        (size as u64, found.format, &found.head)
+    );
+    assert!(
+        whole.format == Format::Stentor || whole.head.is_none(),
+        "a foreign file has a Stentor header"
+    );
+    if whole.head.is_some() {
+        Outcome::Accepted
+    } else {
+        Outcome::Refused
+    }
 }
 
 fn summary(bytes: &[u8]) -> Option<Summary> {
     let summary = summarize(&mut &bytes[..], bytes.len() as u64).ok()?;
     // Without a header, the hash is the only information.
-    assert_eq!(summary.verify().is_ok(), summary.stated == Some(summary.actual));
+    assert_eq!(
+        summary.verify().is_ok(),
+        summary.stated == Some(summary.actual)
+    );
     Some(summary)
 }
 

@@ -12,7 +12,13 @@ use crate::{Outcome, Target};
 
 /// Input: engine entries of both column families. Each entry consists of the family (1 byte, odd for history), the
 /// lengths of key and value (1 and 2 bytes), the key and the value.
-pub const STORED_RECORDS: Target = Target { name: "stored_records", decode, samples, refuses: true, cost: 1 };
+pub const STORED_RECORDS: Target = Target {
+    name: "stored_records",
+    decode,
+    samples,
+    refuses: true,
+    cost: 1,
+};
 
 fn decode(bytes: &[u8]) -> Outcome {
     let disk = Disk::new();
@@ -23,7 +29,9 @@ fn decode(bytes: &[u8]) -> Outcome {
     match &outcome {
         // The server refuses the put while an alarm is raised.
         Err(Error::Refused(EtcdError::NoSpace | EtcdError::Corrupt)) => Outcome::Accepted,
-        Err(Error::Refused(e)) => unreachable!("damaged data was reported as a refused request: {e}"),
+        Err(Error::Refused(e)) => {
+            unreachable!("damaged data was reported as a refused request: {e}")
+        }
         _ => Outcome::of(&outcome),
     }
 }
@@ -43,7 +51,11 @@ fn open_and_use(disk: &Disk) -> Result<(), Error> {
 fn write(disk: &Disk, mut bytes: &[u8]) -> Result<(), EngineError> {
     let mut batch = Batch::default();
     while let Some((family, key, value)) = take_entry(&mut bytes) {
-        batch.put(family, Bytes::copy_from_slice(key), Bytes::copy_from_slice(value));
+        batch.put(
+            family,
+            Bytes::copy_from_slice(key),
+            Bytes::copy_from_slice(value),
+        );
     }
     MemoryEngine::open(disk)?.write(batch, Durability::Synced)
 }
@@ -53,7 +65,15 @@ fn take_entry<'a>(bytes: &mut &'a [u8]) -> Option<(Family, &'a [u8], &'a [u8])> 
     let (key, rest) = rest.split_at_checked(key_len.into())?;
     let (value, rest) = rest.split_at_checked(u16::from_be_bytes([high, low]).into())?;
     *bytes = rest;
-    Some((if family % 2 == 1 { Family::History } else { Family::Meta }, key, value))
+    Some((
+        if family % 2 == 1 {
+            Family::History
+        } else {
+            Family::Meta
+        },
+        key,
+        value,
+    ))
 }
 
 fn samples() -> Vec<Vec<u8>> {

@@ -5,7 +5,13 @@ use stentor_mvcc::internal::parse::log::{first_bad_record, has_hole};
 use crate::{Outcome, Target};
 
 /// Input: a log. Accepted if it is complete, or torn at its end.
-pub const TORN_LOG: Target = Target { name: "torn_log", decode, samples, refuses: true, cost: 1 };
+pub const TORN_LOG: Target = Target {
+    name: "torn_log",
+    decode,
+    samples,
+    refuses: true,
+    cost: 1,
+};
 
 /// Size in bytes of the blocks that form a log.
 const BLOCK: usize = 32 << 10;
@@ -17,29 +23,51 @@ const HEADER: usize = 7;
 const MASK: (u32, u32) = (15, 0xa282_ead8);
 
 fn decode(bytes: &[u8]) -> Outcome {
-    let Some(bad) = first_bad_record(bytes) else { return Outcome::Accepted };
-    assert!(bad.start < bad.end && bad.end <= bytes.len(), "{bad:?} of {}", bytes.len());
+    let Some(bad) = first_bad_record(bytes) else {
+        return Outcome::Accepted;
+    };
+    assert!(
+        bad.start < bad.end && bad.end <= bytes.len(),
+        "{bad:?} of {}",
+        bytes.len()
+    );
     let (whole, rest) = bytes.split_at(bad.start);
-    assert_eq!(first_bad_record(whole), None, "the records before the first damaged one are complete");
+    assert_eq!(
+        first_bad_record(whole),
+        None,
+        "the records before the first damaged one are complete"
+    );
     // Without any later data on disk, the log would be torn at the same place.
     let torn = [whole, &vec![0; rest.len()]].concat();
     match first_bad_record(&torn) {
         Some(hole) => assert!(hole.start == bad.start && has_hole(&torn, hole)),
         None => unreachable!("zeros are not a record"),
     }
-    if has_hole(bytes, bad) { Outcome::Accepted } else { Outcome::Refused }
+    if has_hole(bytes, bad) {
+        Outcome::Accepted
+    } else {
+        Outcome::Refused
+    }
 }
 
 /// Builds a record with its checksum, complete within its block.
 fn record(content: &[u8]) -> Vec<u8> {
     let checked = [&[1], content].concat();
-    let crc = crc32c::crc32c(&checked).rotate_right(MASK.0).wrapping_add(MASK.1);
+    let crc = crc32c::crc32c(&checked)
+        .rotate_right(MASK.0)
+        .wrapping_add(MASK.1);
     let length = u16::try_from(content.len()).unwrap_or(u16::MAX);
     [&crc.to_le_bytes()[..], &length.to_le_bytes(), &checked].concat()
 }
 
 fn samples() -> Vec<Vec<u8>> {
-    let small = [record(b"one"), record(&[2; 40]), record(b""), record(&[4; 300])].concat();
+    let small = [
+        record(b"one"),
+        record(&[2; 40]),
+        record(b""),
+        record(&[4; 300]),
+    ]
+    .concat();
     let large = [record(&[5; 3 * SECTOR]), record(&[6; 2 * SECTOR])].concat();
     let mut torn = [small.clone(), large.clone()].concat();
     torn[2 * SECTOR..3 * SECTOR].fill(0);
@@ -55,7 +83,10 @@ mod tests {
 
     #[test]
     fn only_the_torn_sample_is_incomplete() {
-        let bad: Vec<_> = samples().iter().map(|log| first_bad_record(log).is_some()).collect();
+        let bad: Vec<_> = samples()
+            .iter()
+            .map(|log| first_bad_record(log).is_some())
+            .collect();
         assert_eq!(bad, [false, false, true, false]);
         let two_blocks = samples().pop().unwrap();
         assert!(two_blocks.len() > BLOCK);

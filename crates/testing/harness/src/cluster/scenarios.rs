@@ -21,7 +21,10 @@ pub async fn writes_survive_the_loss_of_the_leader(cluster: &mut dyn Cluster) ->
             Loss::Isolated => cluster.network().set_reachable(old, &others, false),
         }
         let new = cluster.leader(&others).await?;
-        ensure!(cluster.get(new, &key).await?.as_deref() == Some("before"), "{loss:?}: a write was lost");
+        ensure!(
+            cluster.get(new, &key).await?.as_deref() == Some("before"),
+            "{loss:?}: a write was lost"
+        );
         cluster.put(new, &key, "after").await?;
         match loss {
             Loss::Killed | Loss::Stopped => cluster.restart(old).await?,

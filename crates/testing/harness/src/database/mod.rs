@@ -20,7 +20,9 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use parking_lot::Mutex;
-use stentor_journal::{Batch, Call, Database, DatabaseError, ErrorKind, Exchange, Label, Response, Snapshot};
+use stentor_journal::{
+    Batch, Call, Database, DatabaseError, ErrorKind, Exchange, Label, Response, Snapshot,
+};
 use tokio::sync::{Notify, oneshot, watch};
 use tokio::time::sleep;
 
@@ -125,13 +127,20 @@ impl Default for Service {
 impl Service {
     /// Creates an empty database.
     pub fn new() -> Service {
-        Service(Arc::new(Mutex::new(Servers { server: 1, ..Servers::default() })))
+        Service(Arc::new(Mutex::new(Servers {
+            server: 1,
+            ..Servers::default()
+        })))
     }
 
     /// Creates a database that has an empty journal.
     pub fn with_journal() -> Service {
         let service = Service::new();
-        let label = Label { cluster_id: 1, generation: 1, ..Label::default() };
+        let label = Label {
+            cluster_id: 1,
+            generation: 1,
+            ..Label::default()
+        };
         service.with_tables(|tables| tables.create(label.to_bytes()));
         service
     }
@@ -146,7 +155,9 @@ impl Service {
             faults: Mutex::default(),
         });
         let mut state = self.0.lock();
-        state.connections.retain(|connection| connection.strong_count() > 0);
+        state
+            .connections
+            .retain(|connection| connection.strong_count() > 0);
         state.connections.push(Arc::downgrade(&connection));
         connection
     }
@@ -191,7 +202,9 @@ impl Service {
     pub fn fail_over(&self) {
         let state = &mut *self.0.lock();
         let promoted = state.standby.take().unwrap_or_else(|| state.tables.clone());
-        state.deposed.insert(state.server, std::mem::replace(&mut state.tables, promoted));
+        state
+            .deposed
+            .insert(state.server, std::mem::replace(&mut state.tables, promoted));
         state.replication = Replication::Working;
         state.tables.messages.clear();
         state.replace_server();
@@ -239,14 +252,20 @@ impl Servers {
     }
 
     fn tables_of(&mut self, server: u64) -> Option<&mut Tables> {
-        if server == self.server { Some(&mut self.tables) } else { self.deposed.get_mut(&server) }
+        if server == self.server {
+            Some(&mut self.tables)
+        } else {
+            self.deposed.get_mut(&server)
+        }
     }
 
     /// Returns a receiver of the confirmation of a commit on `server`.
     fn commit(&mut self, server: u64, access: Access) -> oneshot::Receiver<Result<(), ErrorKind>> {
         let (confirm, confirmed) = oneshot::channel();
         let is_hidden = match self.lie {
-            Some(Lie::CancelledWaits) => server == self.server && self.replication == Replication::Cancelled,
+            Some(Lie::CancelledWaits) => {
+                server == self.server && self.replication == Replication::Cancelled
+            }
             Some(Lie::UnreplicatedRows) => server == self.server && access == Access::Poll,
             Some(Lie::DeposedPrimary) => server != self.server && access == Access::Poll,
             None => false,
@@ -269,7 +288,10 @@ impl Servers {
     }
 
     fn listeners(&self) -> impl Iterator<Item = Arc<Connection>> {
-        self.connections.iter().filter_map(Weak::upgrade).filter(|connection| !connection.faults.lock().is_deaf)
+        self.connections
+            .iter()
+            .filter_map(Weak::upgrade)
+            .filter(|connection| !connection.faults.lock().is_deaf)
     }
 }
 
@@ -309,7 +331,10 @@ impl Connection {
     }
 
     fn notify_of_messages(&self, tables: &Tables) {
-        if tables.messages.contains_key(&self.member.load(Ordering::Relaxed)) {
+        if tables
+            .messages
+            .contains_key(&self.member.load(Ordering::Relaxed))
+        {
             self.new_messages.notify_one();
         }
     }
@@ -322,9 +347,22 @@ impl Connection {
     ) -> Call<'_, T> {
         Box::pin(async move {
             let failed = |kind| DatabaseError::new(kind, "simulated fault");
-            let (Fate { there, back, mishap }, pinned) = {
+            let (
+                Fate {
+                    there,
+                    back,
+                    mishap,
+                },
+                pinned,
+            ) = {
                 let mut faults = self.faults.lock();
-                (faults.fates.as_mut().map_or_else(Fate::default, |fates| fates()), faults.pinned)
+                (
+                    faults
+                        .fates
+                        .as_mut()
+                        .map_or_else(Fate::default, |fates| fates()),
+                    faults.pinned,
+                )
             };
             travel(there).await;
             if mishap == Some(Mishap::RequestLost) {
@@ -332,20 +370,35 @@ impl Connection {
             }
             let (result, confirmed) = {
                 let mut state = self.service.0.lock();
-                if let Some(kind) = state.outage.or((mishap == Some(Mishap::Refused)).then_some(ErrorKind::Unreachable))
+                if let Some(kind) = state
+                    .outage
+                    .or((mishap == Some(Mishap::Refused)).then_some(ErrorKind::Unreachable))
                 {
                     return Err(failed(kind));
                 }
-                let server = pinned.filter(|server| state.deposed.contains_key(server)).unwrap_or(state.server);
+                let server = pinned
+                    .filter(|server| state.deposed.contains_key(server))
+                    .unwrap_or(state.server);
                 if mishap == Some(Mishap::Late) {
-                    state.late.push((server, Box::new(move |tables| drop(transaction(tables, server, None)))));
+                    state.late.push((
+                        server,
+                        Box::new(move |tables| drop(transaction(tables, server, None))),
+                    ));
                     return Err(failed(ErrorKind::Unreachable));
                 }
-                let tables = state.tables_of(server).ok_or_else(|| failed(ErrorKind::Unreachable))?;
-                (transaction(tables, server, mishap), (access != Access::Read).then(|| state.commit(server, access)))
+                let tables = state
+                    .tables_of(server)
+                    .ok_or_else(|| failed(ErrorKind::Unreachable))?;
+                (
+                    transaction(tables, server, mishap),
+                    (access != Access::Read).then(|| state.commit(server, access)),
+                )
             };
             if let Some(confirmed) = confirmed {
-                confirmed.await.unwrap_or(Err(ErrorKind::Unreachable)).map_err(failed)?;
+                confirmed
+                    .await
+                    .unwrap_or(Err(ErrorKind::Unreachable))
+                    .map_err(failed)?;
             }
             travel(back).await;
             match mishap {
@@ -356,21 +409,35 @@ impl Connection {
         })
     }
 
-    fn write<T: Send + 'static>(&self, transaction: impl FnOnce(&mut Tables) -> T + Send + 'static) -> Call<'_, T> {
+    fn write<T: Send + 'static>(
+        &self,
+        transaction: impl FnOnce(&mut Tables) -> T + Send + 'static,
+    ) -> Call<'_, T> {
         self.call(Access::Write, move |tables, _, _| transaction(tables))
     }
 }
 
 /// Waits for `time`. Yields even if that is zero, since no real call returns at once.
 async fn travel(time: Duration) {
-    if time.is_zero() { tokio::task::yield_now().await } else { sleep(time).await }
+    if time.is_zero() {
+        tokio::task::yield_now().await
+    } else {
+        sleep(time).await
+    }
 }
 
 impl Database for Connection {
     fn exchange(&self, mut exchange: Exchange) -> Call<'_, Response> {
         self.member.store(exchange.member, Ordering::Relaxed);
-        let notifies_peers = exchange.append.as_ref().is_some_and(|append| append.notifies_peers);
-        let access = if exchange.append.is_some() { Access::Write } else { Access::Poll };
+        let notifies_peers = exchange
+            .append
+            .as_ref()
+            .is_some_and(|append| append.notifies_peers);
+        let access = if exchange.append.is_some() {
+            Access::Write
+        } else {
+            Access::Poll
+        };
         let call = self.call(access, move |tables, server, mishap| {
             if mishap == Some(Mishap::RowsMissed) && exchange.append.is_some() {
                 exchange.max_rows = 0;
@@ -380,7 +447,10 @@ impl Database for Connection {
         Box::pin(async move {
             let response = call.await??;
             let state = self.service.0.lock();
-            for listener in state.listeners().filter(|_| notifies_peers && response.has_appended) {
+            for listener in state
+                .listeners()
+                .filter(|_| notifies_peers && response.has_appended)
+            {
                 listener.hints.send_replace(response.head.end.position);
             }
             self.notify_of_messages(&state.tables);
@@ -388,12 +458,21 @@ impl Database for Connection {
         })
     }
 
-    fn send_and_receive(&self, member: u64, outgoing: BTreeMap<u64, Vec<u8>>) -> Call<'_, Vec<Bytes>> {
+    fn send_and_receive(
+        &self,
+        member: u64,
+        outgoing: BTreeMap<u64, Vec<u8>>,
+    ) -> Call<'_, Vec<Bytes>> {
         Box::pin(async move {
-            let incoming =
-                self.call(Access::Read, move |tables, _, _| tables.send_and_receive(member, outgoing)).await?;
+            let incoming = self
+                .call(Access::Read, move |tables, _, _| {
+                    tables.send_and_receive(member, outgoing)
+                })
+                .await?;
             let state = self.service.0.lock();
-            state.listeners().for_each(|listener| listener.notify_of_messages(&state.tables));
+            state
+                .listeners()
+                .for_each(|listener| listener.notify_of_messages(&state.tables));
             Ok(incoming)
         })
     }
@@ -435,7 +514,9 @@ impl Database for Connection {
     }
 
     fn read_chunk(&self, id: u64, number: u32) -> Call<'_, Option<Bytes>> {
-        self.call(Access::Read, move |tables, _, _| tables.chunks.get(&(id, number)).cloned())
+        self.call(Access::Read, move |tables, _, _| {
+            tables.chunks.get(&(id, number)).cloned()
+        })
     }
 
     fn publish_snapshot(&self, snapshot: Snapshot) -> Call<'_, bool> {

@@ -3,7 +3,9 @@
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
-use stentor_journal::{Batch, DatabaseError, ErrorKind, Exchange, Head, Heartbeat, Response, Row, Snapshot};
+use stentor_journal::{
+    Batch, DatabaseError, ErrorKind, Exchange, Head, Heartbeat, Response, Row, Snapshot,
+};
 
 /// Maximum number of rows that one call deletes. It is small, so that tests need several calls.
 const TRIM_ROWS: usize = 64;
@@ -28,13 +30,25 @@ pub struct Tables {
 impl Tables {
     /// Runs an exchange on the server with this id.
     pub fn exchange(&mut self, server: u64, exchange: Exchange) -> Result<Response, DatabaseError> {
-        let Exchange { member, sequence, status, append, after, max_rows, max_bytes, lists_members } = exchange;
+        let Exchange {
+            member,
+            sequence,
+            status,
+            append,
+            after,
+            max_rows,
+            max_bytes,
+            lists_members,
+        } = exchange;
         let Some(Head { is_lost, .. }) = self.head else {
             return Err(DatabaseError::new(ErrorKind::Missing, "no head"));
         };
         let stored = self.heartbeats.get(&member).map(|(sequence, _)| *sequence);
         if stored.is_some_and(|stored| stored >= sequence) {
-            return Err(DatabaseError::new(ErrorKind::Other, "a later exchange has overtaken this one"));
+            return Err(DatabaseError::new(
+                ErrorKind::Other,
+                "a later exchange has overtaken this one",
+            ));
         }
         self.heartbeats.insert(member, (sequence, status));
         let mut bytes = 0;
@@ -43,36 +57,71 @@ impl Tables {
             bytes += row.data.len();
             before < max_bytes as usize
         };
-        let later = self.rows.range(after.saturating_add(1)..).map(|(_, row)| row);
-        let rows = later.take(max_rows as usize).take_while(fits).cloned().collect();
+        let later = self
+            .rows
+            .range(after.saturating_add(1)..)
+            .map(|(_, row)| row);
+        let rows = later
+            .take(max_rows as usize)
+            .take_while(fits)
+            .cloned()
+            .collect();
         let may_append = stored.is_some_and(|stored| stored + 1 == sequence) && !is_lost;
         let append = append.filter(|append| may_append && append.server == server);
         let has_appended = append.map(|append| self.append(append.batch)).is_some();
         let heartbeats = self.heartbeats.iter().filter(|_| lists_members);
-        let heartbeats =
-            heartbeats.map(|(member, (_, status))| Heartbeat { member: *member, status: status.clone() }).collect();
-        Ok(Response { server, head: self.head.clone().unwrap_or_default(), has_appended, rows, heartbeats })
+        let heartbeats = heartbeats
+            .map(|(member, (_, status))| Heartbeat {
+                member: *member,
+                status: status.clone(),
+            })
+            .collect();
+        Ok(Response {
+            server,
+            head: self.head.clone().unwrap_or_default(),
+            has_appended,
+            rows,
+            heartbeats,
+        })
     }
 
     fn append(&mut self, batch: Batch) {
         if let Some(head) = &mut self.head {
             head.end = head.end.next(batch.digest);
-            self.rows.insert(head.end.position, Row { place: head.end, data: batch.data });
+            self.rows.insert(
+                head.end.position,
+                Row {
+                    place: head.end,
+                    data: batch.data,
+                },
+            );
         }
     }
 
     /// Creates the head.
     pub fn create(&mut self, label: Bytes) {
         if self.rows.is_empty() && self.chunks.is_empty() && self.heartbeats.is_empty() {
-            self.head.get_or_insert(Head { label, ..Head::default() });
+            self.head.get_or_insert(Head {
+                label,
+                ..Head::default()
+            });
         }
     }
 
-    pub(super) fn send_and_receive(&mut self, member: u64, outgoing: BTreeMap<u64, Vec<u8>>) -> Vec<Bytes> {
+    pub(super) fn send_and_receive(
+        &mut self,
+        member: u64,
+        outgoing: BTreeMap<u64, Vec<u8>>,
+    ) -> Vec<Bytes> {
         let incoming = self.messages.remove(&member).unwrap_or_default();
-        for (receiver, messages) in outgoing.into_iter().filter(|(receiver, _)| self.heartbeats.contains_key(receiver))
+        for (receiver, messages) in outgoing
+            .into_iter()
+            .filter(|(receiver, _)| self.heartbeats.contains_key(receiver))
         {
-            self.messages.entry(receiver).or_default().push(messages.into());
+            self.messages
+                .entry(receiver)
+                .or_default()
+                .push(messages.into());
         }
         incoming
     }
@@ -90,7 +139,9 @@ impl Tables {
     }
 
     pub(super) fn reopen(&mut self, old: &Bytes, new: Bytes, batch: Batch) -> bool {
-        let Some(head) = self.head.as_mut().filter(|head| head.label == old) else { return false };
+        let Some(head) = self.head.as_mut().filter(|head| head.label == old) else {
+            return false;
+        };
         head.label = new;
         head.is_lost = false;
         self.append(batch);
@@ -99,12 +150,23 @@ impl Tables {
 
     /// Publishes the draft, and returns whether it did.
     pub fn publish_snapshot(&mut self, snapshot: Snapshot) -> bool {
-        let Some(head) = &mut self.head else { return false };
-        let Snapshot { id, place, chunks, .. } = snapshot;
+        let Some(head) = &mut self.head else {
+            return false;
+        };
+        let Snapshot {
+            id, place, chunks, ..
+        } = snapshot;
         let is_valid = self.draft == Some(id)
             && self.chunks.range((id, 0)..=(id, u32::MAX)).count() == chunks as usize
-            && (head.end == place || self.rows.get(&place.position).is_some_and(|row| row.place == place))
-            && head.snapshot.as_ref().is_none_or(|old| old.place.position < place.position);
+            && (head.end == place
+                || self
+                    .rows
+                    .get(&place.position)
+                    .is_some_and(|row| row.place == place))
+            && head
+                .snapshot
+                .as_ref()
+                .is_none_or(|old| old.place.position < place.position);
         if is_valid {
             head.snapshot = Some(snapshot);
         }
@@ -116,9 +178,16 @@ impl Tables {
         let snapshot = self.head.as_ref().and_then(|head| head.snapshot.as_ref());
         let kept = [self.draft, snapshot.map(|snapshot| snapshot.id)];
         self.chunks.retain(|(id, _), _| kept.contains(&Some(*id)));
-        let through = through.min(snapshot.map_or(0, |snapshot| snapshot.place.position.saturating_sub(1)));
+        let through =
+            through.min(snapshot.map_or(0, |snapshot| snapshot.place.position.saturating_sub(1)));
         for _ in 0..TRIM_ROWS {
-            let Some(oldest) = self.rows.first_entry().filter(|oldest| *oldest.key() <= through) else { return false };
+            let Some(oldest) = self
+                .rows
+                .first_entry()
+                .filter(|oldest| *oldest.key() <= through)
+            else {
+                return false;
+            };
             oldest.remove();
         }
         true

@@ -21,7 +21,10 @@ impl FaultyDisk {
         }
         state.names = state.durable_names.clone();
         state.drop_unnamed();
-        state.files.values_mut().for_each(|content| content.crash(random));
+        state
+            .files
+            .values_mut()
+            .for_each(|content| content.crash(random));
         state.write_faults.0.clear();
         state.sync_faults.0.clear();
     }
@@ -40,7 +43,12 @@ impl FaultyDisk {
     /// Cancels the planned failures, and returns their number.
     pub fn clear_faults(&self) -> usize {
         let state = &mut *self.state.lock();
-        state.write_faults.0.drain(..).chain(state.sync_faults.0.drain(..)).count()
+        state
+            .write_faults
+            .0
+            .drain(..)
+            .chain(state.sync_faults.0.drain(..))
+            .count()
     }
 
     /// Limits the total size of all files; `None` removes the limit.
@@ -72,12 +80,18 @@ impl FaultyDisk {
 
     /// Inverts bits of a durable byte. Returns false if the byte doesn't exist.
     pub fn flip(&self, name: &str, offset: u64, bits: u8) -> bool {
-        self.damage(name, |bytes| bytes.get_mut(usize::try_from(offset).ok()?).map(|byte| *byte ^= bits))
+        self.damage(name, |bytes| {
+            bytes
+                .get_mut(usize::try_from(offset).ok()?)
+                .map(|byte| *byte ^= bits)
+        })
     }
 
     /// Shortens a file to `length` bytes. Returns false unless it was longer.
     pub fn cut(&self, name: &str, length: u64) -> bool {
-        self.damage(name, |bytes| (length < bytes.len() as u64).then(|| bytes.truncate(length as usize)))
+        self.damage(name, |bytes| {
+            (length < bytes.len() as u64).then(|| bytes.truncate(length as usize))
+        })
     }
 
     /// Overwrites a part of a file with zeros, as far as it exists. Returns false if this changed nothing.
@@ -109,7 +123,10 @@ impl FaultyDisk {
         for name in names(self) {
             self.delete(&name);
         }
-        self.state.lock().durable_names.retain(|name, _| name == END_MARKER);
+        self.state
+            .lock()
+            .durable_names
+            .retain(|name, _| name == END_MARKER);
         for name in names(&other) {
             self.put(&name, other.contents(&name).unwrap_or_default());
         }
@@ -117,8 +134,13 @@ impl FaultyDisk {
 
     fn damage(&self, name: &str, change: impl FnOnce(&mut Vec<u8>) -> Option<()>) -> bool {
         let state = &mut *self.state.lock();
-        let content = state.names.get(name).and_then(|file| state.files.get_mut(file));
-        content.and_then(|content| change(&mut content.bytes)).is_some()
+        let content = state
+            .names
+            .get(name)
+            .and_then(|file| state.files.get_mut(file));
+        content
+            .and_then(|content| change(&mut content.bytes))
+            .is_some()
     }
 
     /// Number of writes to files.
@@ -180,7 +202,9 @@ mod tests {
     fn numbers() -> impl FnMut() -> u64 {
         let mut state = 1_u64;
         move || {
-            state = state.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1_442_695_040_888_963_407);
+            state = state
+                .wrapping_mul(6_364_136_223_846_793_005)
+                .wrapping_add(1_442_695_040_888_963_407);
             state >> 33
         }
     }
@@ -200,8 +224,16 @@ mod tests {
             file.write(&[2; 2 * SECTOR], SECTOR as u64).unwrap();
             disk.crash(&mut random);
             let bytes = read(&*disk.open("a").unwrap());
-            assert!(bytes.len() == 4 * SECTOR && bytes[..SECTOR] == [1; SECTOR] && bytes[3 * SECTOR..] == [1; SECTOR]);
-            match bytes[SECTOR..3 * SECTOR].iter().filter(|byte| **byte == 2).count() {
+            assert!(
+                bytes.len() == 4 * SECTOR
+                    && bytes[..SECTOR] == [1; SECTOR]
+                    && bytes[3 * SECTOR..] == [1; SECTOR]
+            );
+            match bytes[SECTOR..3 * SECTOR]
+                .iter()
+                .filter(|byte| **byte == 2)
+                .count()
+            {
                 0 => lost += 1,
                 n if n == 2 * SECTOR => kept += 1,
                 _ => torn += 1,
@@ -260,9 +292,15 @@ mod tests {
         disk.fail_write(2, io::ErrorKind::Other);
         let file = disk.create("a").unwrap();
         file.write(&[1; 600], 0).unwrap();
-        assert_eq!(file.write(&[2; 100], 0).unwrap_err().kind(), io::ErrorKind::Other);
+        assert_eq!(
+            file.write(&[2; 100], 0).unwrap_err().kind(),
+            io::ErrorKind::Other
+        );
         assert_eq!(read(&*file)[..100], [[2; 50], [1; 50]].concat());
-        assert_eq!(file.write(&[3; 600], 600).unwrap_err().kind(), io::ErrorKind::StorageFull);
+        assert_eq!(
+            file.write(&[3; 600], 600).unwrap_err().kind(),
+            io::ErrorKind::StorageFull
+        );
         file.write(&[3; 400], 600).unwrap();
         assert_eq!((disk.writes(), disk.clear_faults()), (3, 0));
     }

@@ -101,7 +101,9 @@ impl Content {
     fn write(&mut self, bytes: &[u8], offset: usize) {
         let end = offset + bytes.len();
         let numbers = offset / SECTOR..end.div_ceil(SECTOR);
-        let before: Vec<(usize, Sector)> = numbers.map(|number| (number, self.sector(number))).collect();
+        let before: Vec<(usize, Sector)> = numbers
+            .map(|number| (number, self.sector(number)))
+            .collect();
         if end > self.bytes.len() {
             self.lengths.push(self.bytes.len());
             self.bytes.resize(end, 0);
@@ -174,8 +176,15 @@ impl FaultyDisk {
     pub fn copy(&self) -> FaultyDisk {
         let state = self.state.lock();
         let files = state.files.iter();
-        let copied =
-            files.map(|(file, content)| (*file, Content { bytes: content.bytes.clone(), ..Content::default() }));
+        let copied = files.map(|(file, content)| {
+            (
+                *file,
+                Content {
+                    bytes: content.bytes.clone(),
+                    ..Content::default()
+                },
+            )
+        });
         let files = copied.collect();
         let names = state.names.clone();
         let copy = FileSystem {
@@ -185,7 +194,9 @@ impl FaultyDisk {
             names,
             ..FileSystem::default()
         };
-        FaultyDisk { state: Arc::new(Mutex::new(copy)) }
+        FaultyDisk {
+            state: Arc::new(Mutex::new(copy)),
+        }
     }
 
     fn handle(&self, state: &FileSystem, name: &str) -> io::Result<Arc<dyn log::File>> {
@@ -211,14 +222,21 @@ impl FileSystem {
     }
 
     fn put(&mut self, name: &str, bytes: Vec<u8>) {
-        self.files.insert(self.next_file, Content { bytes, ..Content::default() });
+        self.files.insert(
+            self.next_file,
+            Content {
+                bytes,
+                ..Content::default()
+            },
+        );
         self.names.insert(name.to_owned(), self.next_file);
         self.durable_names.insert(name.to_owned(), self.next_file);
         self.next_file += 1;
     }
 
     fn drop_unnamed(&mut self) {
-        self.files.retain(|file, _| self.names.values().any(|named| named == file));
+        self.files
+            .retain(|file, _| self.names.values().any(|named| named == file));
     }
 
     fn content(&mut self, file: u64) -> io::Result<&mut Content> {
@@ -228,9 +246,18 @@ impl FileSystem {
     /// Returns whether a file can grow to a length.
     fn has_room(&self, file: u64, end: usize) -> bool {
         let length = |content: &Content| content.bytes.len();
-        let others = self.names.iter().filter(|(name, other)| *name != END_MARKER && **other != file);
-        let used: usize = others.filter_map(|(_, other)| self.files.get(other)).map(length).sum();
-        let grows = self.files.get(&file).is_some_and(|content| content.bytes.len() < end);
+        let others = self
+            .names
+            .iter()
+            .filter(|(name, other)| *name != END_MARKER && **other != file);
+        let used: usize = others
+            .filter_map(|(_, other)| self.files.get(other))
+            .map(length)
+            .sum();
+        let grows = self
+            .files
+            .get(&file)
+            .is_some_and(|content| content.bytes.len() < end);
         !grows || self.capacity.is_none_or(|most| (used + end) as u64 <= most)
     }
 }
@@ -243,7 +270,14 @@ impl memory::Clear for FaultyDisk {
 
 impl log::Disk for FaultyDisk {
     fn list(&self) -> io::Result<Vec<String>> {
-        Ok(self.state.lock().names.keys().filter(|name| *name != END_MARKER).cloned().collect())
+        Ok(self
+            .state
+            .lock()
+            .names
+            .keys()
+            .filter(|name| *name != END_MARKER)
+            .cloned()
+            .collect())
     }
 
     fn open(&self, name: &str) -> io::Result<Arc<dyn log::File>> {
@@ -316,7 +350,11 @@ struct File {
 impl File {
     fn for_writing(&self) -> io::Result<MutexGuard<'_, FileSystem>> {
         let state = self.state.lock();
-        if state.crashes == self.crashes { Ok(state) } else { Err(io::Error::other("the power has failed")) }
+        if state.crashes == self.crashes {
+            Ok(state)
+        } else {
+            Err(io::Error::other("the power has failed"))
+        }
     }
 
     /// Writes bytes. A failing write writes the first half, up to a multiple of `unit` in the file.
@@ -326,7 +364,11 @@ impl File {
         if self.is_end_marker {
             let content = state.content(self.file)?;
             content.write(bytes, offset);
-            for versions in content.unsynced.values_mut().filter(|versions| versions.len() > NOTE_VERSIONS) {
+            for versions in content
+                .unsynced
+                .values_mut()
+                .filter(|versions| versions.len() > NOTE_VERSIONS)
+            {
                 versions.remove(1);
             }
             return Ok(());
@@ -358,7 +400,9 @@ impl log::File for File {
             return Err(io::Error::from_raw_os_error(EIO));
         }
         let bytes = &state.content(self.file)?.bytes;
-        let there = usize::try_from(offset).ok().and_then(|offset| bytes.get(offset..)?.get(..buffer.len()));
+        let there = usize::try_from(offset)
+            .ok()
+            .and_then(|offset| bytes.get(offset..)?.get(..buffer.len()));
         buffer.copy_from_slice(there.ok_or(ErrorKind::UnexpectedEof)?);
         Ok(())
     }
@@ -383,7 +427,11 @@ impl log::File for File {
     fn sync(&self) -> io::Result<()> {
         let state = &mut *self.for_writing()?;
         state.syncs += u64::from(!self.is_end_marker);
-        let fault = if self.is_end_marker { Ok(()) } else { state.sync_faults.next() };
+        let fault = if self.is_end_marker {
+            Ok(())
+        } else {
+            state.sync_faults.next()
+        };
         let content = state.content(self.file)?;
         match fault {
             Ok(()) => content.sync(),

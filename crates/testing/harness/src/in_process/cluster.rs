@@ -83,11 +83,19 @@ impl TestCluster {
     }
 
     /// Like [`TestCluster::start`], with a journal instead of Raft. Faults of the [`Network`] have no effect then.
-    pub fn start_on_journal(database: &Service, members: usize, flags: &[&str]) -> BoxFuture<'static, TestCluster> {
+    pub fn start_on_journal(
+        database: &Service,
+        members: usize,
+        flags: &[&str],
+    ) -> BoxFuture<'static, TestCluster> {
         TestCluster::launch(Some(database.clone()), members, flags)
     }
 
-    fn launch(database: Option<Service>, members: usize, flags: &[&str]) -> BoxFuture<'static, TestCluster> {
+    fn launch(
+        database: Option<Service>,
+        members: usize,
+        flags: &[&str],
+    ) -> BoxFuture<'static, TestCluster> {
         let flags = flags.iter().map(|flag| (*flag).to_owned()).collect();
         let (network, supported_versions, peer_ports, hosts, running) = Default::default();
         let mut cluster = TestCluster {
@@ -114,16 +122,26 @@ impl TestCluster {
     }
 
     fn setup(&self, number: usize, members: &[usize], joins: bool) -> Setup {
-        let all: Vec<_> = members.iter().map(|member| format!("m{member}={}", url(*member))).collect();
+        let all: Vec<_> = members
+            .iter()
+            .map(|member| format!("m{member}={}", url(*member)))
+            .collect();
         let own = [
             format!("--name=m{number}"),
             format!("--initial-cluster={}", all.join(",")),
             format!("--advertise-client-urls=http://client{number}:1"),
-            format!("--initial-cluster-state={}", if joins { "existing" } else { "new" }),
+            format!(
+                "--initial-cluster-state={}",
+                if joins { "existing" } else { "new" }
+            ),
         ];
-        let flags = own.iter().map(String::as_str).chain(TIMES).chain(self.flags.iter().map(String::as_str));
-        let mut setup =
-            Setup::on_disks(self.disks(number).clone(), &flags.collect::<Vec<_>>()).with_seed(number as u64);
+        let flags = own
+            .iter()
+            .map(String::as_str)
+            .chain(TIMES)
+            .chain(self.flags.iter().map(String::as_str));
+        let mut setup = Setup::on_disks(self.disks(number).clone(), &flags.collect::<Vec<_>>())
+            .with_seed(number as u64);
         setup.config.node.is_in_memory |= self.is_in_memory;
         if let Some(version) = self.supported_versions.get(&number) {
             setup.config.node.supported_version = *version;
@@ -138,19 +156,41 @@ impl TestCluster {
     }
 
     /// Starts a member on its disks. If they are damaged, waits until it may rejoin.
-    async fn run(&mut self, number: usize, members: &[usize], joins: bool) -> Result<(), InitialCheckError> {
-        let Host { disks, stall, damage, .. } = self.hosts.entry(number).or_default().clone();
+    async fn run(
+        &mut self,
+        number: usize,
+        members: &[usize],
+        joins: bool,
+    ) -> Result<(), InitialCheckError> {
+        let Host {
+            disks,
+            stall,
+            damage,
+            ..
+        } = self.hosts.entry(number).or_default().clone();
         self.runs += 1;
         let setup = self.setup(number, members, joins);
         let received = self.received.take();
-        let setup = if received.is_some() { setup.on_threads() } else { setup };
-        let environment = Environment { dialer: self.dialer(number), ..setup.environment() };
+        let setup = if received.is_some() {
+            setup.on_threads()
+        } else {
+            setup
+        };
+        let environment = Environment {
+            dialer: self.dialer(number),
+            ..setup.environment()
+        };
         let adapt = |storage: Storage| Storage {
-            log: Arc::new(StallingDisk { disk: storage.log, stall: stall.clone() }),
+            log: Arc::new(StallingDisk {
+                disk: storage.log,
+                stall: stall.clone(),
+            }),
             received: received.clone().unwrap_or(storage.received),
             ..storage
         };
-        let member = Member::start(&disks, &setup.config, environment, damage, &adapt).await.unwrap();
+        let member = Member::start(&disks, &setup.config, environment, damage, &adapt)
+            .await
+            .unwrap();
         self.hosts.entry(number).or_default().damage = None;
         let engine = member.node.store().engine();
         if let Err(error) = member.node.check_against_others().await {
@@ -159,10 +199,19 @@ impl TestCluster {
             return Err(error);
         }
         if self.database.is_some() {
-            timeout(TIMEOUT, member.node.leadership.caught_up()).await.unwrap().unwrap();
+            timeout(TIMEOUT, member.node.leadership.caught_up())
+                .await
+                .unwrap()
+                .unwrap();
         }
         member.serve_peers(self.peer_ports.lock().entry(number).or_default().listen());
-        self.running.insert(number, Running { server: setup.serve(member).await, engine });
+        self.running.insert(
+            number,
+            Running {
+                server: setup.serve(member).await,
+                engine,
+            },
+        );
         Ok(())
     }
 
@@ -170,7 +219,11 @@ impl TestCluster {
     fn connector(&self, from: usize) -> impl Fn(usize) -> io::Result<DuplexStream> + use<> {
         let network = self.network.clone();
         let ports = self.peer_ports.clone();
-        move |to| network.link(from, to).connect(|| ports.lock().entry(to).or_default().connect())
+        move |to| {
+            network
+                .link(from, to)
+                .connect(|| ports.lock().entry(to).or_default().connect())
+        }
     }
 
     fn dialer(&self, from: usize) -> Dialer {
@@ -189,13 +242,17 @@ impl TestCluster {
 
     /// Opens the links to a member, with a limit of bytes per second for each connection.
     pub fn throttle(&self, to: usize, rate: u32) {
-        self.others(to).into_iter().for_each(|from| self.network.link(from, to).set(Mode::Throttled(rate)));
+        self.others(to)
+            .into_iter()
+            .for_each(|from| self.network.link(from, to).set(Mode::Throttled(rate)));
     }
 
     /// Returns whether the other members allow this one to start as a new member.
     pub async fn may_start_as_new(&self, number: usize) -> bool {
         let settings = self.setup(number, &self.members(), false).config.node;
-        stentor_node::ensure_new(&settings, &self.dialer(number)).await.is_ok()
+        stentor_node::ensure_new(&settings, &self.dialer(number))
+            .await
+            .is_ok()
     }
 
     /// Adds the next member and starts it. All members must be running.
@@ -206,15 +263,31 @@ impl TestCluster {
 
     /// Adds the next member through the first one without starting it, and returns its id.
     pub async fn add(&self, is_learner: bool) -> Result<u64, Status> {
-        let add = MemberAddRequest { peer_ur_ls: vec![url(self.next())], is_learner };
+        let add = MemberAddRequest {
+            peer_ur_ls: vec![url(self.next())],
+            is_learner,
+        };
         let first = *self.running.keys().next().unwrap();
-        Ok(self.membership(first).member_add(add).await?.into_inner().member.unwrap().id)
+        Ok(self
+            .membership(first)
+            .member_add(add)
+            .await?
+            .into_inner()
+            .member
+            .unwrap()
+            .id)
     }
 
     /// Starts the member that was added last, while some members are down.
     pub async fn join(&mut self, down: &[usize]) -> usize {
         let number = self.next();
-        let members: Vec<_> = self.running.keys().chain(down).copied().chain([number]).collect();
+        let members: Vec<_> = self
+            .running
+            .keys()
+            .chain(down)
+            .copied()
+            .chain([number])
+            .collect();
         self.run(number, &members, true).await.unwrap();
         number
     }
@@ -256,7 +329,9 @@ impl TestCluster {
     /// Waits until a running member has reported damage, and stops it. Its next start repairs it, as in the server
     /// process.
     pub async fn stop_when_damaged(&mut self, number: usize) -> Damage {
-        let damage = timeout(TIMEOUT, self.member(number).node.integrity.damaged()).await.unwrap();
+        let damage = timeout(TIMEOUT, self.member(number).node.integrity.damaged())
+            .await
+            .unwrap();
         self.stop(number).await;
         self.hosts.get_mut(&number).unwrap().damage = Some(damage.clone());
         damage
@@ -285,7 +360,9 @@ impl TestCluster {
 
     /// Sets the system clock of a member ahead by this number of milliseconds.
     pub fn set_clock_offset(&self, number: usize, offset_ms: i64) {
-        self.hosts[&number].clock_offset_ms.store(offset_ms, Ordering::Relaxed);
+        self.hosts[&number]
+            .clock_offset_ms
+            .store(offset_ms, Ordering::Relaxed);
     }
 
     /// Returns a running member.
@@ -311,7 +388,8 @@ impl TestCluster {
     /// Returns the value of one of a member's metrics, or `None` if it doesn't exist.
     pub fn metric(&self, number: usize, name: &str) -> Option<f64> {
         let text = self.metrics(number).text();
-        text.lines().find_map(|line| line.strip_prefix(name)?.strip_prefix(' ')?.parse().ok())
+        text.lines()
+            .find_map(|line| line.strip_prefix(name)?.strip_prefix(' ')?.parse().ok())
     }
 
     /// Like [`TestCluster::metric`], for metrics computed on request.
@@ -321,7 +399,12 @@ impl TestCluster {
     }
 
     /// Waits until a metric meets a condition. Checks it rarely, because each check renders all metrics.
-    pub async fn until_metric(&self, number: usize, name: &str, condition: impl Fn(Option<f64>) -> bool) {
+    pub async fn until_metric(
+        &self,
+        number: usize,
+        name: &str,
+        condition: impl Fn(Option<f64>) -> bool,
+    ) {
         let is_met = async {
             while !condition(self.metric(number, name)) {
                 sleep(Duration::from_millis(100)).await;
@@ -338,8 +421,14 @@ impl TestCluster {
     /// Like [`Cluster::leader`], but makes no calls, and notices a leader within a millisecond.
     pub async fn until_leader(&self, members: &[usize]) -> usize {
         let leader = || {
-            let leaders: Vec<_> = members.iter().map(|number| self.member(*number).node.leadership.leader()).collect();
-            let one = members.iter().copied().find(|number| leaders[0] == Some(self.id(*number)));
+            let leaders: Vec<_> = members
+                .iter()
+                .map(|number| self.member(*number).node.leadership.leader())
+                .collect();
+            let one = members
+                .iter()
+                .copied()
+                .find(|number| leaders[0] == Some(self.id(*number)));
             one.filter(|_| leaders.iter().all(|leader| *leader == leaders[0]))
         };
         until(|| leader().is_some()).await;
@@ -359,12 +448,24 @@ impl TestCluster {
 
     /// Returns a member's keys that begin with `k`, by a linearizable or serializable read.
     pub async fn list(&self, number: usize, serializable: bool) -> RangeResponse {
-        self.kv(number).range(RangeRequest { serializable, ..prefixed("k") }).await.unwrap().into_inner()
+        self.kv(number)
+            .range(RangeRequest {
+                serializable,
+                ..prefixed("k")
+            })
+            .await
+            .unwrap()
+            .into_inner()
     }
 
     /// Returns the hash of all data that a member stores.
     pub fn hash(&self, number: usize) -> u32 {
-        self.member(number).node.view().hash(Hashed::History(None)).unwrap().hash
+        self.member(number)
+            .node
+            .view()
+            .hash(Hashed::History(None))
+            .unwrap()
+            .hash
     }
 }
 

@@ -23,7 +23,10 @@ impl Disks {
 
     /// Combines a disk for the store and a disk for the log.
     pub fn of(engine: memory::Disk, log: FaultyDisk) -> Disks {
-        Disks { all: stentor_node::Disks::of(engine, Arc::new(log.clone())), log }
+        Disks {
+            all: stentor_node::Disks::of(engine, Arc::new(log.clone())),
+            log,
+        }
     }
 
     /// Simulates a power failure. Unsynced data of the store is lost, and a random part of the unsynced data of the

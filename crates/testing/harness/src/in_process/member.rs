@@ -58,7 +58,10 @@ impl Setup {
 
     /// Applies writes on separate threads, like the binary, for tests that block one of them.
     pub fn on_threads(self) -> Setup {
-        Setup { workers: Workers::Threads, ..self }
+        Setup {
+            workers: Workers::Threads,
+            ..self
+        }
     }
 
     /// Gives the member other random numbers, and therefore other ids.
@@ -68,15 +71,21 @@ impl Setup {
 
     /// Sets the wall clock ahead by this number of milliseconds, which may change later.
     pub fn with_clock_offset(self, clock_offset_ms: Arc<AtomicI64>) -> Setup {
-        Setup { clock_offset_ms, ..self }
+        Setup {
+            clock_offset_ms,
+            ..self
+        }
     }
 
     /// Returns the deterministic environment of the member.
     pub fn environment(&self) -> Environment {
         let start = self.clock_started;
         let offset = self.clock_offset_ms.clone();
-        let wall =
-            move || (1_700_000_000_000 + start.elapsed().as_millis() as i64 + offset.load(Ordering::Relaxed)) as u64;
+        let wall = move || {
+            (1_700_000_000_000
+                + start.elapsed().as_millis() as i64
+                + offset.load(Ordering::Relaxed)) as u64
+        };
         Environment {
             wall_unix_ms: Arc::new(wall),
             random: Arc::new(random(self.seed)),
@@ -91,13 +100,23 @@ impl Setup {
     }
 
     /// Starts the member, and lets `adapt` change it before it serves clients.
-    pub fn start_with(self, adapt: impl FnOnce(Member) -> Member) -> BoxFuture<'static, TestMember> {
-        let member = Member::new(self.disks.storage().unwrap(), &self.config, self.environment()).unwrap();
+    pub fn start_with(
+        self,
+        adapt: impl FnOnce(Member) -> Member,
+    ) -> BoxFuture<'static, TestMember> {
+        let member = Member::new(
+            self.disks.storage().unwrap(),
+            &self.config,
+            self.environment(),
+        )
+        .unwrap();
         self.serve_with_audit_log(adapt(member))
     }
 
     fn serve_with_audit_log(self, member: Member) -> BoxFuture<'static, TestMember> {
-        let Some(audit) = &self.config.audit else { return self.serve(member) };
+        let Some(audit) = &self.config.audit else {
+            return self.serve(member);
+        };
         let log = AuditLog::open(audit, &member.metrics.audit).unwrap();
         self.serve(member.with_audit_log(log))
     }
@@ -108,7 +127,12 @@ impl Setup {
         member.serve_clients(port.listen());
         Box::pin(async {
             member.set_serving().await;
-            TestMember { setup: self, member, port, tcp_address: None }
+            TestMember {
+                setup: self,
+                member,
+                port,
+                tcp_address: None,
+            }
         })
     }
 }
@@ -149,7 +173,10 @@ impl TestMember {
         let listener = TcpAcceptor::bind_to((Ipv4Addr::LOCALHOST, 0).into()).unwrap();
         let tcp_address = Some(listener.local_addr());
         member.serve_clients(listener);
-        TestMember { tcp_address, ..member }
+        TestMember {
+            tcp_address,
+            ..member
+        }
     }
 
     /// Returns the address of a member that was [started on TCP](TestMember::start_on_tcp).
@@ -191,7 +218,9 @@ impl TestMember {
     pub fn channel(&self) -> Channel {
         let port = self.port();
         match self.tcp_address {
-            Some(address) => Endpoint::from_shared(format!("http://{address}")).unwrap().connect_lazy(),
+            Some(address) => Endpoint::from_shared(format!("http://{address}"))
+                .unwrap()
+                .connect_lazy(),
             None => super::channel(Box::new(move || port.connect())),
         }
     }
@@ -222,12 +251,21 @@ impl TestMember {
 
     /// Lists all keys with a prefix.
     pub async fn list(&self, prefix: &str) -> RangeResponse {
-        self.kv().range(prefixed(prefix)).await.unwrap().into_inner()
+        self.kv()
+            .range(prefixed(prefix))
+            .await
+            .unwrap()
+            .into_inner()
     }
 
     /// Grants a lease and returns its id.
     pub async fn grant(&self, id: i64, ttl: i64) -> i64 {
-        self.lease().lease_grant(LeaseGrantRequest { id, ttl }).await.unwrap().into_inner().id
+        self.lease()
+            .lease_grant(LeaseGrantRequest { id, ttl })
+            .await
+            .unwrap()
+            .into_inner()
+            .id
     }
 
     /// Returns the latest revision, without a call.

@@ -34,7 +34,10 @@ pub fn until(condition: impl FnMut() -> bool) -> impl Future<Output = ()> {
 
 /// Waits for a condition, which must be met within `limit`.
 #[track_caller]
-pub fn until_within(limit: Duration, mut condition: impl FnMut() -> bool) -> impl Future<Output = ()> {
+pub fn until_within(
+    limit: Duration,
+    mut condition: impl FnMut() -> bool,
+) -> impl Future<Output = ()> {
     let caller = std::panic::Location::caller();
     async move {
         let start = tokio::time::Instant::now();
@@ -55,10 +58,18 @@ pub fn channel(connect: Box<dyn Fn() -> std::io::Result<DuplexStream> + Send>) -
 
 /// Changes the value that was put at a revision. Returns false if the revision doesn't exist.
 pub fn corrupt(engine: &dyn Engine, revision: i64) -> bool {
-    let id = ChangeId { revision: Revision::new(revision).unwrap(), sub: 0 };
-    let Some(stored) = engine.get(Family::History, &id.to_bytes()).unwrap() else { return false };
+    let id = ChangeId {
+        revision: Revision::new(revision).unwrap(),
+        sub: 0,
+    };
+    let Some(stored) = engine.get(Family::History, &id.to_bytes()).unwrap() else {
+        return false;
+    };
     let record = Record::decode(id, stored).unwrap();
-    let pair = KeyValue { value: "corrupt".into(), ..record.pair().unwrap() };
+    let pair = KeyValue {
+        value: "corrupt".into(),
+        ..record.pair().unwrap()
+    };
     let mut batch = Batch::default();
     let other = Record::put(id, record.time_unix_ms, record.previous, &pair);
     batch.put(Family::History, id.to_bytes(), other.encode());

@@ -35,7 +35,9 @@ impl Stall {
         let mut state = state.lock().unwrap();
         state.waiting += 1;
         // The wait is limited, so that a failing test ends.
-        let (mut state, _) = changed.wait_timeout_while(state, TIMEOUT, |state| state.stalls).unwrap();
+        let (mut state, _) = changed
+            .wait_timeout_while(state, TIMEOUT, |state| state.stalls)
+            .unwrap();
         state.waiting -= 1;
     }
 }
@@ -48,7 +50,10 @@ pub(super) struct StallingDisk {
 
 impl StallingDisk {
     fn stalling(&self, file: Arc<dyn File>) -> Arc<dyn File> {
-        Arc::new(StallingFile { file, stall: self.stall.clone() })
+        Arc::new(StallingFile {
+            file,
+            stall: self.stall.clone(),
+        })
     }
 }
 

@@ -43,13 +43,18 @@ impl Network {
 
     /// Sets whether the others can reach `one`. The opposite direction is not affected.
     pub fn set_receives(&self, one: usize, others: &[usize], receives: bool) {
-        others.iter().for_each(|other| self.link(*other, one).set(if receives { Mode::Open } else { Mode::Down }));
+        others.iter().for_each(|other| {
+            self.link(*other, one)
+                .set(if receives { Mode::Open } else { Mode::Down })
+        });
     }
 
     /// Sets the mode of all links between these members.
     pub fn set_all(&self, members: &[usize], mode: Mode) {
         for from in members {
-            members.iter().for_each(|to| self.link(*from, *to).set(mode));
+            members
+                .iter()
+                .for_each(|to| self.link(*from, *to).set(mode));
         }
     }
 
@@ -81,7 +86,9 @@ impl Network {
         let route = move |client, server| {
             let socket = sockets::client_socket(client, server)?;
             let processes = network.0.lock().processes.clone();
-            let (from, _) = processes.into_iter().find(|(_, process)| sockets::holds(*process, &socket))?;
+            let (from, _) = processes
+                .into_iter()
+                .find(|(_, process)| sockets::holds(*process, &socket))?;
             Some(network.link(from, member))
         };
         Port::open(peer_url, Arc::new(route))
@@ -105,22 +112,33 @@ mod tests {
     fn a_connection_belongs_to_the_member_that_opened_it() {
         let server = TcpListener::bind("127.0.0.1:0").unwrap();
         let network = Network::default();
-        let port = network.expose(0, &format!("http://{}", server.local_addr().unwrap())).unwrap();
+        let port = network
+            .expose(0, &format!("http://{}", server.local_addr().unwrap()))
+            .unwrap();
         // The server greets each client.
         std::thread::spawn(move || {
-            let greet = |mut client: TcpStream| std::io::Write::write_all(&mut client, b"!").map(|()| client);
+            let greet = |mut client: TcpStream| {
+                std::io::Write::write_all(&mut client, b"!").map(|()| client)
+            };
             server.incoming().flatten().map(greet).collect::<Vec<_>>()
         });
         let is_forwarded = || {
-            let Ok(mut client) = TcpStream::connect(port.address()) else { return false };
-            client.set_read_timeout(Some(Duration::from_secs(60))).unwrap();
+            let Ok(mut client) = TcpStream::connect(port.address()) else {
+                return false;
+            };
+            client
+                .set_read_timeout(Some(Duration::from_secs(60)))
+                .unwrap();
             client.read_exact(&mut [0]).is_ok()
         };
         assert!(!is_forwarded(), "the process is not registered yet");
         network.register(1, std::process::id());
         assert!(is_forwarded());
         network.set_receives(1, &[0], false);
-        assert!(is_forwarded() && network.disruptions() == 0, "this is the other direction");
+        assert!(
+            is_forwarded() && network.disruptions() == 0,
+            "this is the other direction"
+        );
         network.set_receives(0, &[1], false);
         assert!(!is_forwarded() && network.disruptions() > 0);
         network.heal();

@@ -28,7 +28,10 @@ impl Proxy {
     pub fn start(endpoint: &str) -> Result<Proxy> {
         let link = Link::default();
         let route = link.clone();
-        Ok(Proxy { port: Port::open(endpoint, Arc::new(move |_, _| Some(route.clone())))?, link })
+        Ok(Proxy {
+            port: Port::open(endpoint, Arc::new(move |_, _| Some(route.clone())))?,
+            link,
+        })
     }
 
     /// Returns the endpoint that clients use instead of the server's. It has the same scheme.
@@ -59,19 +62,30 @@ pub struct Port {
 impl Port {
     pub(super) fn open(endpoint: &str, route: Route) -> Result<Port> {
         let (scheme, target) = endpoint.split_at(endpoint.rfind('/').map_or(0, |slash| slash + 1));
-        let target = target.parse().with_context(|| format!("invalid endpoint {endpoint}"))?;
-        let listener = std::net::TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).context("cannot listen")?;
+        let target = target
+            .parse()
+            .with_context(|| format!("invalid endpoint {endpoint}"))?;
+        let listener =
+            std::net::TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).context("cannot listen")?;
         listener.set_nonblocking(true)?;
         let address = listener.local_addr()?;
-        let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
+        let runtime = tokio::runtime::Builder::new_current_thread()
+            .enable_all()
+            .build()?;
         let listener = {
             let _entered = runtime.enter();
             TcpListener::from_std(listener)?
         };
         runtime.spawn(accept(listener, address, target, route));
         let (stop, stopped) = oneshot::channel();
-        std::thread::Builder::new().name("proxy".to_owned()).spawn(move || runtime.block_on(stopped))?;
-        Ok(Port { scheme: scheme.to_owned(), address, _stop: stop })
+        std::thread::Builder::new()
+            .name("proxy".to_owned())
+            .spawn(move || runtime.block_on(stopped))?;
+        Ok(Port {
+            scheme: scheme.to_owned(),
+            address,
+            _stop: stop,
+        })
     }
 
     /// Returns the address of the port.
@@ -87,7 +101,9 @@ impl Port {
 
 async fn accept(listener: TcpListener, address: SocketAddr, target: SocketAddr, route: Route) {
     loop {
-        let Ok((client, from)) = listener.accept().await else { continue };
+        let Ok((client, from)) = listener.accept().await else {
+            continue;
+        };
         configure(&client);
         let route = route.clone();
         tokio::spawn(async move {
@@ -110,7 +126,10 @@ async fn forward(admission: Admission, client: TcpStream, target: SocketAddr) {
 }
 
 /// Makes a socket send immediately, and reset the connection when it is closed.
-#[allow(deprecated, reason = "with a linger time of zero, closing doesn't block")]
+#[allow(
+    deprecated,
+    reason = "with a linger time of zero, closing doesn't block"
+)]
 fn configure(stream: &TcpStream) {
     // These fail only if the connection is already closed.
     let _ = stream.set_linger(Some(Duration::ZERO));

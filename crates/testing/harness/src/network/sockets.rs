@@ -5,7 +5,11 @@ use std::path::PathBuf;
 
 /// Returns the inode of the client's socket of a connection.
 pub(super) fn client_socket(client: SocketAddr, server: SocketAddr) -> Option<String> {
-    socket_between(&std::fs::read_to_string("/proc/net/tcp").ok()?, client, server)
+    socket_between(
+        &std::fs::read_to_string("/proc/net/tcp").ok()?,
+        client,
+        server,
+    )
 }
 
 /// Finds the inode of the client's socket in the kernel's table. Compares both addresses, since another connection may
@@ -15,22 +19,35 @@ fn socket_between(table: &str, client: SocketAddr, server: SocketAddr) -> Option
     let remote = in_table(server)?;
     table.lines().find_map(|line| {
         let columns: Vec<_> = line.split_whitespace().collect();
-        let at_client = columns.get(1) == Some(&local.as_str()) && columns.get(2) == Some(&remote.as_str());
-        at_client.then(|| columns.get(9).map(|&number| number.to_owned())).flatten()
+        let at_client =
+            columns.get(1) == Some(&local.as_str()) && columns.get(2) == Some(&remote.as_str());
+        at_client
+            .then(|| columns.get(9).map(|&number| number.to_owned()))
+            .flatten()
     })
 }
 
 /// Formats an address as in the kernel's table.
 fn in_table(address: SocketAddr) -> Option<String> {
-    let SocketAddr::V4(address) = address else { return None };
-    Some(format!("{:08X}:{:04X}", u32::from_ne_bytes(address.ip().octets()), address.port()))
+    let SocketAddr::V4(address) = address else {
+        return None;
+    };
+    Some(format!(
+        "{:08X}:{:04X}",
+        u32::from_ne_bytes(address.ip().octets()),
+        address.port()
+    ))
 }
 
 /// Returns whether a process has the socket with this inode open.
 pub(super) fn holds(process: u32, socket: &str) -> bool {
-    let Ok(files) = std::fs::read_dir(format!("/proc/{process}/fd")) else { return false };
+    let Ok(files) = std::fs::read_dir(format!("/proc/{process}/fd")) else {
+        return false;
+    };
     let name = PathBuf::from(format!("socket:[{socket}]"));
-    files.flatten().any(|file| std::fs::read_link(file.path()).is_ok_and(|target| target == name))
+    files
+        .flatten()
+        .any(|file| std::fs::read_link(file.path()).is_ok_and(|target| target == name))
 }
 
 #[cfg(test)]
@@ -43,14 +60,18 @@ mod tests {
                      0: 0100007F:1F90 0100007F:0009 06 00000000:00000000 03:00000000 00000000     0        0 0 3\n   \
                      1: 0100007F:D431 0100007F:1F90 01 00000000:00000000 00:00000000 00000000  1000        0 4141 1\n   \
                      2: 0100007F:1F90 0100007F:D431 01 00000000:00000000 00:00000000 00000000  1000        0 4242 1\n";
-        let found =
-            |client: &str, server: &str| socket_between(table, client.parse().unwrap(), server.parse().unwrap());
+        let found = |client: &str, server: &str| {
+            socket_between(table, client.parse().unwrap(), server.parse().unwrap())
+        };
         assert_eq!(
             found("127.0.0.1:8080", "127.0.0.1:54321").as_deref(),
             Some("4242"),
             "ignore the connection that has ended"
         );
-        assert_eq!(found("127.0.0.1:54321", "127.0.0.1:8080").as_deref(), Some("4141"));
+        assert_eq!(
+            found("127.0.0.1:54321", "127.0.0.1:8080").as_deref(),
+            Some("4141")
+        );
         assert_eq!(found("127.0.0.1:8081", "127.0.0.1:54321"), None);
     }
 }

@@ -27,7 +27,11 @@ pub struct Processes {
 impl Processes {
     /// Creates a cluster whose members reach each other directly, without starting it.
     pub fn new(binary: &Path, members: usize, flags: &[&str]) -> Result<Processes> {
-        let connect = |server: &Server| Endpoint::try_from(server.endpoint()).expect("a valid URL").connect_lazy();
+        let connect = |server: &Server| {
+            Endpoint::try_from(server.endpoint())
+                .expect("a valid URL")
+                .connect_lazy()
+        };
         Ok(Processes {
             servers: Server::new_cluster(binary, members, flags)?,
             connect: Box::new(connect),
@@ -40,22 +44,36 @@ impl Processes {
     pub fn with_network(mut self) -> Result<Processes> {
         let network = Network::default();
         let mut ports = Vec::new();
-        let mut peers: Vec<_> = self.servers.iter_mut().filter_map(|server| server.peer.as_mut()).collect();
+        let mut peers: Vec<_> = self
+            .servers
+            .iter_mut()
+            .filter_map(|server| server.peer.as_mut())
+            .collect();
         for (member, peer) in peers.iter_mut().enumerate() {
             let port = network.expose(member, &peer.listen_url)?;
             peer.url = port.endpoint();
             ports.push(port);
         }
-        let cluster = peers.iter().map(|peer| format!("{}={}", peer.name, peer.url)).collect::<Vec<_>>().join(",");
-        peers.iter_mut().for_each(|peer| peer.cluster.clone_from(&cluster));
+        let cluster = peers
+            .iter()
+            .map(|peer| format!("{}={}", peer.name, peer.url))
+            .collect::<Vec<_>>()
+            .join(",");
+        peers
+            .iter_mut()
+            .for_each(|peer| peer.cluster.clone_from(&cluster));
         self.network = Some((network, ports));
         Ok(self)
     }
 
     /// Starts all members, and blocks until they are ready.
     pub fn start(mut self) -> Result<Processes> {
-        self.members().into_iter().try_for_each(|member| self.spawn(member))?;
-        self.servers.iter_mut().try_for_each(|server| server.wait_for_log(READY))?;
+        self.members()
+            .into_iter()
+            .try_for_each(|member| self.spawn(member))?;
+        self.servers
+            .iter_mut()
+            .try_for_each(|server| server.wait_for_log(READY))?;
         Ok(self)
     }
 
@@ -63,7 +81,10 @@ impl Processes {
     pub fn spawn(&mut self, member: usize) -> Result<()> {
         self[member].spawn()?;
         if let Some((network, _)) = &self.network {
-            network.register(member, self[member].pid().context("the process is not running")?);
+            network.register(
+                member,
+                self[member].pid().context("the process is not running")?,
+            );
         }
         Ok(())
     }
@@ -83,7 +104,11 @@ impl Cluster for Processes {
     }
 
     fn network(&self) -> &Network {
-        &self.network.as_ref().expect("faults of links need `Processes::with_network`").0
+        &self
+            .network
+            .as_ref()
+            .expect("faults of links need `Processes::with_network`")
+            .0
     }
 
     fn stop(&mut self, member: usize) -> BoxFuture<'_, Result<()>> {
@@ -91,7 +116,11 @@ impl Cluster for Processes {
             let status = self[member].stop().await?;
             // etcd ends by raising the signal again.
             let is_graceful = status.success() || status.signal() == Some(Signal::TERM.as_raw());
-            ensure!(is_graceful, "member {member} has ended with {status}:\n{}", self[member].log_tail());
+            ensure!(
+                is_graceful,
+                "member {member} has ended with {status}:\n{}",
+                self[member].log_tail()
+            );
             Ok(())
         })
     }

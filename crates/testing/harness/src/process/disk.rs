@@ -21,35 +21,60 @@ pub fn unshare_flags() -> Result<&'static [&'static str]> {
     let mut reasons = Vec::new();
     for flags in [&["--mount"][..], &["--mount", "--map-root-user"]] {
         let mut command = Command::new("unshare");
-        match command.args(flags).args(["mount", "-t", "tmpfs", "stentor"]).arg(directory.path()).output() {
+        match command
+            .args(flags)
+            .args(["mount", "-t", "tmpfs", "stentor"])
+            .arg(directory.path())
+            .output()
+        {
             Ok(output) if output.status.success() => return Ok(flags),
-            Ok(output) => reasons.push(String::from_utf8_lossy(&output.stderr).trim().replace('\n', " ")),
+            Ok(output) => reasons.push(
+                String::from_utf8_lossy(&output.stderr)
+                    .trim()
+                    .replace('\n', " "),
+            ),
             Err(error) => bail!("cannot run unshare: {error}"),
         }
     }
-    bail!("cannot mount a disk, with or without a user namespace: {}", reasons.join("; "))
+    bail!(
+        "cannot mount a disk, with or without a user namespace: {}",
+        reasons.join("; ")
+    )
 }
 
 /// Returns the disk usage of a directory in bytes, counted in blocks.
 pub fn usage(directory: &Path) -> Result<u64> {
     let mut sum = 0;
-    for entry in fs::read_dir(directory).with_context(|| format!("cannot read {}", directory.display()))? {
+    for entry in
+        fs::read_dir(directory).with_context(|| format!("cannot read {}", directory.display()))?
+    {
         let entry = entry?;
         // The file may have been removed meanwhile.
-        let Ok(metadata) = entry.metadata() else { continue };
-        sum += if metadata.is_dir() { usage(&entry.path())? } else { metadata.blocks() * 512 };
+        let Ok(metadata) = entry.metadata() else {
+            continue;
+        };
+        sum += if metadata.is_dir() {
+            usage(&entry.path())?
+        } else {
+            metadata.blocks() * 512
+        };
     }
     Ok(sum)
 }
 
 /// Fills the disk at this directory completely, including space that was freed since the last call.
 pub fn fill(disk: &Path) -> io::Result<()> {
-    let mut filler = File::options().create(true).append(true).open(disk.join(FILLER))?;
+    let mut filler = File::options()
+        .create(true)
+        .append(true)
+        .open(disk.join(FILLER))?;
     let mut piece = &[0; 256 << 10][..];
     while !piece.is_empty() {
         match filler.write_all(piece) {
             // A smaller piece may still fit.
-            Err(error) if error.kind() == ErrorKind::StorageFull => piece = &piece[..piece.len() / 2],
+            Err(error) if error.kind() == ErrorKind::StorageFull => {
+                piece = &piece[..piece.len() / 2]
+            }
             written => written?,
         }
     }
@@ -71,7 +96,10 @@ mod tests {
         fs::create_dir(directory.path().join("in")).unwrap();
         let before = usage(directory.path()).unwrap();
         fs::write(directory.path().join("in").join("file"), vec![7; 100_000]).unwrap();
-        File::open(directory.path().join("in").join("file")).unwrap().sync_all().unwrap();
+        File::open(directory.path().join("in").join("file"))
+            .unwrap()
+            .sync_all()
+            .unwrap();
         assert!(usage(directory.path()).unwrap() >= before + 100_000);
     }
 }

@@ -43,7 +43,8 @@ pub fn free_port() -> u16 {
     let mut reserved = RESERVED.lock();
     loop {
         // Test by connecting. A listener could be inherited by a process that is being started, and stay open for a moment.
-        if let Some(free) = reserved.find(|port| TcpStream::connect(("127.0.0.1", *port)).is_err()) {
+        if let Some(free) = reserved.find(|port| TcpStream::connect(("127.0.0.1", *port)).is_err())
+        {
             return free;
         }
         *reserved = reserve_ports();
@@ -56,7 +57,8 @@ fn reserve_ports() -> Range<u16> {
     // A random start avoids the ports of a test that has just ended, whose servers may still be stopping.
     let skipped = RandomState::new().hash_one(()) as usize % blocks.len();
     let mut candidates = blocks.clone().skip(skipped).chain(blocks);
-    let locked = candidates.find_map(|first| Some((first, UdpSocket::bind(("127.0.0.1", first)).ok()?)));
+    let locked =
+        candidates.find_map(|first| Some((first, UdpSocket::bind(("127.0.0.1", first)).ok()?)));
     let (first, lock) = locked.unwrap_or_else(|| panic!("no free port in {PORTS:?}"));
     std::mem::forget(lock);
     first..first + BLOCK_PORTS as u16
@@ -73,7 +75,8 @@ mod tests {
 
     #[test]
     fn other_processes_cannot_reserve_a_port_that_was_returned() {
-        let ports: std::collections::BTreeSet<_> = (0..3 * BLOCK_PORTS).map(|_| free_port()).collect();
+        let ports: std::collections::BTreeSet<_> =
+            (0..3 * BLOCK_PORTS).map(|_| free_port()).collect();
         assert_eq!(ports.len(), 3 * BLOCK_PORTS);
         for port in ports {
             let first = port - (port - PORTS.start) % BLOCK_PORTS as u16;

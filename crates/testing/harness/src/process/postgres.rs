@@ -40,15 +40,24 @@ impl Postgres {
     pub fn start(programs: &Path, settings: &[&str]) -> Result<Postgres> {
         let mut primary = PostgresServer::new(programs)?;
         let mut initdb = primary.command("initdb");
-        initdb.args(["--username=postgres", "--auth=trust", "--encoding=UTF8", "--locale=C", "--no-sync"]);
+        initdb.args([
+            "--username=postgres",
+            "--auth=trust",
+            "--encoding=UTF8",
+            "--locale=C",
+            "--no-sync",
+        ]);
         run(initdb.arg(primary.data_dir()))?;
         let file = primary.data_dir().join("postgresql.conf");
         std::fs::write(file, [&SETTINGS[..], settings].concat().join("\n"))?;
         primary.restart()?;
-        run(primary
-            .psql("postgres")
-            .args(["--command=CREATE ROLE stentor LOGIN", "--command=CREATE DATABASE stentor OWNER stentor"]))?;
-        Ok(Postgres { servers: vec![primary] })
+        run(primary.psql("postgres").args([
+            "--command=CREATE ROLE stentor LOGIN",
+            "--command=CREATE DATABASE stentor OWNER stentor",
+        ]))?;
+        Ok(Postgres {
+            servers: vec![primary],
+        })
     }
 
     /// Starts a primary with a synchronous standby.
@@ -94,20 +103,25 @@ impl Postgres {
 
     /// Sets whether commits on the primary wait for a standby.
     pub fn set_synchronous(&mut self, is_synchronous: bool) -> Result<()> {
-        self.primary().set("synchronous_standby_names", if is_synchronous { "*" } else { "" })
+        self.primary().set(
+            "synchronous_standby_names",
+            if is_synchronous { "*" } else { "" },
+        )
     }
 
     /// Disconnects the standby from the primary. Synchronous commits wait until [`Postgres::resume_replication`].
     pub fn cut_replication(&mut self) -> Result<()> {
         self.standby().set("primary_conninfo", "")?;
-        self.standby().wait_until("SELECT count(*) = 0 FROM pg_stat_wal_receiver")
+        self.standby()
+            .wait_until("SELECT count(*) = 0 FROM pg_stat_wal_receiver")
     }
 
     /// Connects the standby to the primary, and waits until it has caught up.
     pub fn resume_replication(&mut self) -> Result<()> {
         let primary = format!("host=127.0.0.1 port={} user=postgres", self.primary().port);
         self.standby().set("primary_conninfo", &primary)?;
-        self.primary().wait_until("SELECT count(*) > 0 FROM pg_stat_replication WHERE state = 'streaming'")
+        self.primary()
+            .wait_until("SELECT count(*) > 0 FROM pg_stat_replication WHERE state = 'streaming'")
     }
 
     /// Makes the standby the primary, and leaves the former primary as it is: if that runs, it still serves reads.
@@ -115,7 +129,8 @@ impl Postgres {
     /// Commits on the new primary wait until [`Postgres::rebuild_standby`] or `set_synchronous(false)`.
     pub fn promote(&mut self) -> Result<()> {
         self.standby().sql("SELECT pg_promote(wait => false)")?;
-        self.standby().wait_until("SELECT NOT pg_is_in_recovery()")?;
+        self.standby()
+            .wait_until("SELECT NOT pg_is_in_recovery()")?;
         self.servers.swap(0, 1);
         Ok(())
     }
@@ -131,10 +146,23 @@ impl Postgres {
             std::fs::remove_dir_all(standby.data_dir())?;
         }
         let mut copy = standby.command("pg_basebackup");
-        copy.args(["--host=127.0.0.1", "--username=postgres", "--checkpoint=fast", "--no-sync", "--no-manifest"]);
-        run(copy.args(["--write-recovery-conf", &format!("--port={port}"), "--pgdata"]).arg(standby.data_dir()))?;
+        copy.args([
+            "--host=127.0.0.1",
+            "--username=postgres",
+            "--checkpoint=fast",
+            "--no-sync",
+            "--no-manifest",
+        ]);
+        run(copy
+            .args([
+                "--write-recovery-conf",
+                &format!("--port={port}"),
+                "--pgdata",
+            ])
+            .arg(standby.data_dir()))?;
         standby.restart()?;
-        self.primary().wait_until("SELECT count(*) > 0 FROM pg_stat_replication WHERE sync_state = 'sync'")
+        self.primary()
+            .wait_until("SELECT count(*) > 0 FROM pg_stat_replication WHERE sync_state = 'sync'")
     }
 }
 
@@ -150,7 +178,12 @@ impl PostgresServer {
     fn new(programs: &Path) -> Result<PostgresServer> {
         let directory = tempfile::tempdir().context("cannot create a directory")?;
         give_away(directory.path())?;
-        Ok(PostgresServer { programs: programs.to_owned(), port: free_port(), directory, child: None })
+        Ok(PostgresServer {
+            programs: programs.to_owned(),
+            port: free_port(),
+            directory,
+            child: None,
+        })
     }
 
     /// Returns `127.0.0.1:PORT`.
@@ -188,14 +221,28 @@ impl PostgresServer {
     /// Kills the server if it is running, starts it, and waits until it accepts connections.
     pub fn restart(&mut self) -> Result<()> {
         self.kill();
-        let log = File::options().create(true).append(true).open(self.log_file())?;
+        let log = File::options()
+            .create(true)
+            .append(true)
+            .open(self.log_file())?;
         let mut command = self.command("postgres");
-        command.arg("-D").arg(self.data_dir()).args(["-p", &self.port.to_string()]);
-        let child = command.stdout(log.try_clone()?).stderr(log).spawn().context("cannot start PostgreSQL")?;
+        command
+            .arg("-D")
+            .arg(self.data_dir())
+            .args(["-p", &self.port.to_string()]);
+        let child = command
+            .stdout(log.try_clone()?)
+            .stderr(log)
+            .spawn()
+            .context("cannot start PostgreSQL")?;
         let pid = self.child.insert(child).id().to_string();
         let pid_file = self.data_dir().join("postmaster.pid");
         self.wait("isn't ready", |server| {
-            if let Some(status) = server.child.as_mut().and_then(|child| child.try_wait().ok()?) {
+            if let Some(status) = server
+                .child
+                .as_mut()
+                .and_then(|child| child.try_wait().ok()?)
+            {
                 server.child = None;
                 bail!(server.failure(&format!("has ended with {status}")));
             }
@@ -217,7 +264,10 @@ impl PostgresServer {
             let _ = child.wait();
         }
         // The next start fails while one of them has the shared memory.
-        while processes.iter().any(|pid| state_and_parent(*pid).is_some_and(|(state, _)| state != "Z")) {
+        while processes
+            .iter()
+            .any(|pid| state_and_parent(*pid).is_some_and(|(state, _)| state != "Z"))
+        {
             std::thread::sleep(POLL_INTERVAL);
         }
     }
@@ -239,12 +289,20 @@ impl PostgresServer {
 
     /// Runs `pg_dump` or `pg_restore` as the superuser in the database `stentor`. Files go next to the data.
     pub fn run(&self, program: &str, args: &[&str]) -> Result<String> {
-        run(self.command(program).arg(format!("--dbname=postgres://postgres@{}/stentor", self.address())).args(args))
+        run(self
+            .command(program)
+            .arg(format!(
+                "--dbname=postgres://postgres@{}/stentor",
+                self.address()
+            ))
+            .args(args))
     }
 
     /// Repeats a query until it returns true.
     pub fn wait_until(&mut self, query: &str) -> Result<()> {
-        self.wait(&format!("doesn't return true for {query:?}"), |server| Ok(server.sql(query)? == "t"))
+        self.wait(&format!("doesn't return true for {query:?}"), |server| {
+            Ok(server.sql(query)? == "t")
+        })
     }
 
     /// Changes a setting permanently, and waits until new connections have it. `value` must be written as `SHOW` does.
@@ -257,7 +315,10 @@ impl PostgresServer {
     /// Returns a command for one of PostgreSQL's programs, which inherits no settings from this process.
     pub fn command(&self, program: &str) -> Command {
         let mut command = Command::new(self.programs.join(program));
-        command.env_clear().current_dir(self.directory.path()).stdin(Stdio::null());
+        command
+            .env_clear()
+            .current_dir(self.directory.path())
+            .stdin(Stdio::null());
         if geteuid().is_root() {
             command.uid(NOBODY).gid(NOBODY);
         }
@@ -266,10 +327,26 @@ impl PostgresServer {
 
     fn psql(&self, database: &str) -> Command {
         let mut psql = self.command("psql");
-        psql.args(["--no-psqlrc", "--no-align", "--tuples-only", "--quiet", "--set=ON_ERROR_STOP=1"]);
-        psql.arg(format!("postgres://postgres@{}/{database}?connect_timeout={}", self.address(), TIMEOUT.as_secs()));
+        psql.args([
+            "--no-psqlrc",
+            "--no-align",
+            "--tuples-only",
+            "--quiet",
+            "--set=ON_ERROR_STOP=1",
+        ]);
+        psql.arg(format!(
+            "postgres://postgres@{}/{database}?connect_timeout={}",
+            self.address(),
+            TIMEOUT.as_secs()
+        ));
         // A test may change data while there is no standby.
-        psql.env("PGOPTIONS", format!("-c synchronous_commit=local -c statement_timeout={}s", TIMEOUT.as_secs()));
+        psql.env(
+            "PGOPTIONS",
+            format!(
+                "-c synchronous_commit=local -c statement_timeout={}s",
+                TIMEOUT.as_secs()
+            ),
+        );
         psql
     }
 
@@ -285,13 +362,19 @@ impl PostgresServer {
 
     /// Sends a signal to all processes, and returns them. They have no common process group.
     fn signal_all(&self, signal: Signal) -> Vec<Pid> {
-        let Some(main) = self.child.as_ref().map(Pid::from_child) else { return Vec::new() };
+        let Some(main) = self.child.as_ref().map(Pid::from_child) else {
+            return Vec::new();
+        };
         // Once it is stopped, it starts no further process. Signals fail only for processes that have ended.
         let _ = kill_process(main, Signal::STOP);
         while state_and_parent(main).is_some_and(|(state, _)| !matches!(&*state, "T" | "Z")) {
             std::thread::sleep(Duration::from_millis(1));
         }
-        let names = std::fs::read_dir("/proc").into_iter().flatten().flatten().map(|entry| entry.file_name());
+        let names = std::fs::read_dir("/proc")
+            .into_iter()
+            .flatten()
+            .flatten()
+            .map(|entry| entry.file_name());
         let all = names.filter_map(|name| Pid::from_raw(name.to_str()?.parse().ok()?));
         let is_child = |pid: &Pid| state_and_parent(*pid).is_some_and(|(_, parent)| parent == main);
         let processes: Vec<_> = all.filter(is_child).chain([main]).collect();
@@ -301,10 +384,17 @@ impl PostgresServer {
         processes
     }
 
-    fn wait(&mut self, failure: &str, mut is_done: impl FnMut(&mut Self) -> Result<bool>) -> Result<()> {
+    fn wait(
+        &mut self,
+        failure: &str,
+        mut is_done: impl FnMut(&mut Self) -> Result<bool>,
+    ) -> Result<()> {
         let deadline = Instant::now() + TIMEOUT;
         while !is_done(self)? {
-            ensure!(Instant::now() < deadline, self.failure(&format!("{failure} within {TIMEOUT:?}")));
+            ensure!(
+                Instant::now() < deadline,
+                self.failure(&format!("{failure} within {TIMEOUT:?}"))
+            );
             std::thread::sleep(POLL_INTERVAL);
         }
         Ok(())
@@ -314,7 +404,10 @@ impl PostgresServer {
         let log = self.log();
         let lines: Vec<_> = log.lines().collect();
         let tail = lines[lines.len().saturating_sub(LOG_LINES_IN_ERRORS)..].join("\n");
-        format!("PostgreSQL at {} {what}; the end of its log:\n{tail}", self.address())
+        format!(
+            "PostgreSQL at {} {what}; the end of its log:\n{tail}",
+            self.address()
+        )
     }
 }
 
@@ -336,12 +429,21 @@ fn give_away(path: &Path) -> Result<()> {
 fn state_and_parent(pid: Pid) -> Option<(String, Pid)> {
     let stat = std::fs::read_to_string(format!("/proc/{}/stat", pid.as_raw_nonzero())).ok()?;
     let mut fields = stat.rsplit_once(") ")?.1.split(' ');
-    Some((fields.next()?.to_owned(), Pid::from_raw(fields.next()?.parse().ok()?)?))
+    Some((
+        fields.next()?.to_owned(),
+        Pid::from_raw(fields.next()?.parse().ok()?)?,
+    ))
 }
 
 /// Runs a command and returns its output.
 fn run(command: &mut Command) -> Result<String> {
-    let output = command.output().with_context(|| format!("cannot start {command:?}"))?;
-    ensure!(output.status.success(), "{command:?} has failed: {}", String::from_utf8_lossy(&output.stderr));
+    let output = command
+        .output()
+        .with_context(|| format!("cannot start {command:?}"))?;
+    ensure!(
+        output.status.success(),
+        "{command:?} has failed: {}",
+        String::from_utf8_lossy(&output.stderr)
+    );
     Ok(String::from_utf8(output.stdout)?.trim_end().to_owned())
 }

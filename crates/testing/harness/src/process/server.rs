@@ -81,9 +81,23 @@ impl Peer {
 /// Runs `stentor journal create` for a cluster in the database at `url`.
 pub fn create_journal(binary: &Path, url: &str, cluster: &str) -> Result<()> {
     let mut command = Command::new(binary);
-    command.args(["journal", "create", "--unsafe-no-fsync", "--journal", url, "--journal-cluster", cluster]);
-    let output = command.output().with_context(|| format!("cannot start {}", binary.display()))?;
-    ensure!(output.status.success(), "cannot create the journal: {}", super::to_text(&output.stderr));
+    command.args([
+        "journal",
+        "create",
+        "--unsafe-no-fsync",
+        "--journal",
+        url,
+        "--journal-cluster",
+        cluster,
+    ]);
+    let output = command
+        .output()
+        .with_context(|| format!("cannot start {}", binary.display()))?;
+    ensure!(
+        output.status.success(),
+        "cannot create the journal: {}",
+        super::to_text(&output.stderr)
+    );
     Ok(())
 }
 
@@ -115,7 +129,9 @@ impl Server {
 
     /// Starts `stentor relay` in front of the server at `source`.
     pub fn start_relay(binary: &Path, source: &str, flags: &[&str]) -> Result<Server> {
-        Server::start_with(binary, flags, |server| server.source = Some(source.to_owned()))
+        Server::start_with(binary, flags, |server| {
+            server.source = Some(source.to_owned())
+        })
     }
 
     /// Starts kine on the database at `url`.
@@ -125,7 +141,11 @@ impl Server {
     }
 
     /// Like [`Server::start`], with changes by `configure`.
-    pub fn start_with(binary: &Path, flags: &[&str], configure: impl Fn(&mut Server)) -> Result<Server> {
+    pub fn start_with(
+        binary: &Path,
+        flags: &[&str],
+        configure: impl Fn(&mut Server),
+    ) -> Result<Server> {
         let mut attempts = 0;
         loop {
             attempts += 1;
@@ -133,7 +153,11 @@ impl Server {
             configure(&mut server);
             match server.restart() {
                 Err(_)
-                    if attempts < PORT_ATTEMPTS && server.log().to_lowercase().contains("address already in use") => {}
+                    if attempts < PORT_ATTEMPTS
+                        && server
+                            .log()
+                            .to_lowercase()
+                            .contains("address already in use") => {}
                 started => return started.map(|()| server),
             }
         }
@@ -141,11 +165,20 @@ impl Server {
 
     /// Creates the members of a new cluster, named m0, m1 and so on, without starting them.
     pub fn new_cluster(binary: &Path, members: usize, flags: &[&str]) -> Result<Vec<Server>> {
-        let peers: Vec<_> = (0..members).map(|n| Peer::alone(&format!("m{n}"), &free_url())).collect();
-        let cluster = peers.iter().map(|peer| peer.cluster.as_str()).collect::<Vec<_>>().join(",");
+        let peers: Vec<_> = (0..members)
+            .map(|n| Peer::alone(&format!("m{n}"), &free_url()))
+            .collect();
+        let cluster = peers
+            .iter()
+            .map(|peer| peer.cluster.as_str())
+            .collect::<Vec<_>>()
+            .join(",");
         let member = |peer| {
             let mut server = Server::new(binary, flags)?;
-            server.peer = Some(Peer { cluster: cluster.clone(), ..peer });
+            server.peer = Some(Peer {
+                cluster: cluster.clone(),
+                ..peer
+            });
             Ok(server)
         };
         peers.into_iter().map(member).collect()
@@ -161,14 +194,26 @@ impl Server {
     /// Starts several members together, since none is ready before most of them run.
     pub fn start_all(servers: &mut [Server]) -> Result<()> {
         servers.iter_mut().try_for_each(Server::spawn)?;
-        let ready = servers.iter_mut().try_for_each(|server| server.wait_for_log(READY));
+        let ready = servers
+            .iter_mut()
+            .try_for_each(|server| server.wait_for_log(READY));
         // A member often waits because another one has failed.
-        ready.with_context(|| servers.iter().map(Server::log_tail).collect::<Vec<_>>().join("\n\n"))
+        ready.with_context(|| {
+            servers
+                .iter()
+                .map(Server::log_tail)
+                .collect::<Vec<_>>()
+                .join("\n\n")
+        })
     }
 
     /// Returns the client URL: `http://127.0.0.1:PORT`, or `https`.
     pub fn endpoint(&self) -> String {
-        format!("{}://{}", if self.https { "https" } else { "http" }, self.address())
+        format!(
+            "{}://{}",
+            if self.https { "https" } else { "http" },
+            self.address()
+        )
     }
 
     /// Returns the address for clients: `127.0.0.1:PORT`.
@@ -195,7 +240,8 @@ impl Server {
     /// [`create_journal`] before the first start.
     pub fn use_journal(&mut self, url: &str) {
         let name = self.peer.take().map(|peer| format!("--name={}", peer.name));
-        self.flags.splice(..0, name.into_iter().chain([format!("--journal={url}")]));
+        self.flags
+            .splice(..0, name.into_iter().chain([format!("--journal={url}")]));
     }
 
     /// Sets an environment variable for later starts; `None` removes it.
@@ -217,27 +263,51 @@ impl Server {
             }
         };
         for (name, _) in std::env::vars_os() {
-            if ["ETCD", "STENTOR_", "NOTIFY_SOCKET"].iter().any(|prefix| name.to_string_lossy().starts_with(prefix)) {
+            if ["ETCD", "STENTOR_", "NOTIFY_SOCKET"]
+                .iter()
+                .any(|prefix| name.to_string_lossy().starts_with(prefix))
+            {
                 command.env_remove(name);
             }
         }
         command.envs(&self.environment).stdin(Stdio::null());
         if self.is_kine {
-            command.args(["--listen-address", &self.address()]).args(&self.flags);
+            command
+                .args(["--listen-address", &self.address()])
+                .args(&self.flags);
             return command;
         }
         if let Some(source) = &self.source {
             command.args(["relay", "--source", source]);
         }
         command.arg("--data-dir").arg(&self.data_dir);
-        command.args(["--listen-client-urls", &self.endpoint(), "--advertise-client-urls", &self.endpoint()]);
-        if let Some(Peer { name, listen_url, url, cluster }) = &self.peer {
+        command.args([
+            "--listen-client-urls",
+            &self.endpoint(),
+            "--advertise-client-urls",
+            &self.endpoint(),
+        ]);
+        if let Some(Peer {
+            name,
+            listen_url,
+            url,
+            cluster,
+        }) = &self.peer
+        {
             command.args(["--name", name, "--initial-cluster", cluster]);
-            command.args(["--listen-peer-urls", listen_url, "--initial-advertise-peer-urls", url]);
+            command.args([
+                "--listen-peer-urls",
+                listen_url,
+                "--initial-advertise-peer-urls",
+                url,
+            ]);
         }
         // etcd 3.5.1 can lose an acknowledged write when it is killed (etcd issues 13766 and 14370), which a relay or a
         // watch rightly takes for a restore. With this flag, it commits each write to its database before it responds.
-        if Release::available().iter().any(|release| release.number == 35 && release.etcd == self.binary) {
+        if Release::available()
+            .iter()
+            .any(|release| release.number == 35 && release.etcd == self.binary)
+        {
             command.arg("--backend-batch-limit=1");
         }
         command.args(&self.flags);
@@ -247,11 +317,16 @@ impl Server {
     /// Kills the server if it is running, and starts it without waiting for it.
     pub fn spawn(&mut self) -> Result<()> {
         self.kill();
-        let log = File::options().create(true).append(true).open(self.log_file())?;
+        let log = File::options()
+            .create(true)
+            .append(true)
+            .open(self.log_file())?;
         self.log_start = log.metadata()?.len();
         let mut command = self.command();
         let child = command.stdout(log.try_clone()?).stderr(log).spawn();
-        self.child = Some(child.with_context(|| format!("cannot start {}", command.get_program().display()))?);
+        self.child = Some(
+            child.with_context(|| format!("cannot start {}", command.get_program().display()))?,
+        );
         Ok(())
     }
 
@@ -269,7 +344,8 @@ impl Server {
     /// Sends a signal.
     pub fn signal(&self, signal: Signal) -> Result<()> {
         let child = self.child.as_ref().context("the process is not running")?;
-        kill_process(Pid::from_child(child), signal).with_context(|| format!("cannot send {signal:?}"))
+        kill_process(Pid::from_child(child), signal)
+            .with_context(|| format!("cannot send {signal:?}"))
     }
 
     /// Sends SIGKILL and waits for the end of the process. Does nothing if it isn't running.
@@ -300,7 +376,10 @@ impl Server {
             if let Some(status) = self.exit_status()? {
                 return Ok(status);
             }
-            ensure!(Instant::now() < deadline, self.failure(&format!("is still running after {TIMEOUT:?}")));
+            ensure!(
+                Instant::now() < deadline,
+                self.failure(&format!("is still running after {TIMEOUT:?}"))
+            );
             tokio::time::sleep(POLL_INTERVAL).await;
         }
     }
@@ -315,9 +394,14 @@ impl Server {
                 return Ok(());
             }
             if let Some(status) = status {
-                bail!(self.failure(&format!("has ended with {status} before it logged {text:?}")));
+                bail!(self.failure(&format!(
+                    "has ended with {status} before it logged {text:?}"
+                )));
             }
-            ensure!(Instant::now() < deadline, self.failure(&format!("hasn't logged {text:?} within {TIMEOUT:?}")));
+            ensure!(
+                Instant::now() < deadline,
+                self.failure(&format!("hasn't logged {text:?} within {TIMEOUT:?}"))
+            );
             std::thread::sleep(POLL_INTERVAL);
         }
     }
@@ -331,15 +415,22 @@ impl Server {
     pub fn log(&self) -> String {
         let mut bytes = Vec::new();
         if let Ok(mut file) = File::open(self.log_file()) {
-            let read = file.seek(SeekFrom::Start(self.log_start)).and_then(|_| file.read_to_end(&mut bytes));
-            read.unwrap_or_else(|error| panic!("cannot read {}: {error}", self.log_file().display()));
+            let read = file
+                .seek(SeekFrom::Start(self.log_start))
+                .and_then(|_| file.read_to_end(&mut bytes));
+            read.unwrap_or_else(|error| {
+                panic!("cannot read {}: {error}", self.log_file().display())
+            });
         }
         String::from_utf8_lossy(&bytes).into_owned()
     }
 
     /// Counts the lines of [`Server::log`] that contain `text`.
     pub fn logged(&self, text: &str) -> usize {
-        self.log().lines().filter(|line| line.contains(text)).count()
+        self.log()
+            .lines()
+            .filter(|line| line.contains(text))
+            .count()
     }
 
     /// Returns the last lines of [`Server::log`].
@@ -350,7 +441,11 @@ impl Server {
     }
 
     fn failure(&self, what: &str) -> String {
-        format!("{} {what}; the end of its log:\n{}", self.binary.display(), self.log_tail())
+        format!(
+            "{} {what}; the end of its log:\n{}",
+            self.binary.display(),
+            self.log_tail()
+        )
     }
 }
 
@@ -378,7 +473,10 @@ mod tests {
         server.restart().unwrap();
         server.set_variable("SAYS", Some("no space"));
         let error = server.restart().unwrap_err().to_string();
-        assert!(error.contains("has ended") && error.ends_with("\nno space"), "{error}");
+        assert!(
+            error.contains("has ended") && error.ends_with("\nno space"),
+            "{error}"
+        );
     }
 
     #[cfg(target_os = "linux")]
@@ -389,8 +487,13 @@ mod tests {
         use crate::process::ENDS_WITH_PARENT;
 
         let mut server = script(&format!("echo {READY}; exec sleep 600"));
-        server.wrapper.splice(..0, ENDS_WITH_PARENT.map(String::from));
+        server
+            .wrapper
+            .splice(..0, ENDS_WITH_PARENT.map(String::from));
         std::thread::scope(|scope| scope.spawn(|| server.restart()).join().unwrap()).unwrap();
-        assert_eq!(server.ended().await.unwrap().signal(), Some(Signal::KILL.as_raw()));
+        assert_eq!(
+            server.ended().await.unwrap().signal(),
+            Some(Signal::KILL.as_raw())
+        );
     }
 }

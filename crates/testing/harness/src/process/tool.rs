@@ -14,11 +14,15 @@ use super::TIMEOUT;
 /// Returns a command for etcdctl or stentorctl that inherits no settings from this process.
 pub fn ctl_command(program: &Path) -> Command {
     let mut command = Command::new(program);
-    for (name, _) in std::env::vars_os().filter(|(name, _)| name.to_string_lossy().starts_with("ETCDCTL_")) {
+    for (name, _) in
+        std::env::vars_os().filter(|(name, _)| name.to_string_lossy().starts_with("ETCDCTL_"))
+    {
         command.env_remove(name);
     }
     // The default of 5 s is too short on a busy machine.
-    command.env("ETCDCTL_COMMAND_TIMEOUT", "60s").env("ETCDCTL_DIAL_TIMEOUT", "60s");
+    command
+        .env("ETCDCTL_COMMAND_TIMEOUT", "60s")
+        .env("ETCDCTL_DIAL_TIMEOUT", "60s");
     command
 }
 
@@ -50,7 +54,11 @@ pub struct Running {
 impl Running {
     /// Starts a command with pipes for its input and output.
     pub fn start(command: &mut Command) -> Running {
-        let child = command.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped()).spawn();
+        let child = command
+            .stdin(Stdio::piped())
+            .stdout(Stdio::piped())
+            .stderr(Stdio::piped())
+            .spawn();
         let mut child = child.unwrap_or_else(|error| panic!("cannot start {command:?}: {error}"));
         let mut out = child.stdout.take().expect("a pipe");
         let mut err = child.stderr.take().expect("a pipe");
@@ -66,12 +74,18 @@ impl Running {
             err.read_to_end(&mut all).ok();
             all
         });
-        Running { child, pieces, seen: Vec::new(), errors: Some(errors) }
+        Running {
+            child,
+            pieces,
+            seen: Vec::new(),
+            errors: Some(errors),
+        }
     }
 
     /// Writes a line to its input.
     pub fn say(&mut self, line: &str) {
-        writeln!(self.child.stdin.as_mut().expect("a pipe"), "{line}").expect("the tool reads its input");
+        writeln!(self.child.stdin.as_mut().expect("a pipe"), "{line}")
+            .expect("the tool reads its input");
     }
 
     /// Sends a signal.
@@ -106,14 +120,22 @@ impl Running {
             if let Some(found) = accept(&line) {
                 return found;
             }
-            assert!(Instant::now() < deadline, "no {what}; the last line was {line}");
+            assert!(
+                Instant::now() < deadline,
+                "no {what}; the last line was {line}"
+            );
         }
     }
 
     /// Writes `input`, closes it, and waits for the end of the tool.
     pub fn finish(mut self, input: &str) -> Run {
         // The tool may end without reading its input.
-        self.child.stdin.take().expect("a pipe").write_all(input.as_bytes()).ok();
+        self.child
+            .stdin
+            .take()
+            .expect("a pipe")
+            .write_all(input.as_bytes())
+            .ok();
         self.end()
     }
 
@@ -125,23 +147,46 @@ impl Running {
     }
 
     fn expect_more(&mut self, deadline: Instant, what: &str) {
-        assert!(self.read(deadline, what), "the tool has ended without {what:?}: {:?}", self.result());
+        assert!(
+            self.read(deadline, what),
+            "the tool has ended without {what:?}: {:?}",
+            self.result()
+        );
     }
 
     /// Returns false at the end of the output.
     fn read(&mut self, deadline: Instant, what: &str) -> bool {
-        match self.pieces.recv_timeout(deadline.saturating_duration_since(Instant::now())) {
+        match self
+            .pieces
+            .recv_timeout(deadline.saturating_duration_since(Instant::now()))
+        {
             Ok(piece) => self.seen.extend(piece),
             Err(RecvTimeoutError::Disconnected) => return false,
-            Err(RecvTimeoutError::Timeout) => panic!("no {what:?} within {TIMEOUT:?}, after {:?}", to_text(&self.seen)),
+            Err(RecvTimeoutError::Timeout) => panic!(
+                "no {what:?} within {TIMEOUT:?}, after {:?}",
+                to_text(&self.seen)
+            ),
         }
         true
     }
 
     fn result(&mut self) -> Run {
-        let code = self.child.wait().expect("the tool was started").code().unwrap_or(-1);
-        let errors = self.errors.take().and_then(|reader| reader.join().ok()).expect("the errors are taken once");
-        Run { code, out: to_text(&self.seen), err: to_text(&errors) }
+        let code = self
+            .child
+            .wait()
+            .expect("the tool was started")
+            .code()
+            .unwrap_or(-1);
+        let errors = self
+            .errors
+            .take()
+            .and_then(|reader| reader.join().ok())
+            .expect("the errors are taken once");
+        Run {
+            code,
+            out: to_text(&self.seen),
+            err: to_text(&errors),
+        }
     }
 }
 

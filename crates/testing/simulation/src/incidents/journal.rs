@@ -54,7 +54,9 @@ impl Incidents {
             4 => Harm::DamageStore,
             _ => {
                 state.reached.journal_all_caches_deleted += 1;
-                let mut steps: Vec<_> = (0..hosts).map(|host| Step::Harm(host, Harm::LoseDisk)).collect();
+                let mut steps: Vec<_> = (0..hosts)
+                    .map(|host| Step::Harm(host, Harm::LoseDisk))
+                    .collect();
                 (0..hosts).for_each(|host| steps.extend([self.pause(0, 300), Step::Start(host)]));
                 steps.extend((0..hosts).map(Step::AwaitHealth));
                 return steps;
@@ -64,7 +66,11 @@ impl Incidents {
         if matches!(harm, Harm::Older(_)) {
             steps.extend([Step::Copy(host), self.pause(100, 4_000)]);
         }
-        steps.extend([Step::Harm(host, harm), self.pause(0, 1_000), Step::Start(host)]);
+        steps.extend([
+            Step::Harm(host, harm),
+            self.pause(0, 1_000),
+            Step::Start(host),
+        ]);
         steps.extend([Step::Scrub(host), Step::AwaitHealth(host)]);
         steps
     }
@@ -78,16 +84,32 @@ impl Incidents {
         let all = 0..state.hosts.len();
         let keeps_running = self.random.below(5) < 3;
         let keeps_caches = self.random.one_in(2);
-        let spared = if keeps_running { observer..observer + 1 } else { all.clone() };
-        let mut steps = vec![Step::Spare(spared), Step::Loss(Calm(true)), Step::Pause(SPARE_TIME)];
-        steps.extend([Step::Loss(Begin(observer)), self.pause(0, 1_500), Step::Loss(AwaitWrite(observer))]);
+        let spared = if keeps_running {
+            observer..observer + 1
+        } else {
+            all.clone()
+        };
+        let mut steps = vec![
+            Step::Spare(spared),
+            Step::Loss(Calm(true)),
+            Step::Pause(SPARE_TIME),
+        ];
+        steps.extend([
+            Step::Loss(Begin(observer)),
+            self.pause(0, 1_500),
+            Step::Loss(AwaitWrite(observer)),
+        ]);
         if keeps_running {
             state.reached.journal_losses_while_running += 1;
             steps.extend([Step::Loss(Lose), Step::Loss(AwaitMark)]);
         } else if keeps_caches {
             state.reached.journal_losses_found_at_start += 1;
             steps.extend(all.clone().map(Step::Terminate));
-            steps.extend([Step::Loss(Lose), Step::Start(observer), Step::Loss(AwaitMark)]);
+            steps.extend([
+                Step::Loss(Lose),
+                Step::Start(observer),
+                Step::Loss(AwaitMark),
+            ]);
             steps.extend(all.clone().map(Step::Start));
         } else {
             // No member can notice this loss, but the operator knows of it.
@@ -100,9 +122,22 @@ impl Incidents {
         // A member that is restarted with the flag may begin another lineage.
         steps.extend((keeps_running || keeps_caches).then_some(Step::Spare(host..host + 1)));
         steps.extend([Step::Pause(SPARE_TIME), self.pause(0, 1_000)]);
-        steps.push(if self.random.one_in(3) { Step::Harm(host, Harm::LoseDisk) } else { Step::Kill(host) });
-        steps.extend([Step::Loss(Accept(host)), Step::Start(host), Step::AwaitLineage, Step::Spare(0..0)]);
-        steps.extend(all.clone().map(Step::Start).chain(all.map(Step::AwaitHealth)));
+        steps.push(if self.random.one_in(3) {
+            Step::Harm(host, Harm::LoseDisk)
+        } else {
+            Step::Kill(host)
+        });
+        steps.extend([
+            Step::Loss(Accept(host)),
+            Step::Start(host),
+            Step::AwaitLineage,
+            Step::Spare(0..0),
+        ]);
+        steps.extend(
+            all.clone()
+                .map(Step::Start)
+                .chain(all.map(Step::AwaitHealth)),
+        );
         steps
     }
 
@@ -119,18 +154,34 @@ impl Incidents {
         match step {
             LossStep::Calm(is_calm) => database.is_calm = is_calm,
             LossStep::Begin(observer) => {
-                let node = state.hosts[observer].node.upgrade().filter(|_| state.hosts[observer].is_serving)?;
+                let node = state.hosts[observer]
+                    .node
+                    .upgrade()
+                    .filter(|_| state.hosts[observer].is_serving)?;
                 let backup = Some(database.service.backup());
-                let backup = backup.filter(|backup| backup.heartbeats.contains_key(&node.identity().member_id))?;
+                let backup = backup
+                    .filter(|backup| backup.heartbeats.contains_key(&node.identity().member_id))?;
                 let backup = self.random.one_in(2).then_some(backup);
                 if backup.is_none() {
                     database.service.set_replication(Replication::Lagging);
                 }
-                self.loss = Some(Loss { backup, revision, requests: state.history.operations.len() });
+                self.loss = Some(Loss {
+                    backup,
+                    revision,
+                    requests: state.history.operations.len(),
+                });
             }
             LossStep::AwaitWrite(observer) => {
-                let applied = state.hosts[observer].node.upgrade()?.view().revision().get();
-                let later = state.history.operations.get(self.loss.as_ref()?.requests..)?;
+                let applied = state.hosts[observer]
+                    .node
+                    .upgrade()?
+                    .view()
+                    .revision()
+                    .get();
+                let later = state
+                    .history
+                    .operations
+                    .get(self.loss.as_ref()?.requests..)?;
                 later.iter().find(|operation| {
                     matches!(operation.request, ClientRequest::Put { .. })
                         && matches!(operation.response, Some((revision, ClientResponse::Done)) if revision <= applied)
@@ -141,7 +192,9 @@ impl Incidents {
                     Some(backup) => database.service.restore(backup),
                     None => database.service.fail_over(),
                 }
-                database.lost_label = database.service.with_tables(|tables| Some(tables.head.as_ref()?.label.clone()));
+                database.lost_label = database
+                    .service
+                    .with_tables(|tables| Some(tables.head.as_ref()?.label.clone()));
                 disruptions.restored_at.get_or_insert(now);
             }
             LossStep::AwaitMark => drop(database.marked_label()?),

@@ -26,7 +26,9 @@ impl Core {
     /// goes on to find its events in memory, or to read history.
     pub(super) fn check_overtaken(&mut self, shared: &SharedStream, key: WatcherKey) -> Work {
         let history = self.hub.history.view();
-        let Some((watcher, compacted)) = self.watchers.get(key).zip(history.compacted()) else { return Work::Nothing };
+        let Some((watcher, compacted)) = self.watchers.get(key).zip(history.compacted()) else {
+            return Work::Nothing;
+        };
         if watcher.from >= compacted {
             return Work::Nothing;
         }
@@ -35,7 +37,12 @@ impl Core {
                 self.unsynced.retry_turn(key);
                 self.skip_compacted(key, compacted);
             }
-            Coverage::Incomplete if self.chunks.in_memory(watcher.from, Some(&watcher.span)).is_none() => {
+            Coverage::Incomplete
+                if self
+                    .chunks
+                    .in_memory(watcher.from, Some(&watcher.span))
+                    .is_none() =>
+            {
                 self.cancel_unreadable(shared, key, ReadFailure::Compacted(compacted));
             }
             Coverage::Incomplete | Coverage::Undecided => return Work::Nothing,

@@ -16,17 +16,24 @@ use crate::watcher::{Notification, SyncState, Watcher, WatcherKey};
 impl Core {
     /// Returns the watchers that receive their events from the source.
     pub(in crate::stream) fn remote_watchers(&self) -> impl Iterator<Item = &RemoteWatcher> {
-        self.remote.iter().flat_map(|remote| remote.watchers().values())
+        self.remote
+            .iter()
+            .flat_map(|remote| remote.watchers().values())
     }
 
     /// Returns the local and the remote watchers.
     pub(super) fn all_watchers(&self) -> impl Iterator<Item = &Watcher> {
-        self.watchers.iter().map(|(_, watcher)| watcher).chain(self.remote_watchers().map(|remote| &remote.watcher))
+        self.watchers
+            .iter()
+            .map(|(_, watcher)| watcher)
+            .chain(self.remote_watchers().map(|remote| &remote.watcher))
     }
 
     /// Returns whether no events are sent until the source has confirmed the permissions.
     pub(in crate::stream) fn awaits_permissions(&self) -> bool {
-        self.remote.as_ref().is_some_and(|remote| remote.is_checking())
+        self.remote
+            .as_ref()
+            .is_some_and(|remote| remote.is_checking())
     }
 
     /// Lets the source serve a local watcher from `from` on. Returns false if there is no source.
@@ -51,8 +58,12 @@ impl Core {
 
     /// Queues the next responses from the source. A watcher that has reached the local history continues there.
     pub(super) fn deliver_remote(&mut self, shared: &SharedStream, tip: StoreRevisions) -> Work {
-        let Some(all) = &mut self.remote else { return Work::Nothing };
-        let Some((remote, item)) = all.next_item() else { return Work::Nothing };
+        let Some(all) = &mut self.remote else {
+            return Work::Nothing;
+        };
+        let Some((remote, item)) = all.next_item() else {
+            return Work::Nothing;
+        };
         let id = remote.watcher.id;
         let watcher = &mut remote.watcher;
         match item {
@@ -95,8 +106,13 @@ impl Core {
     }
 
     /// Requests a progress notification of its own for each selected remote watcher.
-    pub(super) fn request_remote_progress(&mut self, is_selected: impl FnMut(&mut Watcher) -> bool) {
-        let Some(remote) = &mut self.remote else { return };
+    pub(super) fn request_remote_progress(
+        &mut self,
+        is_selected: impl FnMut(&mut Watcher) -> bool,
+    ) {
+        let Some(remote) = &mut self.remote else {
+            return;
+        };
         for (id, revision) in remote.request_progress(self.hub.revision(), is_selected) {
             self.output.reply(Reply::Progress { id, revision });
         }
@@ -104,12 +120,19 @@ impl Core {
 
     /// Cancels the watchers whose events the source has declared void.
     pub(super) fn cancel_void(&mut self, shared: &SharedStream) -> Work {
-        let Some(below) = self.remote.as_mut().and_then(|remote| remote.newly_void_below()) else {
+        let Some(below) = self
+            .remote
+            .as_mut()
+            .and_then(|remote| remote.newly_void_below())
+        else {
             return Work::Nothing;
         };
         // Unlike the cursor, `from` passes a revision only by a delivery.
-        let void: Vec<_> =
-            self.all_watchers().filter(|watcher| watcher.from < below).map(|watcher| watcher.id).collect();
+        let void: Vec<_> = self
+            .all_watchers()
+            .filter(|watcher| watcher.from < below)
+            .map(|watcher| watcher.id)
+            .collect();
         for id in void {
             self.cancel_with(shared, id, ReadFailure::Compacted(below));
         }
@@ -117,12 +140,20 @@ impl Core {
     }
 
     /// Cancels the watchers that the source no longer permits. Pending while it is being asked.
-    pub(super) fn enforce_source_permissions(&mut self, shared: &SharedStream, tip: StoreRevisions) -> Poll<Work> {
-        let Some(remote) = &mut self.remote else { return Poll::Ready(Work::Nothing) };
-        remote.poll_permissions(&self.watchers).map(|refused| match refused {
-            Some(refused) => self.revoke(shared, refused),
-            None => self.close_with_positions(shared, tip),
-        })
+    pub(super) fn enforce_source_permissions(
+        &mut self,
+        shared: &SharedStream,
+        tip: StoreRevisions,
+    ) -> Poll<Work> {
+        let Some(remote) = &mut self.remote else {
+            return Poll::Ready(Work::Nothing);
+        };
+        remote
+            .poll_permissions(&self.watchers)
+            .map(|refused| match refused {
+                Some(refused) => self.revoke(shared, refused),
+                None => self.close_with_positions(shared, tip),
+            })
     }
 
     /// Ends the stream. First sends a progress notification to each synced watcher that has been idle since before the
@@ -133,7 +164,8 @@ impl Core {
     fn close_with_positions(&mut self, shared: &SharedStream, tip: StoreRevisions) -> Work {
         self.advance_matched(shared, tip);
         let is_behind = |watcher: &Watcher| Some(watcher.from) <= tip.compacted;
-        self.progress.schedule_for(self.synced.matched(), &mut self.watchers, is_behind);
+        self.progress
+            .schedule_for(self.synced.matched(), &mut self.watchers, is_behind);
         while let Some(notification) = self.next_notification(shared) {
             self.output.reply(notification);
         }

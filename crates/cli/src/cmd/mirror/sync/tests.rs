@@ -2,7 +2,10 @@ use stentor_testkit::TestServer;
 
 use super::*;
 
-const NAMES: Prefixes = Prefixes { source: Bytes::from_static(b"/a/"), destination: Bytes::from_static(b"/b/") };
+const NAMES: Prefixes = Prefixes {
+    source: Bytes::from_static(b"/a/"),
+    destination: Bytes::from_static(b"/b/"),
+};
 
 /// Runs a test with a mirror between two servers.
 async fn mirrored(
@@ -22,10 +25,17 @@ async fn mirrored(
 /// Waits until the destination has exactly these keys and values below `/b/`.
 async fn has(destination: &TestServer, expected: &[(&str, &str)]) {
     let client = destination.client();
-    let mut watch = client.watch(KeyRange::all()).from(Revision::FIRST).await.unwrap();
+    let mut watch = client
+        .watch(KeyRange::all())
+        .from(Revision::FIRST)
+        .await
+        .unwrap();
     loop {
         let destination = client.list(KeyRange::prefix("/b/")).await.unwrap();
-        let pairs = destination.pairs().iter().map(|pair| (pair.key_str().unwrap(), pair.value_str().unwrap()));
+        let pairs = destination
+            .pairs()
+            .iter()
+            .map(|pair| (pair.key_str().unwrap(), pair.value_str().unwrap()));
         if pairs.eq(expected.iter().copied()) {
             return;
         }
@@ -34,7 +44,10 @@ async fn has(destination: &TestServer, expected: &[(&str, &str)]) {
 }
 
 async fn servers() -> (TestServer, TestServer) {
-    (TestServer::start().await.unwrap(), TestServer::start().await.unwrap())
+    (
+        TestServer::start().await.unwrap(),
+        TestServer::start().await.unwrap(),
+    )
 }
 
 #[tokio::test(start_paused = true)]
@@ -45,10 +58,18 @@ async fn existing_keys_are_copied_before_changes() {
     }
     destination.put("/b/own", "y").await.unwrap();
     mirrored(&source, &destination, None, async |written| {
-        has(&destination, &[("/b/1", "x"), ("/b/2", "x"), ("/b/3", "x"), ("/b/own", "y")]).await;
+        has(
+            &destination,
+            &[("/b/1", "x"), ("/b/2", "x"), ("/b/3", "x"), ("/b/own", "y")],
+        )
+        .await;
         source.delete("/a/1").await.unwrap();
         source.put("/a/2", "z").await.unwrap();
-        has(&destination, &[("/b/2", "z"), ("/b/3", "x"), ("/b/own", "y")]).await;
+        has(
+            &destination,
+            &[("/b/2", "z"), ("/b/3", "x"), ("/b/own", "y")],
+        )
+        .await;
         assert!(destination.client().get("/other").await.unwrap().is_none());
         // The counter is updated after the response to the last write.
         while written.get() < 5 {
@@ -66,14 +87,28 @@ async fn changes_lost_to_compaction_are_recovered_from_a_new_list() {
     }
     destination.put("/b/own", "y").await.unwrap();
     mirrored(&source, &destination, None, async |_| {
-        has(&destination, &[("/b/gone", "1"), ("/b/kept", "1"), ("/b/new-value", "1"), ("/b/own", "y")]).await;
+        has(
+            &destination,
+            &[
+                ("/b/gone", "1"),
+                ("/b/kept", "1"),
+                ("/b/new-value", "1"),
+                ("/b/own", "y"),
+            ],
+        )
+        .await;
         source.unreachable();
         source.delete("/a/gone").await.unwrap();
         source.put("/a/new-value", "2").await.unwrap();
         source.put("/a/created", "2").await.unwrap();
         source.compact().await.unwrap();
         source.reachable();
-        let expected = [("/b/created", "2"), ("/b/kept", "1"), ("/b/new-value", "2"), ("/b/own", "y")];
+        let expected = [
+            ("/b/created", "2"),
+            ("/b/kept", "1"),
+            ("/b/new-value", "2"),
+            ("/b/own", "y"),
+        ];
         has(&destination, &expected).await;
         // Unchanged keys are not written again.
         let kept = destination.client().get("/b/kept").await.unwrap().unwrap();
@@ -192,7 +227,10 @@ fn batches_respect_the_servers_transaction_limit() {
     };
     assert_eq!(fitting_changes(&[change(1), change(1), change(1)], 2), 2);
     assert_eq!(
-        fitting_changes(&[change(BATCH_BYTES / 2), change(BATCH_BYTES / 2), change(1)], 9),
+        fitting_changes(
+            &[change(BATCH_BYTES / 2), change(BATCH_BYTES / 2), change(1)],
+            9
+        ),
         1,
         "keys take space too"
     );

@@ -35,11 +35,20 @@ impl Connector {
     /// Reads the files.
     pub(crate) fn new(tls: Tls) -> Result<Connector> {
         let provider = tls.choose_provider()?;
-        let native = if tls.native_roots { native_roots()? } else { Vec::new() };
+        let native = if tls.native_roots {
+            native_roots()?
+        } else {
+            Vec::new()
+        };
         let material = Material::read(&tls)?;
         let config = config(&tls, &provider, &native, &material)?;
         let loaded = Mutex::new(Loaded { material, config });
-        Ok(Connector { tls: Arc::new(tls), provider, native, loaded })
+        Ok(Connector {
+            tls: Arc::new(tls),
+            provider,
+            native,
+            loaded,
+        })
     }
 
     /// Performs the TLS handshake.
@@ -49,18 +58,25 @@ impl Connector {
         io: Box<dyn Io>,
     ) -> std::result::Result<Box<dyn Io>, BoxError> {
         let name = self.name(endpoint)?;
-        let error = match TlsConnector::from(self.config().await).connect(name, io).await {
+        let error = match TlsConnector::from(self.config().await)
+            .connect(name, io)
+            .await
+        {
             Ok(stream) => return Ok(Box::new(stream)),
             Err(error) => error,
         };
-        let Some(cause) = error.get_ref().and_then(|cause| cause.downcast_ref()) else { return Err(error.into()) };
+        let Some(cause) = error.get_ref().and_then(|cause| cause.downcast_ref()) else {
+            return Err(error.into());
+        };
         let reason = explained(cause);
         let reason = match cause {
             rustls::Error::InvalidMessage(InvalidMessage::InvalidContentType) => {
                 reason.worded("the server does not use TLS: use http://")
             }
             // Alert of a server written in Go if it has no signature algorithm in common with the client.
-            rustls::Error::AlertReceived(AlertDescription::HandshakeFailure) if !knows_p521(&self.provider) => {
+            rustls::Error::AlertReceived(AlertDescription::HandshakeFailure)
+                if !knows_p521(&self.provider) =>
+            {
                 reason.worded(format!("{cause}; {NO_P521}"))
             }
             _ => reason,
@@ -69,10 +85,19 @@ impl Connector {
     }
 
     /// Returns the name that the endpoint's certificate must have.
-    pub(crate) fn name(&self, endpoint: &Endpoint) -> std::result::Result<ServerName<'static>, InvalidEndpoint> {
-        let name = self.tls.server_name.as_deref().unwrap_or_else(|| endpoint.host());
+    pub(crate) fn name(
+        &self,
+        endpoint: &Endpoint,
+    ) -> std::result::Result<ServerName<'static>, InvalidEndpoint> {
+        let name = self
+            .tls
+            .server_name
+            .as_deref()
+            .unwrap_or_else(|| endpoint.host());
         let invalid = |_| endpoint.invalid(format!("{name:?} is not a valid server name"));
-        ServerName::try_from(name).map(|name| name.to_owned()).map_err(invalid)
+        ServerName::try_from(name)
+            .map(|name| name.to_owned())
+            .map_err(invalid)
     }
 
     /// Returns the configuration for a new connection.
@@ -89,7 +114,10 @@ impl Connector {
                     }
                 }
                 // The runtime is shutting down.
-                Err(error) => tracing::debug!(error = format_args!("{error:#}"), "certificates not read again"),
+                Err(error) => tracing::debug!(
+                    error = format_args!("{error:#}"),
+                    "certificates not read again"
+                ),
             }
         }
         self.loaded.lock().config.clone()
@@ -99,7 +127,10 @@ impl Connector {
     fn renew(&self, material: Material) -> Result<()> {
         let mut loaded = self.loaded.lock();
         if material != loaded.material {
-            *loaded = Loaded { config: config(&self.tls, &self.provider, &self.native, &material)?, material };
+            *loaded = Loaded {
+                config: config(&self.tls, &self.provider, &self.native, &material)?,
+                material,
+            };
         }
         Ok(())
     }
@@ -135,10 +166,13 @@ fn explained(error: &rustls::Error) -> Reason {
 }
 
 /// etcd creates its own certificates with keys on this curve.
-const NO_P521: &str = "if the server has a P-521 key, enable the feature `tls-aws-lc`: ring does not know that curve";
+const NO_P521: &str =
+    "if the server has a P-521 key, enable the feature `tls-aws-lc`: ring does not know that curve";
 
 fn knows_p521(provider: &CryptoProvider) -> bool {
-    let schemes = provider.signature_verification_algorithms.supported_schemes();
+    let schemes = provider
+        .signature_verification_algorithms
+        .supported_schemes();
     schemes.contains(&SignatureScheme::ECDSA_NISTP521_SHA512)
 }
 
@@ -151,9 +185,16 @@ fn config(
     let builder = ClientConfig::builder_with_provider(provider.clone())
         .with_safe_default_protocol_versions()
         .map_err(|e| settings(Reason::of(e)))?;
-    let trust = if tls.accept_any { None } else { Some(trust(tls, material, native)?) };
-    let verifier = server_verifier(trust, EtcdPolicy, provider).map_err(|e| settings(Reason::of(e)))?;
-    let builder = builder.dangerous().with_custom_certificate_verifier(verifier);
+    let trust = if tls.accept_any {
+        None
+    } else {
+        Some(trust(tls, material, native)?)
+    };
+    let verifier =
+        server_verifier(trust, EtcdPolicy, provider).map_err(|e| settings(Reason::of(e)))?;
+    let builder = builder
+        .dangerous()
+        .with_custom_certificate_verifier(verifier);
     let mut config = match material.identity()? {
         Some((certificates, key)) => builder
             .with_client_auth_cert(certificates, key)
@@ -167,18 +208,24 @@ fn config(
 }
 
 fn trust(tls: &Tls, material: &Material, native: &[CertificateDer<'static>]) -> Result<Trust> {
-    let mut trust =
-        Trust::new(material.trusted()?).map_err(|e| settings(Reason::of(e).context("invalid CA certificate")))?;
+    let mut trust = Trust::new(material.trusted()?)
+        .map_err(|e| settings(Reason::of(e).context("invalid CA certificate")))?;
     if tls.webpki_roots {
         #[cfg(feature = "tls-webpki-roots")]
-        trust.roots.extend(webpki_roots::TLS_SERVER_ROOTS.iter().cloned());
+        trust
+            .roots
+            .extend(webpki_roots::TLS_SERVER_ROOTS.iter().cloned());
     }
     trust.certificates.extend_from_slice(native);
     // Systems may contain certificates that rustls doesn't support.
-    let (taken, ignored) = trust.roots.add_parsable_certificates(native.iter().cloned());
+    let (taken, ignored) = trust
+        .roots
+        .add_parsable_certificates(native.iter().cloned());
     tracing::debug!(taken, ignored, "certificates of the system");
     if trust.roots.is_empty() {
-        return Err(settings("no trusted CA: add one, or trust the system's CAs"));
+        return Err(settings(
+            "no trusted CA: add one, or trust the system's CAs",
+        ));
     }
     Ok(trust)
 }
@@ -187,9 +234,9 @@ fn trust(tls: &Tls, material: &Material, native: &[CertificateDer<'static>]) -> 
 fn native_roots() -> Result<Vec<CertificateDer<'static>>> {
     let found = rustls_native_certs::load_native_certs();
     match found.errors.into_iter().next() {
-        Some(error) if found.certs.is_empty() => {
-            Err(settings(Reason::of(error).context("can't load the system's CAs")))
-        }
+        Some(error) if found.certs.is_empty() => Err(settings(
+            Reason::of(error).context("can't load the system's CAs"),
+        )),
         _ => Ok(found.certs),
     }
 }

@@ -18,7 +18,9 @@ impl Source {
             Source::Bytes(bytes) => Ok(bytes.clone()),
             Source::File(path) => match std::fs::read(path) {
                 Ok(bytes) => Ok(bytes.into()),
-                Err(error) => Err(settings(Reason::of(error).context(format!("cannot read {}", path.display())))),
+                Err(error) => Err(settings(
+                    Reason::of(error).context(format!("cannot read {}", path.display())),
+                )),
             },
         }
     }
@@ -31,7 +33,10 @@ impl Source {
 impl Tls {
     /// Returns whether certificates are read from files, which can change.
     pub(super) fn has_files(&self) -> bool {
-        let identity = self.identity.iter().flat_map(|(certificates, key)| [certificates, key]);
+        let identity = self
+            .identity
+            .iter()
+            .flat_map(|(certificates, key)| [certificates, key]);
         self.authorities.iter().chain(identity).any(Source::is_file)
     }
 }
@@ -39,12 +44,19 @@ impl Tls {
 impl Material {
     /// Reads the certificates and keys. Blocks on the disk.
     pub(super) fn read(tls: &Tls) -> Result<Material> {
-        let authorities = tls.authorities.iter().map(Source::read).collect::<Result<_>>()?;
+        let authorities = tls
+            .authorities
+            .iter()
+            .map(Source::read)
+            .collect::<Result<_>>()?;
         let identity = match &tls.identity {
             Some((certificates, key)) => Some((certificates.read()?, key.read()?)),
             None => None,
         };
-        Ok(Material { authorities, identity })
+        Ok(Material {
+            authorities,
+            identity,
+        })
     }
 
     /// Returns the configured authorities, without the system's authorities.
@@ -56,11 +68,15 @@ impl Material {
         Ok(trusted)
     }
 
-    pub(super) fn identity(&self) -> Result<Option<(Vec<CertificateDer<'static>>, PrivateKeyDer<'static>)>> {
-        let Some((pem, key)) = &self.identity else { return Ok(None) };
+    pub(super) fn identity(
+        &self,
+    ) -> Result<Option<(Vec<CertificateDer<'static>>, PrivateKeyDer<'static>)>> {
+        let Some((pem, key)) = &self.identity else {
+            return Ok(None);
+        };
         let certificates = certificates(pem, "this client")?;
-        let key =
-            PrivateKeyDer::from_pem_slice(key).map_err(|e| settings(Reason::of(e).context("invalid client key")))?;
+        let key = PrivateKeyDer::from_pem_slice(key)
+            .map_err(|e| settings(Reason::of(e).context("invalid client key")))?;
         Ok(Some((certificates, key)))
     }
 }
@@ -71,6 +87,8 @@ fn certificates(pem: &[u8], whose: &str) -> Result<Vec<CertificateDer<'static>>>
     match found {
         Ok(found) if !found.is_empty() => Ok(found),
         Ok(_) => Err(settings(format!("no certificate found for {whose}"))),
-        Err(error) => Err(settings(Reason::of(error).context(format!("invalid certificate of {whose}")))),
+        Err(error) => Err(settings(
+            Reason::of(error).context(format!("invalid certificate of {whose}")),
+        )),
     }
 }

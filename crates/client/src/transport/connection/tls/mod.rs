@@ -89,7 +89,8 @@ impl Tls {
 
     /// Trusts servers with a certificate signed by one of these authorities. Can be called repeatedly.
     pub fn ca_pem(mut self, certificates: impl IntoBytes) -> Tls {
-        self.authorities.push(Source::Bytes(certificates.into_bytes()));
+        self.authorities
+            .push(Source::Bytes(certificates.into_bytes()));
         self
     }
 
@@ -101,12 +102,19 @@ impl Tls {
 
     /// Sets the client certificate, followed by any intermediate certificates, and its key.
     pub fn identity_pem(mut self, certificates: impl IntoBytes, key: impl IntoBytes) -> Tls {
-        self.identity = Some((Source::Bytes(certificates.into_bytes()), Source::Bytes(key.into_bytes())));
+        self.identity = Some((
+            Source::Bytes(certificates.into_bytes()),
+            Source::Bytes(key.into_bytes()),
+        ));
         self
     }
 
     /// Like [`identity_pem`](Self::identity_pem), but reads files.
-    pub fn identity_files(mut self, certificates: impl Into<PathBuf>, key: impl Into<PathBuf>) -> Tls {
+    pub fn identity_files(
+        mut self,
+        certificates: impl Into<PathBuf>,
+        key: impl Into<PathBuf>,
+    ) -> Tls {
         self.identity = Some((Source::File(certificates.into()), Source::File(key.into())));
         self
     }
@@ -134,7 +142,11 @@ impl Tls {
 
     /// Selects the cryptography provider.
     fn choose_provider(&self) -> Result<Arc<CryptoProvider>> {
-        let given = self.provider.as_ref().or_else(|| CryptoProvider::get_default()).cloned();
+        let given = self
+            .provider
+            .as_ref()
+            .or_else(|| CryptoProvider::get_default())
+            .cloned();
         given.or_else(own_provider).ok_or_else(|| {
             settings(
                 "no cryptography provider: enable `tls-ring` or `tls-aws-lc`, or install a default provider for rustls",
@@ -181,7 +193,11 @@ mod tests {
     #[test]
     fn aws_lc_is_preferred_if_both_providers_are_enabled() {
         let provider = format!("{:?}", own_provider().unwrap());
-        let expected = if cfg!(feature = "tls-aws-lc") { "AwsLc" } else { "Ring" };
+        let expected = if cfg!(feature = "tls-aws-lc") {
+            "AwsLc"
+        } else {
+            "Ring"
+        };
         assert!(provider.contains(expected), "{provider}");
     }
 }

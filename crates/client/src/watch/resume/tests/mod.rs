@@ -38,9 +38,18 @@ impl Reached {
         self.count("events below the cursor", counters.stale_events);
         self.count("full buffers", counters.overflows);
         self.count("revisions torn by a break", counters.torn_revisions);
-        self.count("notifications not trusted", counters.untrusted_notifications);
-        self.count("notifications that moved a cursor", counters.progress_notifications);
-        self.count("notifications from before a watcher", counters.early_notifications);
+        self.count(
+            "notifications not trusted",
+            counters.untrusted_notifications,
+        );
+        self.count(
+            "notifications that moved a cursor",
+            counters.progress_notifications,
+        );
+        self.count(
+            "notifications from before a watcher",
+            counters.early_notifications,
+        );
         self.count("streams given up as silent", counters.silent_streams);
     }
 }
@@ -80,8 +89,16 @@ struct Run {
 impl Run {
     fn new(seed: u64) -> Run {
         let mut random = Random::seeded(seed);
-        let progress = ProgressOptions { interval: Duration::from_secs(3), timeout: Duration::from_secs(1) };
-        let options = GroupOptions { backoff: Backoff::default(), progress, has_credentials: true, can_catch_up: true };
+        let progress = ProgressOptions {
+            interval: Duration::from_secs(3),
+            timeout: Duration::from_secs(1),
+        };
+        let options = GroupOptions {
+            backoff: Backoff::default(),
+            progress,
+            has_credentials: true,
+            can_catch_up: true,
+        };
         let group = WatcherGroup::new(options, random.fork());
         Run {
             random,
@@ -105,7 +122,12 @@ impl Run {
     }
 
     fn watch(&mut self) {
-        let ranges = [KeyRange::all(), KeyRange::segment("a"), KeyRange::key("b"), KeyRange::prefix("b")];
+        let ranges = [
+            KeyRange::all(),
+            KeyRange::segment("a"),
+            KeyRange::key("b"),
+            KeyRange::prefix("b"),
+        ];
         let range = match self.below(12) {
             0 => KeyRange::key(DENIED),
             1 => KeyRange::interval("b", "a"),
@@ -115,7 +137,10 @@ impl Run {
         let somewhere = 1 + self.below(current as u64) as i64;
         let (start, next) = match self.below(5) {
             0 => (Start::From(Revision::new(somewhere).unwrap()), somewhere),
-            1 => (Start::After(Revision::new(somewhere).unwrap()), somewhere + 1),
+            1 => (
+                Start::After(Revision::new(somewhere).unwrap()),
+                somewhere + 1,
+            ),
             2 => {
                 self.reached.count("starts in the future", 1);
                 let start = current + 1 + self.below(6) as i64;
@@ -124,12 +149,29 @@ impl Run {
             _ => (Start::Now, 0),
         };
         let fragment = self.below(2) == 0;
-        let spec = Spec { fragment, ..Spec::new(range.clone(), start) };
-        let buffer = Buffer::new(600 + self.below(3000) as usize, OptionalItems { progress: true, notices: true });
+        let spec = Spec {
+            fragment,
+            ..Spec::new(range.clone(), start)
+        };
+        let buffer = Buffer::new(
+            600 + self.below(3000) as usize,
+            OptionalItems {
+                progress: true,
+                notices: true,
+            },
+        );
         self.ids += 1;
-        self.group.add(self.ids, Watcher::new(spec, buffer.clone()), self.now);
+        self.group
+            .add(self.ids, Watcher::new(spec, buffer.clone()), self.now);
         let (refreshed, stays_with_old) = (false, false);
-        let program = Program { range, buffer, asked_at: current, next, refreshed, stays_with_old };
+        let program = Program {
+            range,
+            buffer,
+            asked_at: current,
+            next,
+            refreshed,
+            stays_with_old,
+        };
         self.programs.insert(self.ids, program);
     }
 
@@ -138,7 +180,10 @@ impl Run {
         while let Some(action) = self.group.next_action() {
             match action {
                 Action::Open => {
-                    assert!(self.stream.is_none() && !self.opening, "two streams at once");
+                    assert!(
+                        self.stream.is_none() && !self.opening,
+                        "two streams at once"
+                    );
                     self.opening = true;
                 }
                 Action::Close => (self.stream, self.opening) = (None, false),
@@ -173,7 +218,9 @@ impl Run {
             return;
         }
         if self.below(4) == 0 {
-            return self.group.broke(Error::new(ErrorKind::Unavailable), self.now, self.now);
+            return self
+                .group
+                .broke(Error::new(ErrorKind::Unavailable), self.now, self.now);
         }
         let lag = self.below(4) as i64;
         let version = ["3.4.20", "3.5.7", "3.5.9", "3.7.0", "?"][self.below(5) as usize];
@@ -186,7 +233,8 @@ impl Run {
 
     fn break_stream(&mut self) {
         if self.stream.take().is_some() {
-            self.group.broke(Error::new(ErrorKind::Unavailable), self.now, self.now);
+            self.group
+                .broke(Error::new(ErrorKind::Unavailable), self.now, self.now);
         }
     }
 
@@ -197,21 +245,42 @@ impl Run {
     }
 
     fn read(&mut self) {
-        let Some((number, key)) = self.reads.pop_front() else { return };
+        let Some((number, key)) = self.reads.pop_front() else {
+            return;
+        };
         if !model::may_read(&key) {
-            return self.group.read_failed(number, &Error::new(ErrorKind::PermissionDenied), self.now);
+            return self.group.read_failed(
+                number,
+                &Error::new(ErrorKind::PermissionDenied),
+                self.now,
+            );
         }
         if self.below(5) == 0 {
             self.reached.count("reads failed", 1);
-            return self.group.read_failed(number, &Error::new(ErrorKind::Unavailable), self.now);
+            return self
+                .group
+                .read_failed(number, &Error::new(ErrorKind::Unavailable), self.now);
         }
         let current = self.store.current();
-        self.group.read_done(number, Revision::new(current).unwrap(), self.store.cluster, self.now);
+        self.group.read_done(
+            number,
+            Revision::new(current).unwrap(),
+            self.store.cluster,
+            self.now,
+        );
         // Programs that waited for the current revision know it now.
-        for program in self.programs.values_mut().filter(|program| program.next == 0) {
+        for program in self
+            .programs
+            .values_mut()
+            .filter(|program| program.next == 0)
+        {
             if let Some(position) = program.buffer.position() {
                 // If the store was replaced before the first read, none of its history was seen.
-                let earliest = if self.replaced.is_some() { 0 } else { program.asked_at };
+                let earliest = if self.replaced.is_some() {
+                    0
+                } else {
+                    program.asked_at
+                };
                 assert!(
                     (earliest..=current).contains(&position.get()),
                     "started at {position}, not at the current revision"
@@ -222,7 +291,11 @@ impl Run {
     }
 
     fn receive(&mut self) {
-        let response = self.stream.as_mut().filter(|stream| !stream.dead).and_then(|stream| stream.out.pop_front());
+        let response = self
+            .stream
+            .as_mut()
+            .filter(|stream| !stream.dead)
+            .and_then(|stream| stream.out.pop_front());
         if let Some(response) = response {
             self.group.received(response, self.now);
         }
@@ -230,14 +303,24 @@ impl Run {
 
     /// Lets a program take one item.
     fn take(&mut self, id: WatcherId) -> bool {
-        let Some(program) = self.programs.get_mut(&id) else { return false };
-        let Poll::Ready(taken) = program.buffer.poll_next(&mut Context::from_waker(Waker::noop())) else {
+        let Some(program) = self.programs.get_mut(&id) else {
+            return false;
+        };
+        let Poll::Ready(taken) = program
+            .buffer
+            .poll_next(&mut Context::from_waker(Waker::noop()))
+        else {
             return false;
         };
         match taken.item {
             Some(Ok(WatchItem::Events(batch))) => {
                 self.reached.count("events", batch.events().len() as u64);
-                program.takes(&self.store, self.before.as_ref(), batch.events(), batch.revision().get());
+                program.takes(
+                    &self.store,
+                    self.before.as_ref(),
+                    batch.events(),
+                    batch.revision().get(),
+                );
             }
             Some(Ok(WatchItem::Progress(revision))) => {
                 program.takes(&self.store, self.before.as_ref(), &[], revision.get());
@@ -259,7 +342,11 @@ impl Run {
         let what = match error.kind() {
             ErrorKind::Compacted => {
                 let at = error.compact_revision().unwrap();
-                assert!(program.next < at.get(), "{} is not compacted at {at}", program.next);
+                assert!(
+                    program.next < at.get(),
+                    "{} is not compacted at {at}",
+                    program.next
+                );
                 "compactions met"
             }
             ErrorKind::HistoryReset => match self.replaced {
@@ -300,7 +387,9 @@ impl Run {
             // A store that is behind at first, and then grows past the seen revision, can't be distinguished from the
             // old one.
             1..=4 if self.replaced != Some(false) => self.store.write(&mut self.random),
-            5 if self.below(20) == 0 => self.store.compacted = (self.store.current() - self.below(4) as i64).max(0),
+            5 if self.below(20) == 0 => {
+                self.store.compacted = (self.store.current() - self.below(4) as i64).max(0)
+            }
             6 if self.below(3) == 0 => self.break_stream(),
             6 if self.below(4) == 0 => self.leave_stream(),
             7 if self.below(3) == 0 => self.now += Duration::from_secs(3),
@@ -325,8 +414,14 @@ impl Run {
         let store = &self.store;
         let random = &mut self.random;
         // A token that expires before it was used once counts as refused.
-        let fresh = self.group.watchers.values().any(|watcher| watcher.refreshed);
-        let Some(stream) = &mut self.stream else { return };
+        let fresh = self
+            .group
+            .watchers
+            .values()
+            .any(|watcher| watcher.refreshed);
+        let Some(stream) = &mut self.stream else {
+            return;
+        };
         match what {
             28 => stream.notify(store),
             29 => stream.repeat(store),
@@ -381,7 +476,11 @@ impl Run {
                 busy |= stream.catch_up(&self.store);
                 stream.deliver(&self.store, &mut self.random);
             }
-            while self.stream.as_ref().is_some_and(|stream| !stream.out.is_empty()) {
+            while self
+                .stream
+                .as_ref()
+                .is_some_and(|stream| !stream.out.is_empty())
+            {
                 busy = true;
                 self.receive();
                 self.settle();
@@ -394,15 +493,20 @@ impl Run {
             }
             self.settle();
             let waits = !self.refused.is_empty() || !self.reads.is_empty() || self.opening;
-            let done = |stream: &Stream| stream.out.is_empty() && stream.watchers() == self.programs.len();
-            if !busy && !waits && (self.programs.is_empty() || self.stream.as_ref().is_some_and(done)) {
+            let done =
+                |stream: &Stream| stream.out.is_empty() && stream.watchers() == self.programs.len();
+            if !busy
+                && !waits
+                && (self.programs.is_empty() || self.stream.as_ref().is_some_and(done))
+            {
                 break;
             }
         }
         let current = self.store.current();
         for program in self.programs.values_mut() {
             program.takes(&self.store, None, &[], current);
-            self.reached.count("saved by a fresh token", u64::from(program.refreshed));
+            self.reached
+                .count("saved by a fresh token", u64::from(program.refreshed));
         }
         self.reached.counters(&self.group.counters);
         self.reached
@@ -411,23 +515,45 @@ impl Run {
 
 impl Program {
     /// Checks a batch that claims to contain all changes up to `revision`, of this store or its predecessor.
-    fn takes(&mut self, store: &Store, before: Option<&Store>, events: &[WatchEvent], revision: i64) {
-        assert!(self.next > 0, "a batch arrived before the start revision was known");
-        let given: Vec<_> = events.iter().map(|event| (event.kv().key().clone(), event.kv().value().clone())).collect();
+    fn takes(
+        &mut self,
+        store: &Store,
+        before: Option<&Store>,
+        events: &[WatchEvent],
+        revision: i64,
+    ) {
+        assert!(
+            self.next > 0,
+            "a batch arrived before the start revision was known"
+        );
+        let given: Vec<_> = events
+            .iter()
+            .map(|event| (event.kv().key().clone(), event.kv().value().clone()))
+            .collect();
         let now = self.due(store, revision);
         let old = before.map(|before| self.due(before, revision));
         if given != now {
-            assert_eq!(Some(given), old, "wrong changes from {} to {revision}, expected {now:?}", self.next);
+            assert_eq!(
+                Some(given),
+                old,
+                "wrong changes from {} to {revision}, expected {now:?}",
+                self.next
+            );
             self.stays_with_old = true;
         } else if old.is_some_and(|old| old != now) {
-            assert!(!self.stays_with_old, "the changes of two histories are mixed");
+            assert!(
+                !self.stays_with_old,
+                "the changes of two histories are mixed"
+            );
         }
         self.next = self.next.max(revision + 1);
     }
 
     fn due(&self, store: &Store, until: i64) -> Vec<(Bytes, Bytes)> {
         let events = (self.next..=until).flat_map(|at| store.events(self.range.covering(), at));
-        let pairs = events.filter_map(|event| event.kv).map(|kv| (kv.key, kv.value));
+        let pairs = events
+            .filter_map(|event| event.kv)
+            .map(|kv| (kv.key, kv.value));
         pairs.filter(|(key, _)| self.range.contains(key)).collect()
     }
 }
@@ -459,12 +585,20 @@ fn distant_watchers_move_to_a_separate_stream() {
     ] {
         let now = Instant::now();
         let progress = ProgressOptions::default();
-        let options =
-            GroupOptions { backoff: Backoff::default(), progress, has_credentials: false, can_catch_up: false };
+        let options = GroupOptions {
+            backoff: Backoff::default(),
+            progress,
+            has_credentials: false,
+            can_catch_up: false,
+        };
         let mut group = WatcherGroup::new(options, Random::seeded(1));
         for (id, start) in [(1, Start::Now), (2, start)] {
             let spec = Spec::new(KeyRange::all(), start);
-            group.add(id, Watcher::new(spec, Buffer::new(1, OptionalItems::default())), now);
+            group.add(
+                id,
+                Watcher::new(spec, Buffer::new(1, OptionalItems::default())),
+                now,
+            );
         }
         group.opened(Endpoint::parse("a:1").unwrap(), now);
         group.read_done(1, at(CURRENT), 7, now);
@@ -474,7 +608,10 @@ fn distant_watchers_move_to_a_separate_stream() {
             _ => None,
         });
         assert_eq!(left, distance.map(|distance| (2, distance)), "{start:?}");
-        let created = actions.iter().filter(|action| matches!(action, Action::Send(_))).count();
+        let created = actions
+            .iter()
+            .filter(|action| matches!(action, Action::Send(_)))
+            .count();
         assert_eq!(created, if distance.is_some() { 1 } else { 2 }, "{start:?}");
     }
 }
@@ -496,17 +633,42 @@ fn requests_before_a_watcher_exists_do_not_delay_its_progress() {
     let at = |revision| Revision::new(revision).unwrap();
     let mut group = new_group();
     let buffer = Buffer::new(1000, OptionalItems::default());
-    group.add(0, Watcher::new(Spec::new(KeyRange::all(), Start::From(at(90))), buffer.clone()), now);
+    group.add(
+        0,
+        Watcher::new(
+            Spec::new(KeyRange::all(), Start::From(at(90))),
+            buffer.clone(),
+        ),
+        now,
+    );
     group.opened(Endpoint::parse("a:1").unwrap(), now);
     group.version(ServerVersion::parse("3.7.0"));
     for _ in 0..100 {
         group.request_progress(now);
     }
-    let header = Some(ResponseHeader { cluster_id: 7, revision: 100, ..Default::default() });
+    let header = Some(ResponseHeader {
+        cluster_id: 7,
+        revision: 100,
+        ..Default::default()
+    });
     group.read_done(1, at(100), 7, now);
-    group.received(WatchResponse { header, created: true, ..Default::default() }, now);
+    group.received(
+        WatchResponse {
+            header,
+            created: true,
+            ..Default::default()
+        },
+        now,
+    );
     group.request_progress(now);
-    group.received(WatchResponse { header, watch_id: -1, ..Default::default() }, now);
+    group.received(
+        WatchResponse {
+            header,
+            watch_id: -1,
+            ..Default::default()
+        },
+        now,
+    );
     assert_eq!(group.counters.progress_notifications, 1);
 }
 
@@ -516,17 +678,41 @@ fn a_stream_is_replaced_if_its_member_never_reaches_the_revision_that_was_read()
     for catches_up in [false, true] {
         let mut now = Instant::now();
         let mut group = new_group();
-        let header = |revision| Some(ResponseHeader { cluster_id: 7, revision, ..Default::default() });
+        let header = |revision| {
+            Some(ResponseHeader {
+                cluster_id: 7,
+                revision,
+                ..Default::default()
+            })
+        };
         let buffer = Buffer::new(1000, OptionalItems::default());
-        group.add(0, Watcher::new(Spec::new(KeyRange::all(), Start::Now), buffer), now);
+        group.add(
+            0,
+            Watcher::new(Spec::new(KeyRange::all(), Start::Now), buffer),
+            now,
+        );
         group.opened(Endpoint::parse("a:1").unwrap(), now);
         group.read_done(1, Revision::new(1000).unwrap(), 7, now);
-        group.received(WatchResponse { header: header(10), created: true, ..Default::default() }, now);
+        group.received(
+            WatchResponse {
+                header: header(10),
+                created: true,
+                ..Default::default()
+            },
+            now,
+        );
         now += Duration::from_secs(60);
         group.data_received(now);
         group.tick(now);
         if catches_up {
-            group.received(WatchResponse { header: header(1000), watch_id: -1, ..Default::default() }, now);
+            group.received(
+                WatchResponse {
+                    header: header(1000),
+                    watch_id: -1,
+                    ..Default::default()
+                },
+                now,
+            );
         }
         now += Duration::from_secs(60);
         group.data_received(now);
@@ -542,7 +728,13 @@ fn earlier_progress_notifications_do_not_advance_a_new_watcher() {
     let now = Instant::now();
     let at = |revision| Revision::new(revision).unwrap();
     let mut group = new_group();
-    let header = |revision| Some(ResponseHeader { cluster_id: 7, revision, ..Default::default() });
+    let header = |revision| {
+        Some(ResponseHeader {
+            cluster_id: 7,
+            revision,
+            ..Default::default()
+        })
+    };
     let watch = |group: &mut WatcherGroup, id: i64, start| {
         let spec = Spec::new(KeyRange::all(), start);
         let buffer = Buffer::new(1000, OptionalItems::default());
@@ -552,17 +744,44 @@ fn earlier_progress_notifications_do_not_advance_a_new_watcher() {
             group.version(ServerVersion::parse("3.7.0"));
         }
         group.read_done(id as u64 + 1, at(100), 7, now);
-        group.received(WatchResponse { header: header(100), watch_id: id, created: true, ..Default::default() }, now);
+        group.received(
+            WatchResponse {
+                header: header(100),
+                watch_id: id,
+                created: true,
+                ..Default::default()
+            },
+            now,
+        );
         buffer
     };
-    let notification = WatchResponse { header: header(100), watch_id: -1, ..Default::default() };
+    let notification = WatchResponse {
+        header: header(100),
+        watch_id: -1,
+        ..Default::default()
+    };
     watch(&mut group, 0, Start::Now);
     group.request_progress(now);
     let buffer = watch(&mut group, 1, Start::From(at(90)));
     group.received(notification.clone(), now);
-    let kv = stentor_proto::mvccpb::KeyValue { key: "k".into(), mod_revision: 95, ..Default::default() };
-    let events = vec![stentor_proto::mvccpb::Event { kv: Some(kv), ..Default::default() }];
-    group.received(WatchResponse { header: header(100), watch_id: 1, events, ..Default::default() }, now);
+    let kv = stentor_proto::mvccpb::KeyValue {
+        key: "k".into(),
+        mod_revision: 95,
+        ..Default::default()
+    };
+    let events = vec![stentor_proto::mvccpb::Event {
+        kv: Some(kv),
+        ..Default::default()
+    }];
+    group.received(
+        WatchResponse {
+            header: header(100),
+            watch_id: 1,
+            events,
+            ..Default::default()
+        },
+        now,
+    );
     assert_eq!(group.counters.stale_events, 0);
     let taken = || match buffer.poll_next(&mut Context::from_waker(Waker::noop())) {
         Poll::Ready(taken) => taken.item,
@@ -617,5 +836,8 @@ fn every_watch_receives_the_stores_history_or_a_justified_error() {
 
 #[test]
 fn pings_have_no_watcher_id_if_the_server_has_no_cluster_id() {
-    assert_eq!([0, 7].map(|cluster| super::create::ping(cluster).watch_id), [0, -1]);
+    assert_eq!(
+        [0, 7].map(|cluster| super::create::ping(cluster).watch_id),
+        [0, -1]
+    );
 }

@@ -5,7 +5,9 @@ use std::collections::{BTreeMap, VecDeque};
 use bytes::Bytes;
 use stentor_proto::KeyInterval;
 use stentor_proto::etcdserverpb::watch_request::RequestUnion;
-use stentor_proto::etcdserverpb::{ResponseHeader, WatchCreateRequest, WatchRequest, WatchResponse};
+use stentor_proto::etcdserverpb::{
+    ResponseHeader, WatchCreateRequest, WatchRequest, WatchResponse,
+};
 use stentor_proto::mvccpb::{Event, KeyValue};
 
 use crate::transport::Random;
@@ -17,7 +19,8 @@ pub(super) const KEYS: [&str; 6] = ["a", "a/1", "a-b", "b", "b/2", "denied"];
 pub(super) const DENIED: &str = "denied";
 
 /// Message of etcd when it refuses to create a watcher.
-const PERMISSION_DENIED: &str = "rpc error: code = PermissionDenied desc = etcdserver: permission denied";
+const PERMISSION_DENIED: &str =
+    "rpc error: code = PermissionDenied desc = etcdserver: permission denied";
 
 /// The store: the keys that each revision changed. Index 0 is revision 0, which changed nothing.
 #[derive(Clone)]
@@ -37,8 +40,16 @@ struct Revision {
 
 impl Store {
     pub(super) fn new() -> Store {
-        let empty = Revision { history: 0, keys: Vec::new() };
-        Store { cluster: 1, log: vec![empty.clone(), empty], compacted: 0, history: 0 }
+        let empty = Revision {
+            history: 0,
+            keys: Vec::new(),
+        };
+        Store {
+            cluster: 1,
+            log: vec![empty.clone(), empty],
+            compacted: 0,
+            history: 0,
+        }
     }
 
     pub(super) fn current(&self) -> i64 {
@@ -46,11 +57,15 @@ impl Store {
     }
 
     pub(super) fn write(&mut self, random: &mut Random) {
-        let keys = (0..1 + random.next() % 3).map(|_| KEYS[(random.next() % KEYS.len() as u64) as usize]);
+        let keys =
+            (0..1 + random.next() % 3).map(|_| KEYS[(random.next() % KEYS.len() as u64) as usize]);
         let mut keys: Vec<_> = keys.collect();
         keys.sort_unstable();
         keys.dedup();
-        self.log.push(Revision { history: self.history, keys });
+        self.log.push(Revision {
+            history: self.history,
+            keys,
+        });
     }
 
     /// Returns an earlier state of the store, from which its history diverges.
@@ -63,7 +78,9 @@ impl Store {
     }
 
     pub(super) fn events(&self, interval: &KeyInterval, revision: i64) -> Vec<Event> {
-        let Some(Revision { history, keys }) = self.log.get(revision as usize) else { return Vec::new() };
+        let Some(Revision { history, keys }) = self.log.get(revision as usize) else {
+            return Vec::new();
+        };
         let keys = keys.iter().filter(|key| interval.contains(key.as_bytes()));
         keys.map(|key| event(key, revision, *history)).collect()
     }
@@ -71,8 +88,16 @@ impl Store {
 
 fn event(key: &'static str, revision: i64, history: u32) -> Event {
     let value = format!("{revision} of {history}");
-    let kv = KeyValue { key: key.into(), mod_revision: revision, value: value.into(), ..KeyValue::default() };
-    Event { kv: Some(kv), ..Event::default() }
+    let kv = KeyValue {
+        key: key.into(),
+        mod_revision: revision,
+        value: value.into(),
+        ..KeyValue::default()
+    };
+    Event {
+        kv: Some(kv),
+        ..Event::default()
+    }
 }
 
 /// The server's end of a stream.
@@ -102,11 +127,24 @@ impl Stream {
     pub(super) fn new(version: Option<ServerVersion>, applied: i64) -> Stream {
         let watchers = BTreeMap::new();
         let out = VecDeque::new();
-        Stream { version, applied, token_good: true, dead: false, watchers, ids: 0, out, asked: false }
+        Stream {
+            version,
+            applied,
+            token_good: true,
+            dead: false,
+            watchers,
+            ids: 0,
+            out,
+            asked: false,
+        }
     }
 
     fn header(&self, store: &Store) -> Option<ResponseHeader> {
-        Some(ResponseHeader { cluster_id: store.cluster, revision: self.applied, ..ResponseHeader::default() })
+        Some(ResponseHeader {
+            cluster_id: store.cluster,
+            revision: self.applied,
+            ..ResponseHeader::default()
+        })
     }
 
     pub(super) fn watchers(&self) -> usize {
@@ -119,7 +157,11 @@ impl Stream {
             Some(RequestUnion::CancelRequest(cancel)) => {
                 if self.watchers.remove(&cancel.watch_id).is_some() {
                     let header = self.header(store);
-                    self.out.push_back(WatchResponse { header, canceled: true, ..empty(cancel.watch_id) });
+                    self.out.push_back(WatchResponse {
+                        header,
+                        canceled: true,
+                        ..empty(cancel.watch_id)
+                    });
                 }
             }
             Some(RequestUnion::ProgressRequest(_)) => self.asked = true,
@@ -128,46 +170,82 @@ impl Stream {
     }
 
     fn create(&mut self, store: &Store, create: WatchCreateRequest) {
-        assert!(create.start_revision != 0, "the client leaves the start to the server");
+        assert!(
+            create.start_revision != 0,
+            "the client leaves the start to the server"
+        );
         let header = self.header(store);
         let denied = create.key == DENIED || !self.token_good;
         let interval = KeyInterval::from_wire(create.key, create.range_end);
         if denied || interval.is_empty() {
-            let reason = if denied { PERMISSION_DENIED } else { "mvcc: watcher range is empty" };
+            let reason = if denied {
+                PERMISSION_DENIED
+            } else {
+                "mvcc: watcher range is empty"
+            };
             let cancel_reason = reason.to_owned();
-            self.out.push_back(WatchResponse { header, created: true, canceled: true, cancel_reason, ..empty(-1) });
+            self.out.push_back(WatchResponse {
+                header,
+                created: true,
+                canceled: true,
+                cancel_reason,
+                ..empty(-1)
+            });
             return;
         }
         let id = self.ids;
         self.ids += 1;
         // etcd sends from two queues, so this response can overtake earlier progress notifications.
-        let notifications =
-            self.out.iter().rev().take_while(|response| response.watch_id == -1 && !response.created).count();
+        let notifications = self
+            .out
+            .iter()
+            .rev()
+            .take_while(|response| response.watch_id == -1 && !response.created)
+            .count();
         let overtaken = if id % 2 == 1 { notifications } else { 0 };
-        self.out.insert(self.out.len() - overtaken, WatchResponse { header, created: true, ..empty(id) });
+        self.out.insert(
+            self.out.len() - overtaken,
+            WatchResponse {
+                header,
+                created: true,
+                ..empty(id)
+            },
+        );
         if create.start_revision < store.compacted {
             self.compacted(store, id);
             return;
         }
-        let watcher = ServerWatcher { interval, next: create.start_revision, fragment: create.fragment };
+        let watcher = ServerWatcher {
+            interval,
+            next: create.start_revision,
+            fragment: create.fragment,
+        };
         self.watchers.insert(id, watcher);
     }
 
     fn compacted(&mut self, store: &Store, id: i64) {
-        self.out.push_back(WatchResponse { canceled: true, compact_revision: store.compacted, ..empty(id) });
+        self.out.push_back(WatchResponse {
+            canceled: true,
+            compact_revision: store.compacted,
+            ..empty(id)
+        });
     }
 
     /// Delivers some revisions to one watcher, sometimes in fragments if it accepts them.
     pub(super) fn deliver(&mut self, store: &Store, random: &mut Random) {
         let chosen = (random.next() % self.watchers.len().max(1) as u64) as usize;
         let header = self.header(store);
-        let Some((&id, watcher)) = self.watchers.iter_mut().nth(chosen) else { return };
+        let Some((&id, watcher)) = self.watchers.iter_mut().nth(chosen) else {
+            return;
+        };
         if watcher.next < store.compacted {
             self.watchers.remove(&id);
             return self.compacted(store, id);
         }
         let until = self.applied.min(watcher.next + (random.next() % 4) as i64);
-        let events: Vec<_> = (watcher.next..=until).flat_map(|at| store.events(&watcher.interval, at)).collect();
+        let events: Vec<_> = (watcher.next..=until)
+            .flat_map(|at| store.events(&watcher.interval, at))
+            .collect();
         watcher.next = watcher.next.max(until + 1);
         let in_parts = watcher.fragment && random.next().is_multiple_of(2);
         // Like etcd, the model sends a header revision that is ahead of the events.
@@ -175,27 +253,46 @@ impl Stream {
         let parts: Vec<_> = events.chunks(part).map(<[Event]>::to_vec).collect();
         let count = parts.len();
         for (i, events) in parts.into_iter().enumerate() {
-            self.out.push_back(WatchResponse { header, events, fragment: i + 1 < count, ..empty(id) });
+            self.out.push_back(WatchResponse {
+                header,
+                events,
+                fragment: i + 1 < count,
+                ..empty(id)
+            });
         }
     }
 
     /// Responds to a progress request if all watchers are up to date. Old versions respond earlier.
     pub(super) fn notify_progress(&mut self, store: &Store) {
-        let is_in_order = self.version.is_some_and(ServerVersion::sends_progress_in_order);
-        let due = self.watchers.values().all(|watcher| watcher.next == self.applied + 1);
+        let is_in_order = self
+            .version
+            .is_some_and(ServerVersion::sends_progress_in_order);
+        let due = self
+            .watchers
+            .values()
+            .all(|watcher| watcher.next == self.applied + 1);
         if self.asked && !self.watchers.is_empty() && (due || !is_in_order) {
             self.asked = false;
             let header = self.header(store);
-            self.out.push_back(WatchResponse { header, ..empty(-1) });
+            self.out.push_back(WatchResponse {
+                header,
+                ..empty(-1)
+            });
         }
     }
 
     /// Sends an unrequested progress notification to a watcher that is up to date.
     pub(super) fn notify(&mut self, store: &Store) {
-        let synced = self.watchers.iter().find(|(_, watcher)| watcher.next == self.applied + 1);
+        let synced = self
+            .watchers
+            .iter()
+            .find(|(_, watcher)| watcher.next == self.applied + 1);
         if let Some((&id, _)) = synced {
             let header = self.header(store);
-            self.out.push_back(WatchResponse { header, ..empty(id) });
+            self.out.push_back(WatchResponse {
+                header,
+                ..empty(id)
+            });
         }
     }
 
@@ -203,10 +300,16 @@ impl Stream {
     pub(super) fn repeat(&mut self, store: &Store) {
         if let Some((&id, watcher)) = self.watchers.iter().next() {
             let from = (watcher.next - 3).max(1);
-            let events: Vec<_> = (from..watcher.next).flat_map(|at| store.events(&watcher.interval, at)).collect();
+            let events: Vec<_> = (from..watcher.next)
+                .flat_map(|at| store.events(&watcher.interval, at))
+                .collect();
             if !events.is_empty() {
                 let header = self.header(store);
-                self.out.push_back(WatchResponse { header, events, ..empty(id) });
+                self.out.push_back(WatchResponse {
+                    header,
+                    events,
+                    ..empty(id)
+                });
             }
         }
     }
@@ -214,12 +317,17 @@ impl Stream {
     /// Catches up with the store. Returns true while a watcher is behind.
     pub(super) fn catch_up(&mut self, store: &Store) -> bool {
         self.applied = store.current();
-        self.watchers.values().any(|watcher| watcher.next <= store.current())
+        self.watchers
+            .values()
+            .any(|watcher| watcher.next <= store.current())
     }
 }
 
 fn empty(watch_id: i64) -> WatchResponse {
-    WatchResponse { watch_id, ..WatchResponse::default() }
+    WatchResponse {
+        watch_id,
+        ..WatchResponse::default()
+    }
 }
 
 /// Returns whether the user may read a key.

@@ -21,7 +21,13 @@ impl Scenario {
         let mut group = new_group();
         group.add(0, Watcher::new(spec, buffer.clone()), now);
         group.opened(Endpoint::parse("a:1").unwrap(), now);
-        Scenario { now, store, stream, group, buffer }
+        Scenario {
+            now,
+            store,
+            stream,
+            group,
+            buffer,
+        }
     }
 
     /// Starts with a watcher that the server has created.
@@ -33,7 +39,8 @@ impl Scenario {
 
     fn watch(&mut self, id: WatcherId) -> Buffer {
         let buffer = Buffer::new(1000, OptionalItems::default());
-        self.group.add(id, Watcher::new(everything(), buffer.clone()), self.now);
+        self.group
+            .add(id, Watcher::new(everything(), buffer.clone()), self.now);
         buffer
     }
 
@@ -46,7 +53,8 @@ impl Scenario {
                 Action::RequestVersion => self.group.version(self.stream.version),
                 Action::Read { number, .. } => {
                     let current = Revision::new(self.store.current()).unwrap();
-                    self.group.read_done(number, current, self.store.cluster, self.now);
+                    self.group
+                        .read_done(number, current, self.store.cluster, self.now);
                 }
                 other => panic!("unexpected {other:?}"),
             }
@@ -71,7 +79,8 @@ impl Scenario {
     /// Breaks the stream after `lifetime`, and tells the group of a new one. Returns the pause in between.
     fn break_after(&mut self, lifetime: Duration) -> Duration {
         self.now += lifetime;
-        self.group.broke(Error::new(ErrorKind::Unavailable), self.now, self.now);
+        self.group
+            .broke(Error::new(ErrorKind::Unavailable), self.now, self.now);
         let pause = self.wake();
         self.group.opened(Endpoint::parse("a:1").unwrap(), self.now);
         pause
@@ -104,7 +113,10 @@ fn a_silent_stream_is_pinged_and_closed_if_it_does_not_respond() {
     let timeout = ProgressOptions::default().timeout;
     let mut scenario = Scenario::served(everything());
     assert_eq!(scenario.wake(), timeout);
-    assert!(matches!(scenario.group.next_action(), Some(Action::Send(_))));
+    assert!(matches!(
+        scenario.group.next_action(),
+        Some(Action::Send(_))
+    ));
     assert_eq!(scenario.wake(), timeout);
     assert!(matches!(scenario.group.next_action(), Some(Action::Close)));
 }
@@ -114,9 +126,13 @@ fn a_fatal_error_reaches_every_watch_and_closes_the_stream() {
     let mut scenario = Scenario::served(everything());
     let pending = scenario.watch(1);
     scenario.send();
-    scenario.group.end_all(&Error::new(ErrorKind::Unauthenticated));
+    scenario
+        .group
+        .end_all(&Error::new(ErrorKind::Unauthenticated));
     for buffer in [&scenario.buffer, &pending] {
-        assert!(matches!(take(buffer), Some(Err(error)) if error.kind() == ErrorKind::Unauthenticated));
+        assert!(
+            matches!(take(buffer), Some(Err(error)) if error.kind() == ErrorKind::Unauthenticated)
+        );
     }
     assert!(matches!(scenario.group.next_action(), Some(Action::Close)));
 }
@@ -150,8 +166,19 @@ fn a_group_is_not_serving_until_the_server_has_created_its_watchers() {
 
 #[test]
 fn a_compaction_ends_a_watch_even_if_the_response_is_not_marked_as_cancelled() {
-    let Scenario { mut group, buffer, now, .. } = Scenario::served(everything());
-    group.received(WatchResponse { compact_revision: 5, ..Default::default() }, now);
+    let Scenario {
+        mut group,
+        buffer,
+        now,
+        ..
+    } = Scenario::served(everything());
+    group.received(
+        WatchResponse {
+            compact_revision: 5,
+            ..Default::default()
+        },
+        now,
+    );
     let error = take(&buffer).unwrap().unwrap_err();
     assert_eq!(error.kind(), ErrorKind::Compacted);
     assert_eq!(error.compact_revision().map(Revision::get), Some(5));
@@ -166,8 +193,19 @@ fn progress_past_the_creation_of_a_watcher_advances_it_despite_pending_requests(
     scenario.exchange();
     scenario.group.request_progress(scenario.now);
     let revision = scenario.store.current() + 1;
-    let header = Some(ResponseHeader { cluster_id: scenario.store.cluster, revision, ..Default::default() });
-    scenario.group.received(WatchResponse { header, watch_id: -1, ..Default::default() }, scenario.now);
+    let header = Some(ResponseHeader {
+        cluster_id: scenario.store.cluster,
+        revision,
+        ..Default::default()
+    });
+    scenario.group.received(
+        WatchResponse {
+            header,
+            watch_id: -1,
+            ..Default::default()
+        },
+        scenario.now,
+    );
     assert!(take(&buffer).is_none());
     assert_eq!(buffer.position().map(Revision::get), Some(revision));
 }
@@ -176,12 +214,18 @@ fn progress_past_the_creation_of_a_watcher_advances_it_despite_pending_requests(
 #[test]
 fn responses_without_events_reach_only_programs_that_want_responses() {
     for responses in [false, true] {
-        let mut scenario = Scenario::served(Spec { responses, ..everything() });
+        let mut scenario = Scenario::served(Spec {
+            responses,
+            ..everything()
+        });
         scenario.stream.notify(&scenario.store);
         let notification = scenario.stream.out[0].clone();
         scenario.exchange();
         let item = take(&scenario.buffer);
-        assert_eq!(matches!(item, Some(Ok(WatchItem::Response(copy))) if *copy == notification), responses);
+        assert_eq!(
+            matches!(item, Some(Ok(WatchItem::Response(copy))) if *copy == notification),
+            responses
+        );
     }
 }
 

@@ -2,7 +2,10 @@ use super::*;
 
 fn parse_with(text: &str, variables: &[(&str, &str)]) -> Result<Settings, SettingsError> {
     Settings::parse(text, &|name| {
-        variables.iter().find(|(known, _)| *known == name).map(|(_, value)| value.to_string())
+        variables
+            .iter()
+            .find(|(known, _)| *known == name)
+            .map(|(_, value)| value.to_string())
     })
 }
 
@@ -13,30 +16,65 @@ fn parse(text: &str) -> Settings {
 #[test]
 fn urls_and_pairs_mean_the_same() {
     let same = [
-        ("postgres://u:p%40%2F@h:1/d", "user=u password=p@/ host=h port=1 dbname=d"),
-        ("postgresql://u:a@b@h\n", " user = u  password='a@b' host=h "),
-        ("postgres://u@a,[::1]:2,[::2]/d?sslmode=require", "user=u host=a,::1,::2 port=,2, dbname=d sslmode=require"),
+        (
+            "postgres://u:p%40%2F@h:1/d",
+            "user=u password=p@/ host=h port=1 dbname=d",
+        ),
+        (
+            "postgresql://u:a@b@h\n",
+            " user = u  password='a@b' host=h ",
+        ),
+        (
+            "postgres://u@a,[::1]:2,[::2]/d?sslmode=require",
+            "user=u host=a,::1,::2 port=,2, dbname=d sslmode=require",
+        ),
         ("postgres://u@%2Ftmp/d", "user=u host=/tmp dbname=d"),
-        ("postgres:///d?host=/tmp&user=u@x&ssl=true", "user=u@x host=/tmp dbname=d sslmode=require"),
-        ("postgres://u@h?password=a%20'b%5C&keepalives=1", r"user=u host=h password='a \'b\\'"),
+        (
+            "postgres:///d?host=/tmp&user=u@x&ssl=true",
+            "user=u@x host=/tmp dbname=d sslmode=require",
+        ),
+        (
+            "postgres://u@h?password=a%20'b%5C&keepalives=1",
+            r"user=u host=h password='a \'b\\'",
+        ),
         (
             "postgres://u@h?password=p&search_path=a&options=-e",
             "user=u host=h password=p options='-e -c search_path=a'",
         ),
-        ("postgres://u@h?host=i&options=-c%20a%3Db", r"user=u host=i options=-c\ a=b"),
+        (
+            "postgres://u@h?host=i&options=-c%20a%3Db",
+            r"user=u host=i options=-c\ a=b",
+        ),
     ];
     for (url, pairs) in same {
         assert!(parse(url) == parse(pairs), "{url}");
     }
-    assert_eq!(parse("postgres://u:p@a,[::1]:2/d").to_string(), "postgres://u@a:5432,[::1]:2/d");
-    assert_eq!(parse("user=u hostaddr=10.0.0.1,10.0.0.2 port=7").to_string(), "postgres://u@10.0.0.1:7,10.0.0.2:7/u");
-    assert_eq!(parse("user=u").hosts[0].socket().unwrap(), Path::new("/var/run/postgresql/.s.PGSQL.5432"));
+    assert_eq!(
+        parse("postgres://u:p@a,[::1]:2/d").to_string(),
+        "postgres://u@a:5432,[::1]:2/d"
+    );
+    assert_eq!(
+        parse("user=u hostaddr=10.0.0.1,10.0.0.2 port=7").to_string(),
+        "postgres://u@10.0.0.1:7,10.0.0.2:7/u"
+    );
+    assert_eq!(
+        parse("user=u").hosts[0].socket().unwrap(),
+        Path::new("/var/run/postgresql/.s.PGSQL.5432")
+    );
 }
 
 #[test]
 fn the_environment_provides_defaults() {
-    let variables = [("PGHOST", "other"), ("PGPORT", "7"), ("PGPASSWORD", "p"), ("PGSSLMODE", "require")];
-    assert!(parse_with("postgres://u@h", &variables).unwrap() == parse("postgres://u:p@h:7?sslmode=require"));
+    let variables = [
+        ("PGHOST", "other"),
+        ("PGPORT", "7"),
+        ("PGPASSWORD", "p"),
+        ("PGSSLMODE", "require"),
+    ];
+    assert!(
+        parse_with("postgres://u@h", &variables).unwrap()
+            == parse("postgres://u:p@h:7?sslmode=require")
+    );
     let error = parse_with("postgres://u@h", &[("PGSERVICE", "s")]).unwrap_err();
     assert!(error.to_string().contains("PGSERVICE"), "{error}");
 }
@@ -49,7 +87,10 @@ fn mistakes_are_named() {
         ("postgres://u@h?ssl_mode=require", "`ssl_mode`"),
         ("postgres://u@h?require_auth=md5", "`require_auth`"),
         ("postgres://u@h?sslmode=on", "verify-full"),
-        ("postgres://u@h?sslmode=require&sslrootcert=system", "verify-full"),
+        (
+            "postgres://u@h?sslmode=require&sslrootcert=system",
+            "verify-full",
+        ),
         ("postgres://u@h?target_session_attrs=standby", "read-write"),
         ("postgres://u@h?gssencmode=require", "`gssencmode`"),
         ("postgres://u@h:0", "`port`"),
@@ -67,7 +108,9 @@ fn mistakes_are_named() {
 
 #[test]
 fn no_part_of_a_password_is_shown() {
-    let separators = ["", "@", ":", "/", "?", "#", "%", "&", "=", " ", "'", "\\", ",", ";", "[", "/?"];
+    let separators = [
+        "", "@", ":", "/", "?", "#", "%", "&", "=", " ", "'", "\\", ",", ";", "[", "/?",
+    ];
     let forms = [
         "postgres://u:PASSWORD@h/d",
         "postgres://u:1PASSWORD@h/d",
@@ -85,8 +128,12 @@ fn no_part_of_a_password_is_shown() {
             for second in separators {
                 let text = form.replace("PASSWORD", &format!("{first}xyz{second}xyz=xyz"));
                 let result = parse_with(&text, &[]);
-                let shown =
-                    format!("{result:?} {}", result.as_ref().map_or_else(ToString::to_string, ToString::to_string));
+                let shown = format!(
+                    "{result:?} {}",
+                    result
+                        .as_ref()
+                        .map_or_else(ToString::to_string, ToString::to_string)
+                );
                 assert!(!shown.contains("xyz"), "{text}: {shown}");
             }
         }
@@ -99,21 +146,42 @@ fn the_first_matching_line_of_the_password_file_counts() {
     let variables = [("HOME", home.path().to_str().unwrap())];
     let passwords = |text: &str| {
         let settings = parse_with(text, &variables).unwrap();
-        settings.hosts.iter().map(|host| settings.password(host).unwrap().unwrap_or_default()).collect::<Vec<_>>()
+        settings
+            .hosts
+            .iter()
+            .map(|host| settings.password(host).unwrap().unwrap_or_default())
+            .collect::<Vec<_>>()
     };
     assert_eq!(passwords("postgres://u@a"), [""]);
-    let lines = ["#a:*:*:*:comment", "a:1:*:*:port", r"a:*:u:u:one\:\\", r"\:\:1:*:*:*:two", "localhost:*:*:u:three"];
+    let lines = [
+        "#a:*:*:*:comment",
+        "a:1:*:*:port",
+        r"a:*:u:u:one\:\\",
+        r"\:\:1:*:*:*:two",
+        "localhost:*:*:u:three",
+    ];
     std::fs::write(home.path().join(".pgpass"), lines.join("\r\n")).unwrap();
-    assert_eq!(passwords("postgres://u@a,[::1],b,"), [r"one:\", "two", "", "three"]);
+    assert_eq!(
+        passwords("postgres://u@a,[::1],b,"),
+        [r"one:\", "two", "", "three"]
+    );
     assert_eq!(passwords("postgres://u:own@a"), ["own"]);
 }
 
 #[test]
 fn files_that_are_named_must_exist() {
     for keyword in ["passfile", "sslrootcert", "sslcert"] {
-        let error = parse(&format!("postgres://u@h?{keyword}=/no/such/file")).check_files().unwrap_err().to_string();
-        assert!(error.contains(keyword) && error.contains("/no/such/file"), "{error}");
+        let error = parse(&format!("postgres://u@h?{keyword}=/no/such/file"))
+            .check_files()
+            .unwrap_err()
+            .to_string();
+        assert!(
+            error.contains(keyword) && error.contains("/no/such/file"),
+            "{error}"
+        );
     }
-    let error = parse("postgres://u@h?sslmode=verify-ca").check_files().unwrap_err();
+    let error = parse("postgres://u@h?sslmode=verify-ca")
+        .check_files()
+        .unwrap_err();
     assert!(error.to_string().contains("sslrootcert"), "{error}");
 }

@@ -15,13 +15,16 @@ use stentor_harness::network::Proxy;
 use stentor_harness::process::{Postgres as Servers, PostgresServer, TIMEOUT};
 use stentor_harness::programs::postgresql_or_skip;
 use stentor_journal::postgres::{Postgres, Settings};
-use stentor_journal::{Append, Batch, Call, Database, DatabaseError, ErrorKind, Exchange, Response};
+use stentor_journal::{
+    Append, Batch, Call, Database, DatabaseError, ErrorKind, Exchange, Response,
+};
 
 const POLL_INTERVAL: Duration = Duration::from_millis(10);
 
 fn connect(url: &str, cluster: &str) -> Postgres {
     // The default time limit is too short for a busy machine.
-    let environment = |name: &str| (name == "PGCONNECT_TIMEOUT").then(|| TIMEOUT.as_secs().to_string());
+    let environment =
+        |name: &str| (name == "PGCONNECT_TIMEOUT").then(|| TIMEOUT.as_secs().to_string());
     Postgres::new(Settings::parse(url, &environment).unwrap(), cluster)
 }
 
@@ -35,7 +38,12 @@ struct Member {
 
 impl Member {
     fn new(url: &str, id: u64) -> Member {
-        Member { database: connect(url, "test"), id, sequence: 0, server: 0 }
+        Member {
+            database: connect(url, "test"),
+            id,
+            sequence: 0,
+            server: 0,
+        }
     }
 
     /// Returns a member that may append, and creates the journal if there is none.
@@ -49,11 +57,24 @@ impl Member {
     /// Starts the next exchange, which reads all rows.
     fn exchange(&mut self, data: Option<&str>) -> Call<'_, Response> {
         self.sequence += 1;
-        let batch = |data: &str| Batch { digest: data.len() as u64, data: Bytes::from(data.to_owned()) };
-        let append = data.map(|data| Append { server: self.server, batch: batch(data), notifies_peers: true });
+        let batch = |data: &str| Batch {
+            digest: data.len() as u64,
+            data: Bytes::from(data.to_owned()),
+        };
+        let append = data.map(|data| Append {
+            server: self.server,
+            batch: batch(data),
+            notifies_peers: true,
+        });
         let (member, sequence) = (self.id, self.sequence);
-        let exchange =
-            Exchange { member, sequence, append, max_rows: 1000, max_bytes: u32::MAX, ..Exchange::default() };
+        let exchange = Exchange {
+            member,
+            sequence,
+            append,
+            max_rows: 1000,
+            max_bytes: u32::MAX,
+            ..Exchange::default()
+        };
         self.database.exchange(exchange)
     }
 
@@ -79,7 +100,10 @@ impl Member {
 }
 
 /// Runs a call that must not end, until `is_reached` returns true.
-async fn run_until<T>(call: &mut Call<'_, T>, mut is_reached: impl FnMut() -> Result<bool>) -> Result<()> {
+async fn run_until<T>(
+    call: &mut Call<'_, T>,
+    mut is_reached: impl FnMut() -> Result<bool>,
+) -> Result<()> {
     let deadline = Instant::now() + TIMEOUT;
     loop {
         if let Ok(result) = tokio::time::timeout(POLL_INTERVAL, &mut *call).await {
@@ -94,13 +118,18 @@ async fn run_until<T>(call: &mut Call<'_, T>, mut is_reached: impl FnMut() -> Re
 
 /// Counts the server's processes that wait for something: `SyncRep` for the standby, `transactionid` for a row.
 fn waiting(server: &PostgresServer, event: &str) -> Result<usize> {
-    Ok(server.sql(&format!("SELECT count(*) FROM pg_stat_activity WHERE wait_event = '{event}'"))?.parse()?)
+    Ok(server
+        .sql(&format!(
+            "SELECT count(*) FROM pg_stat_activity WHERE wait_event = '{event}'"
+        ))?
+        .parse()?)
 }
 
 /// Runs a call until it waits for the standby, and cancels that wait.
 async fn cancel_wait<T>(mut call: Call<'_, T>, server: &PostgresServer) -> Result<()> {
     run_until(&mut call, || Ok(waiting(server, "SyncRep")? == 1)).await?;
-    server.sql("SELECT pg_cancel_backend(pid) FROM pg_stat_activity WHERE wait_event = 'SyncRep'")?;
+    server
+        .sql("SELECT pg_cancel_backend(pid) FROM pg_stat_activity WHERE wait_event = 'SyncRep'")?;
     assert_fails(call.await, ErrorKind::Unconfirmed, "cancelled");
     Ok(())
 }
@@ -118,6 +147,11 @@ async fn skip(time: Duration) {
 
 #[track_caller]
 fn assert_fails<T>(result: Result<T, DatabaseError>, kind: ErrorKind, text: &str) {
-    let Err(error) = result else { panic!("the call has succeeded; expected {kind:?} with {text:?}") };
-    assert!(error.kind == kind && error.to_string().contains(text), "{error}; expected {kind:?} with {text:?}");
+    let Err(error) = result else {
+        panic!("the call has succeeded; expected {kind:?} with {text:?}")
+    };
+    assert!(
+        error.kind == kind && error.to_string().contains(text),
+        "{error}; expected {kind:?} with {text:?}"
+    );
 }

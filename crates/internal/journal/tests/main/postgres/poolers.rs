@@ -22,10 +22,18 @@ impl Pooler {
         let address = format!("127.0.0.1:{port}");
         let deadline = Instant::now() + TIMEOUT;
         while TcpStream::connect(&address).is_err() {
-            ensure!(Instant::now() < deadline, "the pooler doesn't listen: {:?}", running.end());
+            ensure!(
+                Instant::now() < deadline,
+                "the pooler doesn't listen: {:?}",
+                running.end()
+            );
             tokio::time::sleep(POLL_INTERVAL).await;
         }
-        Ok(Pooler { running: Some(running), address, stop })
+        Ok(Pooler {
+            running: Some(running),
+            address,
+            stop,
+        })
     }
 
     async fn check(&self, servers: &mut Servers) -> Result<()> {
@@ -48,8 +56,12 @@ impl Drop for Pooler {
 
 #[tokio::test]
 async fn a_transaction_pooler_changes_nothing() -> Result<()> {
-    let Some(programs) = postgresql_or_skip() else { return Ok(()) };
-    let Some(pgbouncer) = third_party_or_skip("STENTOR_TEST_PGBOUNCER") else { return Ok(()) };
+    let Some(programs) = postgresql_or_skip() else {
+        return Ok(());
+    };
+    let Some(pgbouncer) = third_party_or_skip("STENTOR_TEST_PGBOUNCER") else {
+        return Ok(());
+    };
     let mut servers = Servers::start_with_standby(&programs, &[])?;
     let directory = tempfile::tempdir()?;
     let port = free_port();
@@ -63,18 +75,28 @@ async fn a_transaction_pooler_changes_nothing() -> Result<()> {
     std::fs::write(&file, settings)?;
     let mut command = Command::new(pgbouncer);
     // PgBouncer refuses to run as root.
-    command.args((whoami::username()? == "root").then_some("--user=nobody")).current_dir(&directory);
+    command
+        .args((whoami::username()? == "root").then_some("--user=nobody"))
+        .current_dir(&directory);
     // PgBouncer ignores SIGQUIT if a script has started the tests in the background.
     let pooler = Pooler::start(command.arg(file), port, Signal::KILL).await?;
     let url = Servers::url_of(std::slice::from_ref(&pooler.address)) + "?search_path=own";
-    assert_fails(Member::new(&url, 1).read().await, ErrorKind::Refused, "dropped `search_path`");
+    assert_fails(
+        Member::new(&url, 1).read().await,
+        ErrorKind::Refused,
+        "dropped `search_path`",
+    );
     pooler.check(&mut servers).await
 }
 
 #[tokio::test]
 async fn a_pooler_that_sends_reads_to_the_standby_changes_nothing() -> Result<()> {
-    let Some(programs) = postgresql_or_skip() else { return Ok(()) };
-    let Some(pgpool) = third_party_or_skip("STENTOR_TEST_PGPOOL") else { return Ok(()) };
+    let Some(programs) = postgresql_or_skip() else {
+        return Ok(());
+    };
+    let Some(pgpool) = third_party_or_skip("STENTOR_TEST_PGPOOL") else {
+        return Ok(());
+    };
     let mut servers = Servers::start_with_standby(&programs, &[])?;
     let directory = tempfile::tempdir()?;
     let port = free_port();
@@ -87,25 +109,37 @@ async fn a_pooler_that_sends_reads_to_the_standby_changes_nothing() -> Result<()
     // The primary has the weight 0.
     for (n, address) in servers.addresses().iter().enumerate() {
         let port = address.trim_start_matches("127.0.0.1:");
-        settings += &format!("backend_hostname{n} = '127.0.0.1'\nbackend_port{n} = {port}\nbackend_weight{n} = {n}\n");
+        settings += &format!(
+            "backend_hostname{n} = '127.0.0.1'\nbackend_port{n} = {port}\nbackend_weight{n} = {n}\n"
+        );
     }
     let file = directory.path().join("pgpool.conf");
     std::fs::write(&file, settings)?;
     // SIGKILL would leave the children of Pgpool-II running.
-    Pooler::start(Command::new(pgpool).args(["-n", "-f"]).arg(file), port, Signal::QUIT)
-        .await?
-        .check(&mut servers)
-        .await
+    Pooler::start(
+        Command::new(pgpool).args(["-n", "-f"]).arg(file),
+        port,
+        Signal::QUIT,
+    )
+    .await?
+    .check(&mut servers)
+    .await
 }
 
 #[tokio::test]
 async fn rows_are_not_missing_because_another_server_has_responded() -> Result<()> {
-    let Some(programs) = postgresql_or_skip() else { return Ok(()) };
+    let Some(programs) = postgresql_or_skip() else {
+        return Ok(());
+    };
     let servers = Servers::start(&programs, &[])?;
     Member::join(&servers.url(), 1).await?.append("a").await?;
     // Each statement seems to run on another server.
     servers.sql("CREATE FUNCTION pg_postmaster_start_time() RETURNS timestamptz LANGUAGE sql AS 'SELECT now()'")?;
     let mut member = Member::new(&(servers.url() + "?search_path=public,pg_catalog"), 2);
-    assert_fails(member.read().await, ErrorKind::Other, "another server has served");
+    assert_fails(
+        member.read().await,
+        ErrorKind::Other,
+        "another server has served",
+    );
     Ok(())
 }

@@ -4,7 +4,9 @@ use super::*;
 
 #[tokio::test]
 async fn a_running_member_disturbs_no_step_of_a_restore() -> Result<()> {
-    let Some(programs) = postgresql_or_skip() else { return Ok(()) };
+    let Some(programs) = postgresql_or_skip() else {
+        return Ok(());
+    };
     let mut servers = Servers::start(&programs, &[])?;
     let mut member = Member::join(&servers.url(), 1).await?;
     // This one doesn't notice that the tables were dropped.
@@ -14,7 +16,11 @@ async fn a_running_member_disturbs_no_step_of_a_restore() -> Result<()> {
     server.run("pg_dump", &["--format=custom", "--file=dump"])?;
     server.sql("DROP OWNED BY stentor")?;
     assert!(member.read().await.is_err());
-    assert_fails(member.read().await, ErrorKind::Missing, "tables don't exist");
+    assert_fails(
+        member.read().await,
+        ErrorKind::Missing,
+        "tables don't exist",
+    );
 
     let steps = server.run("pg_restore", &["--list", "dump"])?;
     for step in steps.lines().filter(|line| !line.starts_with(';')) {
@@ -35,13 +41,19 @@ async fn a_running_member_disturbs_no_step_of_a_restore() -> Result<()> {
 
 #[tokio::test]
 async fn rows_without_a_head_are_not_replaced_by_an_empty_journal() -> Result<()> {
-    let Some(programs) = postgresql_or_skip() else { return Ok(()) };
+    let Some(programs) = postgresql_or_skip() else {
+        return Ok(());
+    };
     let servers = Servers::start(&programs, &[])?;
     let mut member = Member::join(&servers.url(), 1).await?;
     member.append("a").await?;
     servers.sql("DELETE FROM stentor_heads")?;
     member.database.create(Bytes::new()).await?;
-    assert_fails(member.read().await, ErrorKind::Missing, "stentor_heads has no row");
+    assert_fails(
+        member.read().await,
+        ErrorKind::Missing,
+        "stentor_heads has no row",
+    );
     assert!(member.database.clusters().await?[0].is_lost);
     member.database.delete().await?;
     member.database.create(Bytes::new()).await?;

@@ -46,7 +46,11 @@ pub struct Lateness {
 impl Lateness {
     /// Starts to measure a stream that has yet to deliver the revision `tip`, after its client has `paused`.
     pub fn new(tip: Revision, paused: Duration) -> Lateness {
-        Lateness { marks: [(tip, Duration::ZERO)].into(), client_lag: paused, ..Lateness::default() }
+        Lateness {
+            marks: [(tip, Duration::ZERO)].into(),
+            client_lag: paused,
+            ..Lateness::default()
+        }
     }
 
     /// Returns whether the server had caused lag as of the last interval.
@@ -60,14 +64,31 @@ impl Lateness {
     }
 
     /// Adds an interval. Returns the backlog to report, if the stream is late or has just stopped being late.
-    pub fn observe(&mut self, Delivery { elapsed, blocked, queued, events, cursor, tip }: Delivery) -> Option<Backlog> {
+    pub fn observe(
+        &mut self,
+        Delivery {
+            elapsed,
+            blocked,
+            queued,
+            events,
+            cursor,
+            tip,
+        }: Delivery,
+    ) -> Option<Backlog> {
         self.now += elapsed;
         self.marks.retain(|(revision, _)| Some(*revision) >= cursor);
-        let lag = self.marks.front().map_or(Duration::ZERO, |(_, at)| self.now - *at);
+        let lag = self
+            .marks
+            .front()
+            .map_or(Duration::ZERO, |(_, at)| self.now - *at);
         // With many streams, one may send everything each time it is polled, and still lag because that is rare.
         let lag = if queued > TICK { lag.max(queued) } else { lag };
         // A long lag needs less precision, which keeps the marks few.
-        if self.marks.back().is_none_or(|(_, at)| self.now - *at >= lag / 8) {
+        if self
+            .marks
+            .back()
+            .is_none_or(|(_, at)| self.now - *at >= lag / 8)
+        {
             self.marks.push_back((tip, self.now));
         }
 
@@ -80,7 +101,11 @@ impl Lateness {
             self.client_lag = (self.client_lag + blocked).saturating_sub(working / 2);
         }
         let is_at_fault = self.client_lag < MAX_CLIENT_LAG && blocked < elapsed / 3;
-        self.set_late(if is_at_fault { lag.saturating_sub(self.client_lag) } else { Duration::ZERO })
+        self.set_late(if is_at_fault {
+            lag.saturating_sub(self.client_lag)
+        } else {
+            Duration::ZERO
+        })
     }
 
     /// Records that the stream has caught up. Returns a final backlog to report, if it was late.

@@ -37,7 +37,11 @@ impl Backpressure {
 
     /// Adds or updates the backlogs of another member.
     pub(crate) fn receive(&self, Backlogs { member, backlogs }: Backlogs) {
-        backlogs.into_iter().for_each(|backlog| self.schedule.lock().report(Instant::now(), Some(member), backlog));
+        backlogs.into_iter().for_each(|backlog| {
+            self.schedule
+                .lock()
+                .report(Instant::now(), Some(member), backlog)
+        });
     }
 
     /// Waits until a write of the current client may be proposed. Cancel safe.
@@ -46,8 +50,12 @@ impl Backpressure {
         let (wait, reason) = {
             let mut waiting = self.waiting.lock();
             // Clients get equal shares, and so do the writes of a client.
-            let shares = waiting.get(&client).map_or(waiting.len() + 1, |own| waiting.len() * (own + 1));
-            let Some(wait) = self.schedule.lock().book(Instant::now(), op, shares) else { return };
+            let shares = waiting
+                .get(&client)
+                .map_or(waiting.len() + 1, |own| waiting.len() * (own + 1));
+            let Some(wait) = self.schedule.lock().book(Instant::now(), op, shares) else {
+                return;
+            };
             *waiting.entry(client).or_default() += 1;
             wait
         };
@@ -66,6 +74,8 @@ impl Backpressure {
     /// to now. Cancel safe.
     pub(crate) async fn next_own(&self, since: &mut Instant) -> Vec<Backlog> {
         self.reported.notified().await;
-        self.schedule.lock().own_since(std::mem::replace(since, Instant::now()))
+        self.schedule
+            .lock()
+            .own_since(std::mem::replace(since, Instant::now()))
     }
 }

@@ -46,9 +46,19 @@ impl Schedule {
         self.expire(now);
         let id = (member, backlog.stream);
         let end = self.timelines.get(&id).map_or(now, |timeline| timeline.end);
-        self.timelines.insert(id, Timeline { backlog, reported: now, end });
+        self.timelines.insert(
+            id,
+            Timeline {
+                backlog,
+                reported: now,
+                end,
+            },
+        );
         if self.timelines.len() > MAX_BACKLOGS
-            && let Some((&id, _)) = self.timelines.iter().min_by_key(|(_, timeline)| timeline.backlog.late_millis)
+            && let Some((&id, _)) = self
+                .timelines
+                .iter()
+                .min_by_key(|(_, timeline)| timeline.backlog.late_millis)
         {
             self.timelines.remove(&id);
         }
@@ -56,8 +66,10 @@ impl Schedule {
 
     /// Returns the backlogs that this member has reported since then, as far as they fit into a message.
     pub(super) fn own_since(&self, since: Instant) -> Vec<Backlog> {
-        let own =
-            self.timelines.iter().filter(|((member, _), timeline)| member.is_none() && timeline.reported >= since);
+        let own = self
+            .timelines
+            .iter()
+            .filter(|((member, _), timeline)| member.is_none() && timeline.reported >= since);
         let mut backlogs: Vec<_> = own.map(|(_, timeline)| &timeline.backlog).collect();
         backlogs.sort_by_key(|backlog| Reverse(backlog.late_millis));
         let mut bytes = 0;
@@ -71,16 +83,31 @@ impl Schedule {
 
     /// Books a write on each timeline, and returns how long it has to wait, if at all. The write's fair share is
     /// 1/`shares` of a timeline, so it waits at most `shares` times its own span.
-    pub(super) fn book(&mut self, now: Instant, op: &Op, shares: usize) -> Option<(Duration, BacklogKind)> {
+    pub(super) fn book(
+        &mut self,
+        now: Instant,
+        op: &Op,
+        shares: usize,
+    ) -> Option<(Duration, BacklogKind)> {
         self.expire(now);
-        let waits = self.timelines.iter_mut().map(|(id, Timeline { backlog, reported, end })| {
-            let nanos = backlog.nanos_per_event.saturating_mul(events(backlog, op));
-            let span = Duration::from_nanos(nanos).mul_f64(1.0 - (now - *reported).div_duration_f64(FADE));
-            // Writes pass in small bursts, so that they still share their syncs.
-            let ahead = *end - (now + TICK / 2);
-            *end = now + (*end - now + span).min(MAX_WAIT);
-            (ahead.min(span.saturating_mul(shares as u32)), *id)
-        });
+        let waits = self.timelines.iter_mut().map(
+            |(
+                id,
+                Timeline {
+                    backlog,
+                    reported,
+                    end,
+                },
+            )| {
+                let nanos = backlog.nanos_per_event.saturating_mul(events(backlog, op));
+                let span = Duration::from_nanos(nanos)
+                    .mul_f64(1.0 - (now - *reported).div_duration_f64(FADE));
+                // Writes pass in small bursts, so that they still share their syncs.
+                let ahead = *end - (now + TICK / 2);
+                *end = now + (*end - now + span).min(MAX_WAIT);
+                (ahead.min(span.saturating_mul(shares as u32)), *id)
+            },
+        );
         match waits.max()? {
             (Duration::ZERO, _) => None,
             (wait, (Some(_), _)) => Some((wait, BacklogKind::OtherMember)),
@@ -90,7 +117,8 @@ impl Schedule {
     }
 
     fn expire(&mut self, now: Instant) {
-        self.timelines.retain(|_, timeline| now - timeline.reported < FADE);
+        self.timelines
+            .retain(|_, timeline| now - timeline.reported < FADE);
     }
 }
 

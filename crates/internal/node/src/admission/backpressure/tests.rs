@@ -5,7 +5,8 @@ use std::time::Duration;
 
 use stentor_proto::Revision;
 use stentor_proto::etcdserverpb::{
-    CompactionRequest, DeleteRangeRequest, LeaseRevokeRequest, PutRequest, RequestOp, TxnRequest, request_op,
+    CompactionRequest, DeleteRangeRequest, LeaseRevokeRequest, PutRequest, RequestOp, TxnRequest,
+    request_op,
 };
 use stentor_proto::peerpb::FanOut;
 
@@ -19,13 +20,27 @@ const STEP: Duration = Duration::from_millis(1);
 const WATCHERS: u64 = 1_000;
 
 fn put(key: &'static str) -> Op {
-    Op::Put(PutRequest { key: key.into(), ..Default::default() })
+    Op::Put(PutRequest {
+        key: key.into(),
+        ..Default::default()
+    })
 }
 
 fn backlog(stream: u64, nanos_per_event: u64) -> Backlog {
     let parts = [("h", WATCHERS), ("i", 0), ("q", 1), ("r", 0)];
-    let fan_out = parts.map(|(from, puts)| FanOut { from: from.into(), puts, deletes: puts / 2 }).into();
-    Backlog { stream: Some(stream), nanos_per_event, late_millis: 0, fan_out }
+    let fan_out = parts
+        .map(|(from, puts)| FanOut {
+            from: from.into(),
+            puts,
+            deletes: puts / 2,
+        })
+        .into();
+    Backlog {
+        stream: Some(stream),
+        nanos_per_event,
+        late_millis: 0,
+        fan_out,
+    }
 }
 
 /// A stream and its writers, each of which offers one put per step. Speeds are in puts per step.
@@ -76,27 +91,47 @@ impl Model {
         for _ in 0..steps {
             self.now += STEP;
             outcome.longest_wait = outcome.longest_wait.max(self.write());
-            let report = self.deliver().map(|price| backlog(1, price.nanos_per_event));
+            let report = self
+                .deliver()
+                .map(|price| backlog(1, price.nanos_per_event));
             self.reports.push_back(report);
             let arrived = self.reports.pop_front().flatten();
             for member in &mut self.members {
-                arrived.iter().for_each(|backlog| member.report(self.now, None, backlog.clone()));
-                assert_eq!(member.book(self.now, &put("other"), 1_000), None, "an unrelated write waits");
+                arrived
+                    .iter()
+                    .for_each(|backlog| member.report(self.now, None, backlog.clone()));
+                assert_eq!(
+                    member.book(self.now, &put("other"), 1_000),
+                    None,
+                    "an unrelated write waits"
+                );
             }
-            let lag = self.pending.front().map_or(Duration::ZERO, |committed| self.now - *committed);
+            let lag = self
+                .pending
+                .front()
+                .map_or(Duration::ZERO, |committed| self.now - *committed);
             outcome.longest_lag = outcome.longest_lag.max(lag);
         }
-        Outcome { puts_per_step: (self.tip - first) as f64 / f64::from(steps), ..outcome }
+        Outcome {
+            puts_per_step: (self.tip - first) as f64 / f64::from(steps),
+            ..outcome
+        }
     }
 
     /// Returns the longest wait.
     fn write(&mut self) -> Duration {
         let (members, writers) = (self.members.len(), self.writers.len());
         let mut longest = Duration::ZERO;
-        for (writer, due) in self.writers.iter_mut().enumerate().filter(|(_, due)| **due <= self.now) {
+        for (writer, due) in self
+            .writers
+            .iter_mut()
+            .enumerate()
+            .filter(|(_, due)| **due <= self.now)
+        {
             self.tip += 1;
             self.pending.push_back(self.now);
-            let booked = self.members[writer % members].book(self.now, &put("hot"), writers / members);
+            let booked =
+                self.members[writer % members].book(self.now, &put("hot"), writers / members);
             let wait = booked.map_or(Duration::ZERO, |(wait, _)| wait);
             *due = self.now + wait;
             longest = longest.max(wait);
@@ -111,7 +146,8 @@ impl Model {
             return self.lag.take()?.0.caught_up();
         }
         let tip = Revision::new(self.tip).unwrap();
-        let cursor = Revision::new(self.tip + 1 - self.pending.len() as i64).filter(|_| !self.is_replaying);
+        let cursor =
+            Revision::new(self.tip + 1 - self.pending.len() as i64).filter(|_| !self.is_replaying);
         let empty = Delivery {
             elapsed: Duration::ZERO,
             blocked: Duration::ZERO,
@@ -120,14 +156,20 @@ impl Model {
             cursor,
             tip,
         };
-        let (lateness, delivery) = self.lag.get_or_insert_with(|| (Lateness::new(tip, Duration::ZERO), empty));
+        let (lateness, delivery) = self
+            .lag
+            .get_or_insert_with(|| (Lateness::new(tip, Duration::ZERO), empty));
         delivery.elapsed += STEP;
         delivery.blocked += STEP.mul_f64(1.0 - speed as f64 / self.server as f64);
         delivery.events += speed as u64 * WATCHERS;
         if delivery.elapsed < TICK || delivery.events == 0 {
             return None;
         }
-        lateness.observe(Delivery { cursor, tip, ..std::mem::replace(delivery, empty) })
+        lateness.observe(Delivery {
+            cursor,
+            tip,
+            ..std::mem::replace(delivery, empty)
+        })
     }
 }
 
@@ -151,11 +193,18 @@ fn it_settles_near_the_speed_of_delivery() {
             for _ in 0..10 {
                 let second = model.run(1_000);
                 let is_settled = second.puts_per_step > 8.5 && second.longest_lag <= lag * STEP;
-                assert!(is_settled, "{writers} writers, {members} members, delay {delay}: {second:?}");
+                assert!(
+                    is_settled,
+                    "{writers} writers, {members} members, delay {delay}: {second:?}"
+                );
             }
             model.server = 1_000;
             model.run(2_500);
-            assert_eq!(model.run(100).longest_wait, Duration::ZERO, "it ends with the overload");
+            assert_eq!(
+                model.run(100).longest_wait,
+                Duration::ZERO,
+                "it ends with the overload"
+            );
         }
     }
 }
@@ -163,10 +212,17 @@ fn it_settles_near_the_speed_of_delivery() {
 #[test]
 fn a_stalled_or_slow_reader_delays_no_write() {
     for client in [0, 1, 4] {
-        let mut model = Model { client, ..Model::new(9, 10) };
+        let mut model = Model {
+            client,
+            ..Model::new(9, 10)
+        };
         assert_eq!(model.run(30_000).longest_wait, Duration::ZERO);
         model.client = i64::MAX;
-        assert_eq!(model.run(30_000).longest_wait, Duration::ZERO, "nor while it catches up");
+        assert_eq!(
+            model.run(30_000).longest_wait,
+            Duration::ZERO,
+            "nor while it catches up"
+        );
     }
 }
 
@@ -176,7 +232,11 @@ fn a_reader_that_works_in_batches_delays_no_write() {
         let mut model = Model::new(6, 10);
         for (client, steps) in [(0, paused), (i64::MAX, reading)].repeat(15) {
             model.client = client;
-            assert_eq!(model.run(steps).longest_wait, Duration::ZERO, "{paused} and {reading} ms");
+            assert_eq!(
+                model.run(steps).longest_wait,
+                Duration::ZERO,
+                "{paused} and {reading} ms"
+            );
         }
     }
 }
@@ -185,7 +245,10 @@ fn a_reader_that_works_in_batches_delays_no_write() {
 fn what_was_written_during_a_replay_delays_no_write() {
     // After a short replay, the server only has to be 1.5 times as fast as the writes.
     for (writers, steps) in [(10, 11_000), (6, 4_000)] {
-        let mut model = Model { is_replaying: true, ..Model::new(writers, 10) };
+        let mut model = Model {
+            is_replaying: true,
+            ..Model::new(writers, 10)
+        };
         model.pending.resize(10 * steps as usize, model.now);
         model.tip += 10 * i64::from(steps);
         assert_eq!(model.run(steps).longest_wait, Duration::ZERO);
@@ -196,7 +259,10 @@ fn what_was_written_during_a_replay_delays_no_write() {
 
 #[test]
 fn a_watcher_catches_up_after_a_short_pause() {
-    let mut model = Model { client: 0, ..Model::new(10, 10) };
+    let mut model = Model {
+        client: 0,
+        ..Model::new(10, 10)
+    };
     model.run(5_000);
     model.client = i64::MAX;
     model.run(12_000);
@@ -216,7 +282,11 @@ fn a_single_stall_of_the_machine_does_not_set_the_price() {
         tip,
     };
     lateness.observe(usual);
-    lateness.observe(Delivery { elapsed: 10 * TICK, events: 1, ..usual });
+    lateness.observe(Delivery {
+        elapsed: 10 * TICK,
+        events: 1,
+        ..usual
+    });
     assert!(lateness.caught_up().unwrap().nanos_per_event <= 1_000);
 }
 
@@ -226,7 +296,14 @@ fn a_stream_whose_turns_are_far_apart_is_late() {
     let mut lateness = Lateness::new(tip, Duration::ZERO);
     let cursor = Some(tip.next());
     for (queued, is_late) in [(TICK / 2, false), (3 * TICK, true)] {
-        lateness.observe(Delivery { elapsed: 3 * TICK, blocked: Duration::ZERO, queued, events: 100, cursor, tip });
+        lateness.observe(Delivery {
+            elapsed: 3 * TICK,
+            blocked: Duration::ZERO,
+            queued,
+            events: 100,
+            cursor,
+            tip,
+        });
         assert_eq!(lateness.is_late(), is_late);
     }
 }
@@ -237,10 +314,19 @@ fn no_watchers_drive_a_wait_beyond_the_bound() {
     let now = Instant::now();
     let mut schedule = Schedule::default();
     (0..1_000).for_each(|stream| schedule.report(now, Some(stream % 3), backlog(stream, u64::MAX)));
-    let (longest, _) = (0..100).filter_map(|_| schedule.book(now, &put("hot"), 1 << 20)).last().unwrap();
+    let (longest, _) = (0..100)
+        .filter_map(|_| schedule.book(now, &put("hot"), 1 << 20))
+        .last()
+        .unwrap();
     assert!((MAX_WAIT / 2..=MAX_WAIT).contains(&longest));
     let revoke = Op::LeaseRevoke(LeaseRevokeRequest::default());
-    for op in [put("g"), put("i"), put("z"), revoke, Op::Compact(CompactionRequest::default())] {
+    for op in [
+        put("g"),
+        put("i"),
+        put("z"),
+        revoke,
+        Op::Compact(CompactionRequest::default()),
+    ] {
         assert_eq!(schedule.book(now, &op, 1 << 20), None);
     }
     assert_eq!(schedule.book(now + FADE, &put("hot"), 1 << 20), None);
@@ -252,18 +338,48 @@ fn a_write_waits_in_proportion_to_its_events() {
     let mut schedule = Schedule::default();
     schedule.report(now, None, backlog(1, 1_000));
     (0..1_000).for_each(|_| _ = schedule.book(now, &put("hot"), 1));
-    let put_op =
-        |key: &'static str| request_op::Request::RequestPut(PutRequest { key: key.into(), ..Default::default() });
-    let ops = |requests: Vec<_>| requests.into_iter().map(|request| RequestOp { request: Some(request) }).collect();
-    let txn = |success, failure| TxnRequest { compare: Vec::new(), success: ops(success), failure: ops(failure) };
-    let nested = request_op::Request::RequestTxn(txn(vec![put_op("h2"), put_op("other")], vec![put_op("h2")]));
+    let put_op = |key: &'static str| {
+        request_op::Request::RequestPut(PutRequest {
+            key: key.into(),
+            ..Default::default()
+        })
+    };
+    let ops = |requests: Vec<_>| {
+        requests
+            .into_iter()
+            .map(|request| RequestOp {
+                request: Some(request),
+            })
+            .collect()
+    };
+    let txn = |success, failure| TxnRequest {
+        compare: Vec::new(),
+        success: ops(success),
+        failure: ops(failure),
+    };
+    let nested = request_op::Request::RequestTxn(txn(
+        vec![put_op("h2"), put_op("other")],
+        vec![put_op("h2")],
+    ));
     for (op, events) in [
         (put("quiet"), 1),
         (put("hot"), WATCHERS),
-        (Op::DeleteRange(DeleteRangeRequest { key: "hot".into(), ..Default::default() }), WATCHERS / 2),
-        (Op::Txn(txn(vec![put_op("q")], vec![put_op("h1"), nested])), 2 * WATCHERS),
+        (
+            Op::DeleteRange(DeleteRangeRequest {
+                key: "hot".into(),
+                ..Default::default()
+            }),
+            WATCHERS / 2,
+        ),
+        (
+            Op::Txn(txn(vec![put_op("q")], vec![put_op("h1"), nested])),
+            2 * WATCHERS,
+        ),
     ] {
-        assert_eq!(schedule.book(now, &op, 2), Some((Duration::from_micros(2 * events), BacklogKind::Watchers)));
+        assert_eq!(
+            schedule.book(now, &op, 2),
+            Some((Duration::from_micros(2 * events), BacklogKind::Watchers))
+        );
     }
 }
 
@@ -271,11 +387,25 @@ fn a_write_waits_in_proportion_to_its_events() {
 fn a_compaction_slows_all_puts_and_is_not_crowded_out() {
     let now = Instant::now();
     let mut schedule = Schedule::default();
-    let compaction = Backlog { nanos_per_event: 100_000_000, late_millis: u64::MAX, ..Backlog::default() };
+    let compaction = Backlog {
+        nanos_per_event: 100_000_000,
+        late_millis: u64::MAX,
+        ..Backlog::default()
+    };
     schedule.report(now, None, compaction.clone());
     (0..1_000).for_each(|stream| schedule.report(now, Some(2), backlog(stream, 1)));
     assert_eq!(schedule.book(now, &put("other"), 1), None);
-    assert!(matches!(schedule.book(now, &put("other"), 1), Some((_, BacklogKind::Compaction))));
-    assert_eq!(schedule.book(now, &Op::DeleteRange(DeleteRangeRequest::default()), 1), None);
-    assert_eq!(schedule.own_since(now), [compaction], "the reports of others aren't passed on");
+    assert!(matches!(
+        schedule.book(now, &put("other"), 1),
+        Some((_, BacklogKind::Compaction))
+    ));
+    assert_eq!(
+        schedule.book(now, &Op::DeleteRange(DeleteRangeRequest::default()), 1),
+        None
+    );
+    assert_eq!(
+        schedule.own_since(now),
+        [compaction],
+        "the reports of others aren't passed on"
+    );
 }

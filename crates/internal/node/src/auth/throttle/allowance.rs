@@ -40,7 +40,15 @@ pub(super) struct Allowance {
 impl Allowance {
     pub(super) fn new(limits: Limits, now: Instant) -> Allowance {
         let last = Outcome::Unchecked;
-        Allowance { limits, regained_at: now, last, earned: 0, running: 0, arrived: 0, waiting: BTreeMap::new() }
+        Allowance {
+            limits,
+            regained_at: now,
+            last,
+            earned: 0,
+            running: 0,
+            arrived: 0,
+            waiting: BTreeMap::new(),
+        }
     }
 
     /// Adds a login. `start` receives a message when it has an attempt.
@@ -91,7 +99,10 @@ mod tests {
     use super::*;
 
     const INTERVAL: Duration = Duration::from_secs(1);
-    const LIMITS: Limits = Limits { burst: 3, interval: INTERVAL };
+    const LIMITS: Limits = Limits {
+        burst: 3,
+        interval: INTERVAL,
+    };
 
     struct Login(Rank, oneshot::Receiver<()>);
 
@@ -113,7 +124,10 @@ mod tests {
         let now = Instant::now();
         let mut allowance = Allowance::new(LIMITS, now);
         let logins = [0; 5].map(|_| Login::new(&mut allowance, now));
-        assert_eq!(logins.each_ref().map(Login::has_started), [true, true, true, false, false]);
+        assert_eq!(
+            logins.each_ref().map(Login::has_started),
+            [true, true, true, false, false]
+        );
         allowance.leave(logins[1].0, Outcome::Failed, now);
         assert!(!logins[3].has_started());
         allowance.leave(logins[0].0, Outcome::Unchecked, now);
@@ -135,7 +149,9 @@ mod tests {
         let logins = [0; 3 + MAX_EARNED as usize + 1].map(|_| Login::new(&mut allowance, now));
         let (last, running) = logins.split_last().unwrap();
         assert!(running.iter().all(Login::has_started));
-        running.iter().for_each(|login| allowance.leave(login.0, Outcome::Failed, now));
+        running
+            .iter()
+            .for_each(|login| allowance.leave(login.0, Outcome::Failed, now));
         allowance.advance(now + INTERVAL * MAX_EARNED);
         assert!(!last.has_started());
         allowance.advance(now + INTERVAL * (MAX_EARNED + 1));

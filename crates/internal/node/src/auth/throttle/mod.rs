@@ -58,9 +58,13 @@ pub struct LoginClient {
 impl LoginClient {
     /// Returns the client of a request.
     pub fn of(headers: &HeaderMap, extensions: &Extensions) -> LoginClient {
-        let forwarded_for =
-            headers.get(FORWARDED_FOR).and_then(|list| list.to_str().ok()?.rsplit(',').next()?.trim().parse().ok());
-        LoginClient { id: extensions.get().copied().unwrap_or_default(), forwarded_for }
+        let forwarded_for = headers
+            .get(FORWARDED_FOR)
+            .and_then(|list| list.to_str().ok()?.rsplit(',').next()?.trim().parse().ok());
+        LoginClient {
+            id: extensions.get().copied().unwrap_or_default(),
+            forwarded_for,
+        }
     }
 
     /// Names this client in the metadata of a login that is forwarded, in place of what it has claimed itself.
@@ -93,7 +97,14 @@ pub struct LoginThrottle {
 impl LoginThrottle {
     /// Creates the throttle of a member, which checks `at_once` passwords at a time.
     pub(crate) fn for_member(at_once: usize, metrics: LoginMetrics) -> Arc<Self> {
-        Self::new(at_once, Limits { burst: 10, interval: Duration::from_millis(500) }, metrics)
+        Self::new(
+            at_once,
+            Limits {
+                burst: 10,
+                interval: Duration::from_millis(500),
+            },
+            metrics,
+        )
     }
 
     /// Creates the throttle for the logins that a relay forwards.
@@ -101,7 +112,14 @@ impl LoginThrottle {
     /// All of them come from one address as far as the source is concerned. A client of the relay gets half of what the
     /// source allows that address, so that a guesser leaves enough for the others.
     pub fn for_relay(local: &LocalState) -> Arc<Self> {
-        Self::new(256, Limits { burst: 5, interval: Duration::from_secs(1) }, local.metrics.logins.clone())
+        Self::new(
+            256,
+            Limits {
+                burst: 5,
+                interval: Duration::from_secs(1),
+            },
+            local.metrics.logins.clone(),
+        )
     }
 
     fn new(at_once: usize, limits: Limits, metrics: LoginMetrics) -> Arc<Self> {
@@ -136,11 +154,19 @@ impl LoginThrottle {
         }
         let address = client.id.address();
         let labels = [
-            client.forwarded_for.map(|ip| self.key.hash_one((address, ClientId::new((ip, 0).into(), 0).address()))),
+            client.forwarded_for.map(|ip| {
+                self.key
+                    .hash_one((address, ClientId::new((ip, 0).into(), 0).address()))
+            }),
             Some(self.key.hash_one(client.id)),
             Some(self.key.hash_one((address, name))),
         ];
-        let new = || Ok::<_, Infallible>(Arc::new(Mutex::new(Allowance::new(self.limits, Instant::now()))));
+        let new = || {
+            Ok::<_, Infallible>(Arc::new(Mutex::new(Allowance::new(
+                self.limits,
+                Instant::now(),
+            ))))
+        };
         let Ok(allowance) = self.allowances.get_or_insert_with(&address, new);
         let (start, mut started) = oneshot::channel();
         let rank = allowance.lock().arrive(self.count(labels, 1), start);
@@ -172,7 +198,8 @@ impl LoginThrottle {
         labels.map(|label| {
             let Some(label) = label else { return 0 };
             let before = self.unsuccessful.get(&label).unwrap_or(0);
-            self.unsuccessful.insert(label, before.saturating_add_signed(more));
+            self.unsuccessful
+                .insert(label, before.saturating_add_signed(more));
             before
         })
     }
@@ -235,9 +262,14 @@ impl Attempt {
 impl Drop for Attempt {
     fn drop(&mut self) {
         let metrics = &self.throttle.metrics;
-        let counted =
-            if self.outcome == Outcome::Failed && self.is_repeated() { Outcome::Unchecked } else { self.outcome };
-        self.allowance.lock().leave(self.rank, counted, Instant::now());
+        let counted = if self.outcome == Outcome::Failed && self.is_repeated() {
+            Outcome::Unchecked
+        } else {
+            self.outcome
+        };
+        self.allowance
+            .lock()
+            .leave(self.rank, counted, Instant::now());
         match self.outcome {
             Outcome::Unchecked if self.check.is_some() => {}
             Outcome::Unchecked => drop(metrics.throttled.inc()),
@@ -262,7 +294,18 @@ mod tests {
         let throttle = LoginThrottle::for_member(1, LoginMetrics::default());
         let start = |host: u8| {
             let id = ClientId::new(([10, 0, 0, host], 1).into(), host.into());
-            WorkAccount::scope(id, throttle.start(LoginClient { id, forwarded_for: None }, "root", "", 0))
+            WorkAccount::scope(
+                id,
+                throttle.start(
+                    LoginClient {
+                        id,
+                        forwarded_for: None,
+                    },
+                    "root",
+                    "",
+                    0,
+                ),
+            )
         };
         start(0).await.unwrap().set_outcome(Outcome::Succeeded);
         for host in 1..100 {
@@ -271,8 +314,15 @@ mod tests {
         // Half of the guessers are new.
         let mut logins: FuturesUnordered<_> = (1..200).chain([0]).map(start).collect();
         let running = logins.next().await;
-        assert!(timeout_at(Instant::now() + Duration::from_millis(1), logins.next()).await.is_err());
+        assert!(
+            timeout_at(Instant::now() + Duration::from_millis(1), logins.next())
+                .await
+                .is_err()
+        );
         drop(running);
-        assert_eq!(logins.next().await.unwrap().unwrap().client.id.connection(), 0);
+        assert_eq!(
+            logins.next().await.unwrap().unwrap().client.id.connection(),
+            0
+        );
     }
 }

@@ -20,18 +20,31 @@ fn replica(last: u64, leader: Option<u64>) -> ReplicaState {
 }
 
 fn report(last: u64, leader: Option<u64>) -> PeerReport {
-    PeerReport { replica: replica(last, leader), has_all_reports: true, ..PeerReport::default() }
+    PeerReport {
+        replica: replica(last, leader),
+        has_all_reports: true,
+        ..PeerReport::default()
+    }
 }
 
 fn diverged(lineage: u64, leader: Option<u64>) -> PeerReport {
-    PeerReport { replica: ReplicaState { lineage, ..replica(5, leader) }, conflicts: true, ..PeerReport::default() }
+    PeerReport {
+        replica: ReplicaState {
+            lineage,
+            ..replica(5, leader)
+        },
+        conflicts: true,
+        ..PeerReport::default()
+    }
 }
 
 /// Returns the detector of member 1, which has ten entries and these reports.
 fn detector<const N: usize>(leader: Option<u64>, reports: [(u64, PeerReport); N]) -> FaultDetector {
     let mut detector = FaultDetector::new(1, ELECTION_TICKS);
     detector.observe(Evidence::Local(replica(10, leader)));
-    reports.into_iter().for_each(|(id, report)| detector.observe(Evidence::Report(id, report)));
+    reports
+        .into_iter()
+        .for_each(|(id, report)| detector.observe(Evidence::Report(id, report)));
     detector
 }
 
@@ -47,7 +60,10 @@ fn too_few_checksums_change_no_decision() {
         (Tally::Confirmed, "Damaged"),
     ] {
         detector.observe(Evidence::Checksums(9, tally));
-        assert!(format!("{:?}", detector.decision()).starts_with(expected), "{detector:?}");
+        assert!(
+            format!("{:?}", detector.decision()).starts_with(expected),
+            "{detector:?}"
+        );
     }
 }
 
@@ -55,9 +71,21 @@ fn too_few_checksums_change_no_decision() {
 fn another_history_wins_only_with_a_leader_and_its_majority() {
     let other = |leader| diverged(2, leader);
     assert!(detector(None, [(2, other(Some(2)))]).damage().is_none());
-    assert!(detector(None, [(2, other(None)), (3, other(None))]).damage().is_none());
-    assert!(detector(None, [(2, other(Some(2))), (3, report(5, None))]).damage().is_none());
-    assert!(detector(None, [(2, other(Some(2))), (3, report(5, Some(2)))]).damage().is_some());
+    assert!(
+        detector(None, [(2, other(None)), (3, other(None))])
+            .damage()
+            .is_none()
+    );
+    assert!(
+        detector(None, [(2, other(Some(2))), (3, report(5, None))])
+            .damage()
+            .is_none()
+    );
+    assert!(
+        detector(None, [(2, other(Some(2))), (3, report(5, Some(2)))])
+            .damage()
+            .is_some()
+    );
 }
 
 #[test]
@@ -69,41 +97,100 @@ fn two_histories_end_their_lineage_once_and_before_either_is_given_up() {
 
 #[test]
 fn only_a_peer_of_the_same_history_reveals_a_loss() {
-    let reporting = |durable_index, leader| PeerReport { durable_index, ..report(20, leader) };
+    let reporting = |durable_index, leader| PeerReport {
+        durable_index,
+        ..report(20, leader)
+    };
     assert!(detector(None, [(2, reporting(11, None))]).is_outdated());
     assert!(!detector(None, [(2, reporting(10, None))]).is_outdated());
-    assert!(!detector(None, [(2, PeerReport { conflicts: true, ..reporting(11, None) })]).is_outdated());
+    assert!(
+        !detector(
+            None,
+            [(
+                2,
+                PeerReport {
+                    conflicts: true,
+                    ..reporting(11, None)
+                }
+            )]
+        )
+        .is_outdated()
+    );
     assert!(!detector(Some(3), [(2, reporting(11, None))]).is_outdated());
     assert!(detector(Some(2), [(2, reporting(11, Some(2)))]).is_outdated());
 }
 
 #[test]
 fn an_outdated_member_needs_a_leader_or_all_voters() {
-    let reporting = PeerReport { durable_index: 11, ..report(20, None) };
+    let reporting = PeerReport {
+        durable_index: 11,
+        ..report(20, None)
+    };
     let with = |third| detector(None, [(2, reporting.clone()), (3, third)]);
     assert_eq!(detector(None, [(2, reporting.clone())]).promises(), None);
     assert_eq!(with(report(30, Some(3))).promises(), None);
-    assert_eq!(with(PeerReport { has_all_reports: false, ..report(30, None) }).promises(), None);
-    assert_eq!(with(report(30, None)).promises(), Some(Promises { floor: at(30), term: 2 }));
-    let grown = ReplicaState { voters: vec![1, 2, 3, 4], ..replica(30, None) };
-    assert_eq!(with(PeerReport { replica: grown, ..report(30, None) }).promises(), None);
+    assert_eq!(
+        with(PeerReport {
+            has_all_reports: false,
+            ..report(30, None)
+        })
+        .promises(),
+        None
+    );
+    assert_eq!(
+        with(report(30, None)).promises(),
+        Some(Promises {
+            floor: at(30),
+            term: 2
+        })
+    );
+    let grown = ReplicaState {
+        voters: vec![1, 2, 3, 4],
+        ..replica(30, None)
+    };
+    assert_eq!(
+        with(PeerReport {
+            replica: grown,
+            ..report(30, None)
+        })
+        .promises(),
+        None
+    );
 }
 
 #[test]
 fn writes_are_lost_only_if_a_majority_is_outdated() {
-    let reporting = PeerReport { durable_index: 11, ..report(20, None) };
+    let reporting = PeerReport {
+        durable_index: 11,
+        ..report(20, None)
+    };
     for is_outdated in [false, true] {
-        let third = PeerReport { is_outdated, ..report(5, None) };
-        assert_eq!(detector(None, [(2, reporting.clone()), (3, third)]).has_lost_writes(), is_outdated);
+        let third = PeerReport {
+            is_outdated,
+            ..report(5, None)
+        };
+        assert_eq!(
+            detector(None, [(2, reporting.clone()), (3, third)]).has_lost_writes(),
+            is_outdated
+        );
     }
-    let below_floor = || PeerReport { replica: ReplicaState { floor: 10, ..replica(5, None) }, ..report(5, None) };
+    let below_floor = || PeerReport {
+        replica: ReplicaState {
+            floor: 10,
+            ..replica(5, None)
+        },
+        ..report(5, None)
+    };
     assert!(detector(None, [(2, below_floor()), (3, below_floor())]).has_lost_writes());
     assert!(!detector(Some(2), [(2, below_floor()), (3, below_floor())]).has_lost_writes());
 }
 
 #[test]
 fn a_starting_member_prefers_the_newest_log_for_a_while() {
-    assert_eq!(detector(Some(3), [(2, report(20, None))]).required_log(), LogPosition::default());
+    assert_eq!(
+        detector(Some(3), [(2, report(20, None))]).required_log(),
+        LogPosition::default()
+    );
     let mut detector = detector(None, [(2, report(20, None))]);
     assert_eq!(detector.required_log(), at(20));
     (0..HEAD_START_TIMEOUTS * ELECTION_TICKS).for_each(|_| detector.observe(Evidence::Tick));
@@ -114,9 +201,24 @@ fn a_starting_member_prefers_the_newest_log_for_a_while() {
 
 #[test]
 fn an_empty_voter_has_reported_and_has_lost_its_writes() {
-    let mut detector = detector(None, [(2, PeerReport { durable_index: 11, ..report(20, None) })]);
+    let mut detector = detector(
+        None,
+        [(
+            2,
+            PeerReport {
+                durable_index: 11,
+                ..report(20, None)
+            },
+        )],
+    );
     detector.observe(Evidence::Empty(3));
-    assert_eq!(detector.promises(), Some(Promises { floor: at(20), term: 2 }));
+    assert_eq!(
+        detector.promises(),
+        Some(Promises {
+            floor: at(20),
+            term: 2
+        })
+    );
     assert!(detector.has_lost_writes());
     detector.observe(Evidence::Unreachable(3));
     assert!(detector.promises().is_none() && !detector.has_lost_writes());
@@ -127,7 +229,18 @@ fn nothing_is_given_up_while_most_voters_are_empty_or_intact() {
     let mut intact = detector(None, [(2, report(20, None))]);
     intact.observe(Evidence::Empty(3));
     assert!(!intact.has_lost_writes());
-    let mut alone = detector(None, [(2, PeerReport { durable_index: 11, ..report(20, None) })]);
-    [2, 3].into_iter().for_each(|voter| alone.observe(Evidence::Empty(voter)));
+    let mut alone = detector(
+        None,
+        [(
+            2,
+            PeerReport {
+                durable_index: 11,
+                ..report(20, None)
+            },
+        )],
+    );
+    [2, 3]
+        .into_iter()
+        .for_each(|voter| alone.observe(Evidence::Empty(voter)));
     assert!(alone.promises().is_none() && !alone.has_lost_writes());
 }

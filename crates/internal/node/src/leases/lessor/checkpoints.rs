@@ -40,14 +40,18 @@ const MAX_REGAINED_BY_STOP: Duration = Duration::from_secs(2);
 
 impl Deadlines {
     fn has_checkpoint(&self, id: i64) -> bool {
-        self.by_id.get(&id).is_some_and(|lease| lease.stored < seconds(lease.ttl_seconds))
+        self.by_id
+            .get(&id)
+            .is_some_and(|lease| lease.stored < seconds(lease.ttl_seconds))
     }
 
     /// Returns the leases that would gain more than `max_regained` or half their TTL by a restart, with their remaining
     /// time. Each call examines a limited number of leases, and continues where the last call ended.
     fn checkpoint(&mut self, now: Instant, max_regained: Duration) -> Vec<LeaseCheckpoint> {
         let mut checkpoints = Vec::new();
-        let start = self.checkpointed_to.map_or(Bound::Unbounded, Bound::Excluded);
+        let start = self
+            .checkpointed_to
+            .map_or(Bound::Unbounded, Bound::Excluded);
         self.checkpointed_to = None;
         for (n, (id, lease)) in self.by_id.range_mut((start, Bound::Unbounded)).enumerate() {
             let left = lease.deadline.saturating_duration_since(now);
@@ -57,7 +61,10 @@ impl Deadlines {
                 let remaining = left.as_secs() + u64::from(left.subsec_nanos() > 0);
                 // Set before the entry is proposed, so that a renewal in the meantime knows that it has to reset it.
                 lease.stored = Duration::from_secs(remaining);
-                checkpoints.push(LeaseCheckpoint { id: *id, remaining_ttl: remaining as i64 });
+                checkpoints.push(LeaseCheckpoint {
+                    id: *id,
+                    remaining_ttl: remaining as i64,
+                });
             }
             if checkpoints.len() == MAX_LEASES || n + 1 == MAX_LOOKED_AT {
                 self.checkpointed_to = Some(*id);
@@ -96,14 +103,23 @@ impl Lessor {
     }
 
     /// Writes one checkpoint, if there is anything to write.
-    async fn checkpoint(&self, max_regained: Duration, proposer: &Proposer) -> Result<(), ProposeError> {
+    async fn checkpoint(
+        &self,
+        max_regained: Duration,
+        proposer: &Proposer,
+    ) -> Result<(), ProposeError> {
         let _alone = self.checkpoints.write().await;
         let (term, checkpoints) = {
             let mut deadlines = self.deadlines.lock();
-            (deadlines.term, deadlines.checkpoint(Instant::now(), max_regained))
+            (
+                deadlines.term,
+                deadlines.checkpoint(Instant::now(), max_regained),
+            )
         };
         match term {
-            Some(term) if !checkpoints.is_empty() => propose(term, checkpoints, proposer).await.map(drop),
+            Some(term) if !checkpoints.is_empty() => {
+                propose(term, checkpoints, proposer).await.map(drop)
+            }
             _ => Ok(()),
         }
     }
@@ -121,7 +137,13 @@ impl Lessor {
     ) -> Result<(), ProposeError> {
         let (term, ids): (_, BTreeSet<i64>) = {
             let deadlines = self.deadlines.lock();
-            (deadlines.term, ids.iter().copied().filter(|id| deadlines.has_checkpoint(*id)).collect())
+            (
+                deadlines.term,
+                ids.iter()
+                    .copied()
+                    .filter(|id| deadlines.has_checkpoint(*id))
+                    .collect(),
+            )
         };
         let term = term.ok_or(EtcdError::NotLeader)?;
         if ids.is_empty() {
@@ -130,13 +152,26 @@ impl Lessor {
         // Hold the lock in a separate task. This future isn't polled while its client reads no responses, and would
         // block all checkpoints.
         let reset = tokio::spawn(self.clone().reset(term, ids, proposer.clone()));
-        AbortOnDropHandle::new(reset).await.map_err(|_| EtcdError::Stopped)?
+        AbortOnDropHandle::new(reset)
+            .await
+            .map_err(|_| EtcdError::Stopped)?
     }
 
-    async fn reset(self: Arc<Self>, term: u64, ids: BTreeSet<i64>, proposer: Proposer) -> Result<(), ProposeError> {
+    async fn reset(
+        self: Arc<Self>,
+        term: u64,
+        ids: BTreeSet<i64>,
+        proposer: Proposer,
+    ) -> Result<(), ProposeError> {
         // Keeps a checkpoint made before the renewal from entering the log after this entry.
         let _others = self.checkpoints.read().await;
-        let full = ids.iter().map(|&id| LeaseCheckpoint { id, remaining_ttl: 0 }).collect();
+        let full = ids
+            .iter()
+            .map(|&id| LeaseCheckpoint {
+                id,
+                remaining_ttl: 0,
+            })
+            .collect();
         if matches!(propose(term, full, &proposer).await?, ApplyResponse::NoOp) {
             // The entry was committed in a later term, in which it has no effect.
             return Err(EtcdError::NotLeader.into());
@@ -159,7 +194,12 @@ async fn propose(
     proposer: &Proposer,
 ) -> Result<ApplyResponse, ProposeError> {
     // A later leader may have renewed the leases.
-    proposer.propose(term, Op::LeaseCheckpoint(LeaseCheckpointRequest { checkpoints })).await
+    proposer
+        .propose(
+            term,
+            Op::LeaseCheckpoint(LeaseCheckpointRequest { checkpoints }),
+        )
+        .await
 }
 
 #[cfg(test)]
@@ -170,7 +210,10 @@ mod tests {
 
     /// Creates the deadlines of one lease per TTL, numbered from 1.
     fn granted(start: Instant, ttls: impl IntoIterator<Item = i64>) -> Deadlines {
-        let mut deadlines = Deadlines { term: Some(1), ..Deadlines::default() };
+        let mut deadlines = Deadlines {
+            term: Some(1),
+            ..Deadlines::default()
+        };
         for (id, ttl) in (1..).zip(ttls) {
             deadlines.set(id, ttl, seconds(ttl), start + seconds(ttl));
         }
@@ -178,7 +221,10 @@ mod tests {
     }
 
     fn remaining(checkpoints: &[LeaseCheckpoint]) -> Vec<(i64, i64)> {
-        checkpoints.iter().map(|checkpoint| (checkpoint.id, checkpoint.remaining_ttl)).collect()
+        checkpoints
+            .iter()
+            .map(|checkpoint| (checkpoint.id, checkpoint.remaining_ttl))
+            .collect()
     }
 
     #[tokio::test(start_paused = true)]
@@ -218,7 +264,14 @@ mod tests {
 
         let mut deadlines = granted(start, std::iter::repeat_n(600, MAX_LOOKED_AT).chain([60]));
         let short = start + Duration::from_secs(30);
-        assert_eq!(deadlines.checkpoint(short, MAX_REGAINED), [], "it is not looked at yet");
-        assert_eq!(remaining(&deadlines.checkpoint(short, MAX_REGAINED)), [(MAX_LOOKED_AT as i64 + 1, 30)]);
+        assert_eq!(
+            deadlines.checkpoint(short, MAX_REGAINED),
+            [],
+            "it is not looked at yet"
+        );
+        assert_eq!(
+            remaining(&deadlines.checkpoint(short, MAX_REGAINED)),
+            [(MAX_LOOKED_AT as i64 + 1, 30)]
+        );
     }
 }

@@ -74,17 +74,29 @@ pub(crate) enum Renewal {
 
 impl Deadlines {
     fn set(&mut self, id: i64, ttl_seconds: i64, stored: Duration, deadline: Instant) {
-        self.by_id.insert(id, Lease { ttl_seconds, stored, deadline, expired: false });
+        self.by_id.insert(
+            id,
+            Lease {
+                ttl_seconds,
+                stored,
+                deadline,
+                expired: false,
+            },
+        );
         self.queue.push(Reverse((deadline, id)));
         // Renewals leave obsolete deadlines in the queue. Remove them before they outnumber the leases by far.
         if self.queue.len() > 64 + 4 * self.by_id.len() {
             let by_id = &self.by_id;
-            self.queue.retain(|Reverse((at, id))| by_id.get(id).is_some_and(|lease| lease.deadline == *at));
+            self.queue.retain(|Reverse((at, id))| {
+                by_id.get(id).is_some_and(|lease| lease.deadline == *at)
+            });
         }
     }
 
     fn is_expired(&self, id: i64, now: Instant) -> bool {
-        self.by_id.get(&id).is_some_and(|lease| lease.expired || lease.deadline <= now)
+        self.by_id
+            .get(&id)
+            .is_some_and(|lease| lease.expired || lease.deadline <= now)
     }
 
     fn renew(&mut self, id: i64, now: Instant) -> Renewal {
@@ -177,7 +189,10 @@ impl Lessor {
     pub(crate) fn promote(&self, term: u64, view: impl FnOnce() -> View, grace: Duration) {
         let mut deadlines = self.deadlines.lock();
         // Deadlines of an earlier term are obsolete: other leaders may have renewed the leases since.
-        *deadlines = Deadlines { term: Some(term), ..Deadlines::default() };
+        *deadlines = Deadlines {
+            term: Some(term),
+            ..Deadlines::default()
+        };
         // The view is taken under the lock, so leases granted or revoked after it are reported after this call.
         let view = view();
         let start = Instant::now() + grace;
@@ -251,7 +266,10 @@ impl Lessor {
                 }
             }
             if ttls.len() == ids.len() {
-                self.metrics.lease.renewed.inc_by(ttls.iter().filter(|ttl| **ttl > 0).count() as u64);
+                self.metrics
+                    .lease
+                    .renewed
+                    .inc_by(ttls.iter().filter(|ttl| **ttl > 0).count() as u64);
                 return Ok(ttls);
             }
         }
@@ -289,7 +307,10 @@ impl Lessor {
         if deadlines.term.is_none() {
             return Err(EtcdError::NotLeader);
         }
-        Ok(deadlines.by_id.get(&id).map(|lease| lease.deadline.saturating_duration_since(Instant::now())))
+        Ok(deadlines
+            .by_id
+            .get(&id)
+            .map(|lease| lease.deadline.saturating_duration_since(Instant::now())))
     }
 
     /// Revokes leases when they expire, until stopped.
@@ -304,7 +325,10 @@ impl Lessor {
             }
             let (term, expired) = {
                 let mut deadlines = self.deadlines.lock();
-                (deadlines.term, deadlines.expire(Instant::now(), MAX_EXPIRING))
+                (
+                    deadlines.term,
+                    deadlines.expire(Instant::now(), MAX_EXPIRING),
+                )
             };
             // If another member has just become the leader, there are no deadlines left.
             let Some(term) = term else {
@@ -315,9 +339,16 @@ impl Lessor {
             };
             let due = expired.len();
             let ends = expired.into_iter().map(|id| self.end(id, term, &proposer));
-            let failed: Vec<_> = futures::future::join_all(ends).await.into_iter().filter_map(Result::err).collect();
+            let failed: Vec<_> = futures::future::join_all(ends)
+                .await
+                .into_iter()
+                .filter_map(Result::err)
+                .collect();
             // Leases that could not be revoked are due again and are counted later.
-            self.metrics.server.lease_expired.inc_by(due.saturating_sub(failed.len()) as u64);
+            self.metrics
+                .server
+                .lease_expired
+                .inc_by(due.saturating_sub(failed.len()) as u64);
             if let Some(error) = failed.first() {
                 if !mem::replace(&mut is_failing, true) {
                     warn!(leases = failed.len(), %error, "can't revoke expired leases: retrying");
@@ -332,7 +363,10 @@ impl Lessor {
     /// Revokes one lease. If this fails, the lease becomes due again.
     async fn end(&self, id: i64, term: u64, proposer: &Proposer) -> Result<(), ProposeError> {
         // A new leader extends the lease, so the revocation must not be applied in a later term.
-        match proposer.propose(term, Op::LeaseRevoke(LeaseRevokeRequest { id })).await {
+        match proposer
+            .propose(term, Op::LeaseRevoke(LeaseRevokeRequest { id }))
+            .await
+        {
             Ok(_) => Ok(()),
             // The lease was revoked by another caller.
             Err(ProposeError::Etcd(EtcdError::LeaseNotFound)) => {
@@ -373,7 +407,10 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn a_lease_expires_once_and_at_its_last_deadline() {
-        let mut deadlines = Deadlines { term: Some(1), ..Deadlines::default() };
+        let mut deadlines = Deadlines {
+            term: Some(1),
+            ..Deadlines::default()
+        };
         let start = Instant::now();
         deadlines.set(7, 10, seconds(10), start + seconds(10));
         deadlines.set(8, 20, seconds(20), start + seconds(20));
@@ -388,19 +425,32 @@ mod tests {
         assert_eq!(deadlines.renew(9, start), Renewal::Gone);
         // Another member has revoked both leases, and granted one of them again.
         deadlines.set(7, 10, seconds(10), start + seconds(50));
-        [7, 8].into_iter().for_each(|id| deadlines.forget_expired(id));
+        [7, 8]
+            .into_iter()
+            .for_each(|id| deadlines.forget_expired(id));
         assert_eq!(deadlines.by_id.into_keys().collect::<Vec<_>>(), [7]);
     }
 
     /// Creates a store with one lease per TTL, numbered from 1.
     fn store_with(ttls: &[i64]) -> Store {
-        let store = Store::open(MemoryEngine::open(&Disk::new()).unwrap(), Options::default()).unwrap();
+        let store = Store::open(
+            MemoryEngine::open(&Disk::new()).unwrap(),
+            Options::default(),
+        )
+        .unwrap();
         for (ttl, id) in ttls.iter().copied().zip(1..) {
             // Written directly to the store, since the service would refuse some of these TTLs.
             let op = Op::LeaseGrant(LeaseGrantRequest { id, ttl });
-            let entry = LogEntry { op: Some(op), ..LogEntry::default() };
+            let entry = LogEntry {
+                op: Some(op),
+                ..LogEntry::default()
+            };
             let index = u64::try_from(id).unwrap();
-            store.apply(&[entry], LogPosition { term: 1, index }).unwrap()[0].as_ref().unwrap();
+            store
+                .apply(&[entry], LogPosition { term: 1, index })
+                .unwrap()[0]
+                .as_ref()
+                .unwrap();
         }
         store
     }
@@ -416,7 +466,10 @@ mod tests {
         // Another member was the leader in term 3 and may have renewed both leases.
         let promoted = async { lessor.promote(4, || store.view(), grace) };
         let (renewed, ()) = tokio::join!(tokio::time::timeout(grace, lessor.renew(&[1])), promoted);
-        assert_eq!((renewed, lessor.remaining(2)), (Ok(Ok(vec![10])), Ok(Some(seconds(21)))));
+        assert_eq!(
+            (renewed, lessor.remaining(2)),
+            (Ok(Ok(vec![10])), Ok(Some(seconds(21))))
+        );
     }
 
     #[tokio::test(start_paused = true)]
@@ -436,7 +489,15 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn leases_resume_with_any_stored_ttl() {
-        let store = store_with(&[i64::MIN, -1, 0, 1, MAX_TTL_SECONDS, MAX_TTL_SECONDS + 1, i64::MAX]);
+        let store = store_with(&[
+            i64::MIN,
+            -1,
+            0,
+            1,
+            MAX_TTL_SECONDS,
+            MAX_TTL_SECONDS + 1,
+            i64::MAX,
+        ]);
         let grace = seconds(1);
         let lessor = Lessor::new(metrics().1);
         assert!(
@@ -444,7 +505,9 @@ mod tests {
             "only the leader knows the remaining time"
         );
         lessor.promote(2, || store.view(), grace);
-        let left: Vec<_> = (1..=7).map(|id| lessor.remaining(id).unwrap().unwrap()).collect();
+        let left: Vec<_> = (1..=7)
+            .map(|id| lessor.remaining(id).unwrap().unwrap())
+            .collect();
         let most = seconds(MAX_TTL_SECONDS) + grace;
         assert_eq!(left, [grace, grace, grace, grace * 2, most, most, most]);
         assert_eq!(lessor.renew(&[7]).await, Ok(vec![i64::MAX]), "as granted");
@@ -458,7 +521,11 @@ mod tests {
             Ok(None),
             "it was granted while another was the leader, and is not in the store"
         );
-        assert_eq!(lessor.remaining(4), Ok(Some(grace * 2)), "a new leader grants the full TTL again");
+        assert_eq!(
+            lessor.remaining(4),
+            Ok(Some(grace * 2)),
+            "a new leader grants the full TTL again"
+        );
     }
 
     #[tokio::test(start_paused = true)]
@@ -467,7 +534,10 @@ mod tests {
         let start = Instant::now();
         deadlines.set(1, 60, seconds(60), start + seconds(60));
         for n in 0..10_000 {
-            assert_eq!(deadlines.renew(1, start + Duration::from_millis(n)), Renewal::Renewed(60));
+            assert_eq!(
+                deadlines.renew(1, start + Duration::from_millis(n)),
+                Renewal::Renewed(60)
+            );
         }
         assert!(deadlines.queue.len() < 100);
     }

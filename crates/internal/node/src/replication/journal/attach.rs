@@ -5,7 +5,8 @@ use std::time::Duration;
 
 use futures::future::BoxFuture;
 use stentor_journal::{
-    Batch, Cursor, Database, DatabaseError, ErrorKind, Exchange, Fault, Head, Label, Place, Response, Summary, verify,
+    Batch, Cursor, Database, DatabaseError, ErrorKind, Exchange, Fault, Head, Label, Place,
+    Response, Summary, verify,
 };
 use stentor_mvcc::LogPosition;
 use stentor_proto::Revision;
@@ -74,12 +75,21 @@ pub fn attach<'a>(
     environment: &'a Environment,
 ) -> BoxFuture<'a, Result<Attached, StartError>> {
     Box::pin(async move {
-        let Storage { engine, received, archive, .. } = storage;
+        let Storage {
+            engine,
+            received,
+            archive,
+            ..
+        } = storage;
         let mut store = open_store(engine, settings, environment)?;
         let stored = store.identity()?;
         let known = cache_position(&store, stored)?;
         let mut check = CacheCheck {
-            inspector: Inspector::new(&*database, environment, call_timeout(settings.election_timeout)),
+            inspector: Inspector::new(
+                &*database,
+                environment,
+                call_timeout(settings.election_timeout),
+            ),
             environment,
             election_timeout: settings.election_timeout,
             is_forced: settings.force_new_cluster,
@@ -122,21 +132,48 @@ pub fn attach<'a>(
             received.complete()?;
             received.adopt()?;
         }
-        let opened = Opened { store, identity, received, archive };
-        Ok(Attached { opened, origin: Origin { database, label, has_snapshot: head.snapshot.is_some() } })
+        let opened = Opened {
+            store,
+            identity,
+            received,
+            archive,
+        };
+        Ok(Attached {
+            opened,
+            origin: Origin {
+                database,
+                label,
+                has_snapshot: head.snapshot.is_some(),
+            },
+        })
     })
 }
 
 /// Returns the position of a cache, or `None` if it is empty.
-fn cache_position(store: &Store, identity: Option<Identity>) -> Result<Option<CachePosition>, JournalError> {
+fn cache_position(
+    store: &Store,
+    identity: Option<Identity>,
+) -> Result<Option<CachePosition>, JournalError> {
     let view = store.view();
-    let is_empty =
-        view.applied() == LogPosition::default() && view.revision() == Revision::FIRST && !view.awaits_lineage();
+    let is_empty = view.applied() == LogPosition::default()
+        && view.revision() == Revision::FIRST
+        && !view.awaits_lineage();
     match identity {
         None if is_empty => Ok(None),
-        Some(Identity { cluster_id, journal_generation: generation @ 1.., .. }) => {
-            let label = Label { cluster_id, generation, ..Label::default() };
-            Ok((!is_empty).then(|| CachePosition { label, cursor: cursor_of(view.journal_cursor()) }))
+        Some(Identity {
+            cluster_id,
+            journal_generation: generation @ 1..,
+            ..
+        }) => {
+            let label = Label {
+                cluster_id,
+                generation,
+                ..Label::default()
+            };
+            Ok((!is_empty).then(|| CachePosition {
+                label,
+                cursor: cursor_of(view.journal_cursor()),
+            }))
         }
         _ => Err(JournalError::NotACache),
     }
@@ -172,21 +209,44 @@ struct Inspector<'a> {
 }
 
 impl<'a> Inspector<'a> {
-    fn new(database: &'a dyn Database, environment: &Environment, limit: Duration) -> Inspector<'a> {
-        Inspector { database, limit, member: (environment.random)(), sequence: 0 }
+    fn new(
+        database: &'a dyn Database,
+        environment: &Environment,
+        limit: Duration,
+    ) -> Inspector<'a> {
+        Inspector {
+            database,
+            limit,
+            member: (environment.random)(),
+            sequence: 0,
+        }
     }
 
     /// Reads the head, the heartbeats and the row after a position. Like any exchange, this fails on a deposed primary.
     async fn read(&mut self, after: u64) -> Result<Response, DatabaseError> {
         self.sequence += 1;
-        let Inspector { database, limit, member, sequence } = *self;
-        let exchange =
-            Exchange { member, sequence, after, max_rows: 1, max_bytes: 1, lists_members: true, ..Exchange::default() };
+        let Inspector {
+            database,
+            limit,
+            member,
+            sequence,
+        } = *self;
+        let exchange = Exchange {
+            member,
+            sequence,
+            after,
+            max_rows: 1,
+            max_bytes: 1,
+            lists_members: true,
+            ..Exchange::default()
+        };
         let mut response = with_timeout(limit, database.exchange(exchange)).await?;
         // If this fails, the leader removes the heartbeat.
         let _ = with_timeout(limit, database.forget(member)).await;
         // Ignore other inspectors, whose status is empty.
-        response.heartbeats.retain(|heartbeat| !heartbeat.status.is_empty());
+        response
+            .heartbeats
+            .retain(|heartbeat| !heartbeat.status.is_empty());
         Ok(response)
     }
 }
@@ -208,17 +268,32 @@ impl CacheCheck<'_> {
         &mut self,
         known: Option<CachePosition>,
     ) -> Result<Option<(Label, Head, CacheState)>, JournalError> {
-        let Inspector { database, limit, .. } = self.inspector;
-        let mut response = match self.inspector.read(known.map_or(0, |known| known.cursor.place.position)).await {
+        let Inspector {
+            database, limit, ..
+        } = self.inspector;
+        let mut response = match self
+            .inspector
+            .read(known.map_or(0, |known| known.cursor.place.position))
+            .await
+        {
             // A cache, or an operator who accepts a loss, shows that the cluster isn't new.
-            Err(error) if error.kind == ErrorKind::Missing && known.is_none() && !self.is_forced => {
-                return Err(DatabaseError::new(error.kind, format!("{}. {HOW_TO_CREATE}", error.cause)).into());
+            Err(error)
+                if error.kind == ErrorKind::Missing && known.is_none() && !self.is_forced =>
+            {
+                return Err(DatabaseError::new(
+                    error.kind,
+                    format!("{}. {HOW_TO_CREATE}", error.cause),
+                )
+                .into());
             }
             response => response?,
         };
-        let mut verified = known.map_or(Ok(true), |known| verify(known.label, known.cursor.place, &response));
+        let mut verified = known.map_or(Ok(true), |known| {
+            verify(known.label, known.cursor.place, &response)
+        });
         let mut cache_state = CacheState::Usable;
-        if let (Some(CachePosition { label, cursor }), Err(Fault::Lost { .. })) = (known, verified) {
+        if let (Some(CachePosition { label, cursor }), Err(Fault::Lost { .. })) = (known, verified)
+        {
             // Only the rows up to the last observable one matter. If this read can't tell, the running member finds out
             // later.
             response = self.inspector.read(cursor.observable.position).await?;
@@ -230,12 +305,17 @@ impl CacheCheck<'_> {
         let head = &response.head;
         let label = usable_label(head)?;
         if self.is_forced && label.reopening == self.reopening {
-            warn!("began a new lineage with what the database has: remove --force-new-cluster before the next start");
+            warn!(
+                "began a new lineage with what the database has: remove --force-new-cluster before the next start"
+            );
             self.is_forced = false;
         }
         // Keep the cache even if the other cluster was restored: nothing shows that it was restored from this data.
         if let Some(known) = known.filter(|known| known.label.cluster_id != label.cluster_id) {
-            return Err(JournalError::Foreign { cache: known.label.cluster_id, journal: label.cluster_id });
+            return Err(JournalError::Foreign {
+                cache: known.label.cluster_id,
+                journal: label.cluster_id,
+            });
         }
         let loss = match verified {
             Err(fault @ Fault::Lost { .. }) => {
@@ -251,20 +331,37 @@ impl CacheCheck<'_> {
             cache_state = CacheState::Outdated;
         }
         if !self.is_forced {
-            return loss.map_or(Ok(Some((label, response.head, cache_state))), |fault| Err(fault.into()));
+            return loss.map_or(Ok(Some((label, response.head, cache_state))), |fault| {
+                Err(fault.into())
+            });
         }
         if loss.is_none() && self.are_others_running(&response).await? {
-            warn!("ignoring --force-new-cluster, since other members run and none has found a loss: remove the flag");
+            warn!(
+                "ignoring --force-new-cluster, since other members run and none has found a loss: remove the flag"
+            );
             self.is_forced = false;
             return Ok(None);
         }
         // Begin a new generation even if this member knows of no loss, since the cache of a later member may. Using the
         // time keeps generations apart if a backup from before this one is restored.
-        let newest = label.generation.max(known.map_or(0, |known| known.label.generation));
-        let generation = newest.saturating_add(1).max((self.environment.wall_unix_ms)());
-        let new = Label { generation, reopening: self.reopening, ..label }.to_bytes();
+        let newest = label
+            .generation
+            .max(known.map_or(0, |known| known.label.generation));
+        let generation = newest
+            .saturating_add(1)
+            .max((self.environment.wall_unix_ms)());
+        let new = Label {
+            generation,
+            reopening: self.reopening,
+            ..label
+        }
+        .to_bytes();
         // The next attempt sees whether this took effect, even if the call fails.
-        with_timeout(limit, database.reopen(head.label.clone(), new, self.new_lineage())).await?;
+        with_timeout(
+            limit,
+            database.reopen(head.label.clone(), new, self.new_lineage()),
+        )
+        .await?;
         Ok(None)
     }
 
@@ -275,14 +372,25 @@ impl CacheCheck<'_> {
         }
         sleep(2 * self.election_timeout).await;
         let after = self.inspector.read(0).await?;
-        Ok(after.heartbeats.iter().any(|heartbeat| !before.heartbeats.contains(heartbeat)))
+        Ok(after
+            .heartbeats
+            .iter()
+            .any(|heartbeat| !before.heartbeats.contains(heartbeat)))
     }
 
     /// Returns a row that begins a new lineage: it bumps the revision, and compacts all earlier history.
     fn new_lineage(&self) -> Batch {
         let id = new_lineage_id(self.environment);
         let bump_unix_ms = Some((self.environment.wall_unix_ms)());
-        Batch::of_entry(id, own_entry(Op::BeginLineage(BeginLineage { id, bump_unix_ms, is_fork: true, parent: 0 })))
+        Batch::of_entry(
+            id,
+            own_entry(Op::BeginLineage(BeginLineage {
+                id,
+                bump_unix_ms,
+                is_fork: true,
+                parent: 0,
+            })),
+        )
     }
 }
 
@@ -290,16 +398,30 @@ impl CacheCheck<'_> {
 ///
 /// # Errors
 /// Returns [`JournalError::Remains`] if only parts of the cluster exist, or an error of the database.
-pub async fn create(database: &dyn Database, environment: &Environment) -> Result<bool, JournalError> {
+pub async fn create(
+    database: &dyn Database,
+    environment: &Environment,
+) -> Result<bool, JournalError> {
     let label = new_label(environment);
     let head = create_head(database, label, environment).await?;
     Ok(usable_label(&head)? == label)
 }
 
 /// Creates a head unless there is one, and returns the head that the database has then.
-async fn create_head(database: &dyn Database, label: Label, environment: &Environment) -> Result<Head, JournalError> {
-    with_timeout(snapshots::SNAPSHOT_CALL_TIMEOUT, database.create(label.to_bytes())).await?;
-    match Inspector::new(database, environment, snapshots::SNAPSHOT_CALL_TIMEOUT).read(0).await {
+async fn create_head(
+    database: &dyn Database,
+    label: Label,
+    environment: &Environment,
+) -> Result<Head, JournalError> {
+    with_timeout(
+        snapshots::SNAPSHOT_CALL_TIMEOUT,
+        database.create(label.to_bytes()),
+    )
+    .await?;
+    match Inspector::new(database, environment, snapshots::SNAPSHOT_CALL_TIMEOUT)
+        .read(0)
+        .await
+    {
         Err(error) if error.kind == ErrorKind::Missing => Err(JournalError::Remains),
         response => Ok(response?.head),
     }
@@ -319,7 +441,10 @@ pub fn restore<'a>(
     environment: &'a Environment,
 ) -> BoxFuture<'a, Result<(), JournalError>> {
     Box::pin(async move {
-        let label = Label { is_restored: true, ..new_label(environment) };
+        let label = Label {
+            is_restored: true,
+            ..new_label(environment)
+        };
         let head = create_head(database, label, environment).await?;
         if !Label::from_bytes(&head.label)?.is_restored || head.snapshot.is_some() {
             return Err(JournalError::Exists);
@@ -327,9 +452,15 @@ pub fn restore<'a>(
         let lineage = store.view().lineage();
         let is_unused = lineage.restore_id != 0 && lineage.id == 0;
         let needs_bump = lineage.needs_bump || !is_unused;
-        let summary = Summary { index: 0, bytes: 0, needs_bump, cluster_version: store.version() };
+        let summary = Summary {
+            index: 0,
+            bytes: 0,
+            needs_bump,
+            cluster_version: store.version(),
+        };
         let reader = store.snapshot(env!("CARGO_PKG_VERSION"))?;
-        let snapshot = snapshots::upload(database, reader, Place::default(), summary, environment).await?;
+        let snapshot =
+            snapshots::upload(database, reader, Place::default(), summary, environment).await?;
         snapshots::publish(database, snapshot).await
     })
 }

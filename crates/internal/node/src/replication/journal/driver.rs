@@ -12,7 +12,9 @@ use bytes::Bytes;
 use futures::FutureExt as _;
 use futures::future::{BoxFuture, OptionFuture};
 use prost::Message as _;
-use stentor_journal::{Cursor, DatabaseError, Fault, Label, Options, Place, Protocol, Ready, Response};
+use stentor_journal::{
+    Cursor, DatabaseError, Fault, Label, Options, Place, Protocol, Ready, Response,
+};
 use stentor_mvcc::LogPosition;
 use stentor_proto::log_entry::{self, ProposalId};
 use stentor_proto::peerpb::Vitals;
@@ -26,7 +28,10 @@ use tracing::{info, warn};
 
 use super::attach::Origin;
 use super::outage::{Outage, with_timeout};
-use super::{ClusterState, Command, Journal, LoadedSnapshot, cursor_of, membership, messages, snapshots, vitals_of};
+use super::{
+    ClusterState, Command, Journal, LoadedSnapshot, cursor_of, membership, messages, snapshots,
+    vitals_of,
+};
 use crate::apply::{Work, halt_member};
 use crate::environment::yield_to_ready_tasks;
 use crate::error::{Halt, JournalError};
@@ -53,11 +58,21 @@ const LEAVE_TIMEOUTS: u32 = 2;
 const MARK_LOST_ATTEMPTS: u32 = 10;
 
 /// The proposer of entries that no caller waits for.
-const NOBODY: ProposalId = ProposalId { member_id: 0, number: 0 };
+const NOBODY: ProposalId = ProposalId {
+    member_id: 0,
+    number: 0,
+};
 
 /// Encodes an entry that no caller waits for.
 pub(super) fn own_entry(op: Op) -> Bytes {
-    log_entry::encode(NOBODY, &LogEntry { by_member: true, op: Some(op), ..LogEntry::default() })
+    log_entry::encode(
+        NOBODY,
+        &LogEntry {
+            by_member: true,
+            op: Some(op),
+            ..LogEntry::default()
+        },
+    )
 }
 
 /// Returns true if an entry changes nothing that a client relies on.
@@ -68,7 +83,10 @@ fn is_bookkeeping(entry: &Bytes) -> bool {
         // A client whose token is unknown logs in again, as after any restart.
         Some(Op::Auth(auth)) => matches!(auth.change, Some(auth_change::Change::Login(_))),
         // Without a checkpoint, a lease only lasts longer. But 0 resets a checkpoint, and is part of a renewal.
-        Some(Op::LeaseCheckpoint(request)) => request.checkpoints.iter().all(|lease| lease.remaining_ttl != 0),
+        Some(Op::LeaseCheckpoint(request)) => request
+            .checkpoints
+            .iter()
+            .all(|lease| lease.remaining_ttl != 0),
         _ => false,
     }
 }
@@ -104,7 +122,9 @@ pub(crate) fn join(parts: Parts, origin: Origin) -> Replication {
         outbox,
     });
     journal.update_lineage_status();
-    parts.raft_status.send_modify(|status| status.term = cursor.term);
+    parts
+        .raft_status
+        .send_modify(|status| status.term = cursor.term);
     let (handle, feed, mut applier) = replication::connect(parts, journal.clone());
     // Apply each row in one batch, so that the stored cursor matches the stored entries.
     applier.keeps_work_whole = true;
@@ -125,13 +145,30 @@ pub(crate) fn join(parts: Parts, origin: Origin) -> Replication {
     };
     let tasks = Box::new(|node: Arc<Node>| {
         vec![
-            ("membership", membership::run(node.clone(), journal.clone()).boxed()),
-            ("messages", messages::run(node, journal.clone(), unsent).boxed()),
-            ("snapshot-writer", snapshots::run_writer(journal.clone()).boxed()),
-            ("snapshot-loader", snapshots::run_loader(journal, received).boxed()),
+            (
+                "membership",
+                membership::run(node.clone(), journal.clone()).boxed(),
+            ),
+            (
+                "messages",
+                messages::run(node, journal.clone(), unsent).boxed(),
+            ),
+            (
+                "snapshot-writer",
+                snapshots::run_writer(journal.clone()).boxed(),
+            ),
+            (
+                "snapshot-loader",
+                snapshots::run_loader(journal, received).boxed(),
+            ),
         ]
     });
-    Replication { handle, driver: driver.run(stop).boxed(), applier, tasks }
+    Replication {
+        handle,
+        driver: driver.run(stop).boxed(),
+        applier,
+        tasks,
+    }
 }
 
 /// The task that owns the protocol.
@@ -182,19 +219,34 @@ impl Driver {
             self.feed.publish_no_leader();
             // Stop serving before marking the loss, which may take many attempts.
             if let Halt::Journal(error) = &halt {
-                self.local.lineage_status.send_modify(|status| status.is_refused = true);
-                self.local.metrics.journal.lost.set(matches!(error, JournalError::Lost(_)).into());
+                self.local
+                    .lineage_status
+                    .send_modify(|status| status.is_refused = true);
+                self.local
+                    .metrics
+                    .journal
+                    .lost
+                    .set(matches!(error, JournalError::Lost(_)).into());
             }
             if let Halt::Journal(JournalError::Lost(Fault::Lost { label, .. })) = &halt {
                 // If marking fails, keep the heartbeat: it at least makes the other members wait for a while.
                 may_leave = self.mark_lost(*label, &stop).await;
             }
-            halt_member(&self.local, &self.journal.integrity, &self.feed.pending, Part::Log, &halt);
+            halt_member(
+                &self.local,
+                &self.journal.integrity,
+                &self.feed.pending,
+                Part::Log,
+                &halt,
+            );
         }
         if may_leave && !self.outage.is_ongoing() {
             // If this fails, the leader removes the heartbeat.
-            let _ =
-                with_timeout(self.local.settings.election_timeout, self.journal.database.forget(self.local.id())).await;
+            let _ = with_timeout(
+                self.local.settings.election_timeout,
+                self.journal.database.forget(self.local.id()),
+            )
+            .await;
         }
     }
 
@@ -205,9 +257,15 @@ impl Driver {
         for _ in 0..MARK_LOST_ATTEMPTS {
             match with_timeout(limit, database.mark_lost(label.to_bytes())).await {
                 Ok(()) => return true,
-                Err(error) => warn!(%error, "can't tell the other members that the database has lost writes"),
+                Err(error) => {
+                    warn!(%error, "can't tell the other members that the database has lost writes")
+                }
             }
-            if stop.run_until_cancelled(sleep(self.local.settings.election_timeout / 4)).await.is_none() {
+            if stop
+                .run_until_cancelled(sleep(self.local.settings.election_timeout / 4))
+                .await
+                .is_none()
+            {
                 break;
             }
         }
@@ -228,7 +286,9 @@ impl Driver {
             self.publish_status();
             self.follow_applier();
             // A stopping member that has no contact with the database doesn't wait for it.
-            if leave_deadline.is_some_and(|at| now >= at || self.protocol.contact_deadline().is_none()) {
+            if leave_deadline
+                .is_some_and(|at| now >= at || self.protocol.contact_deadline().is_none())
+            {
                 return Ok(());
             }
             let mut due_at = None;
@@ -243,7 +303,10 @@ impl Driver {
                     at => due_at = Some(at),
                 }
             }
-            let wake_at = [due_at, self.protocol.contact_deadline(), leave_deadline].into_iter().flatten().min();
+            let wake_at = [due_at, self.protocol.contact_deadline(), leave_deadline]
+                .into_iter()
+                .flatten()
+                .min();
             let is_free = in_flight.is_none();
             let takes_proposals = is_free && !is_drained && self.protocol.takes_entries();
             let input = tokio::select! {
@@ -267,8 +330,10 @@ impl Driver {
                     // Accepted proposals are still appended, but no new ones are accepted.
                     self.feed.proposals.close();
                     self.protocol.decline_leadership();
-                    leave_deadline =
-                        Some(self.journal.started.elapsed() + LEAVE_TIMEOUTS * self.local.settings.election_timeout);
+                    leave_deadline = Some(
+                        self.journal.started.elapsed()
+                            + LEAVE_TIMEOUTS * self.local.settings.election_timeout,
+                    );
                 }
                 Input::Responded(response) => {
                     in_flight = None;
@@ -277,7 +342,9 @@ impl Driver {
                         Err(error) => self.fail(error),
                     }
                 }
-                Input::Command(Command::TransferLeadership(to)) => self.protocol.transfer_leadership(to),
+                Input::Command(Command::TransferLeadership(to)) => {
+                    self.protocol.transfer_leadership(to)
+                }
                 Input::Command(Command::DeclineLeadership) => self.protocol.decline_leadership(),
                 Input::Command(Command::Install(loaded)) => self.loaded = Some(loaded),
                 Input::Hint => self.protocol.hint(*hints.borrow_and_update()),
@@ -292,7 +359,10 @@ impl Driver {
                     // The departure follows the last proposal, so the member is listed for as long as it writes.
                     is_drained = true;
                     let change = Some(Change::Depart(self.local.id()));
-                    self.protocol.propose(own_entry(Op::Member(MemberChange { change, ..MemberChange::default() })));
+                    self.protocol.propose(own_entry(Op::Member(MemberChange {
+                        change,
+                        ..MemberChange::default()
+                    })));
                     self.protocol.leave();
                 }
                 Input::Wake => {}
@@ -305,8 +375,9 @@ impl Driver {
         self.feed.reads.gather();
         // Skip proposals whose caller has given up, since they must not overwrite newer writes.
         let pending = &self.feed.pending;
-        self.protocol
-            .retain(&|entry| log_entry::split(entry.clone()).is_ok_and(|(id, _)| id == NOBODY || pending.has(id)));
+        self.protocol.retain(&|entry| {
+            log_entry::split(entry.clone()).is_ok_and(|(id, _)| id == NOBODY || pending.has(id))
+        });
         while self.protocol.takes_entries()
             && let Ok(proposal) = self.feed.proposals.try_recv()
         {
@@ -322,11 +393,30 @@ impl Driver {
         if let Some(number) = self.feed.reads.rounds.next() {
             self.round = Some((number, None));
         }
-        let Mark { index: applied, checksum } = self.journal.integrity.checksums.newest().unwrap_or_default();
+        let Mark {
+            index: applied,
+            checksum,
+        } = self
+            .journal
+            .integrity
+            .checksums
+            .newest()
+            .unwrap_or_default();
         let lag_entries = self.index.saturating_sub(applied) + self.protocol.rows_behind();
-        let vitals = Vitals { applied, checksum, lag_entries, clocks: Some(self.local.clock.report()) };
-        let exchange = self.protocol.begin(self.journal.started.elapsed(), vitals.encode_to_vec().into());
-        self.appending = exchange.append.as_ref().map(|append| (Instant::now(), append.batch.data.len()));
+        let vitals = Vitals {
+            applied,
+            checksum,
+            lag_entries,
+            clocks: Some(self.local.clock.report()),
+        };
+        let exchange = self.protocol.begin(
+            self.journal.started.elapsed(),
+            vitals.encode_to_vec().into(),
+        );
+        self.appending = exchange
+            .append
+            .as_ref()
+            .map(|append| (Instant::now(), append.batch.data.len()));
         self.local.metrics.journal.exchanges.inc();
         // After a failure, allow more time: the call may have to reconnect, or the database may just be slow.
         let limit = self.journal.call_timeout() * if self.outage.is_ongoing() { 2 } else { 1 };
@@ -340,7 +430,9 @@ impl Driver {
         self.outage.failed(&error);
         self.local.metrics.journal.failing.set(1);
         self.local.metrics.journal.failed_exchanges.inc();
-        self.journal.state.send_modify(|state| state.error = Some(error));
+        self.journal
+            .state
+            .send_modify(|state| state.error = Some(error));
         self.publish_state();
     }
 
@@ -351,12 +443,21 @@ impl Driver {
             metrics.appended_bytes.inc_by(bytes as u64);
             metrics.append_duration.observe(began.elapsed());
         }
-        let Ready { rows, read_position, has_listed } =
-            self.protocol.finish(self.journal.started.elapsed(), response)?;
+        let Ready {
+            rows,
+            read_position,
+            has_listed,
+        } = self
+            .protocol
+            .finish(self.journal.started.elapsed(), response)?;
         let has_recovered = !self.protocol.is_failing() && self.outage.end();
         metrics.failing.set(self.outage.is_ongoing().into());
-        if std::mem::replace(&mut self.has_read_position, read_position.is_some()) && read_position.is_none() {
-            info!("the database was restarted or has failed over: waiting until the other members have checked it");
+        if std::mem::replace(&mut self.has_read_position, read_position.is_some())
+            && read_position.is_none()
+        {
+            info!(
+                "the database was restarted or has failed over: waiting until the other members have checked it"
+            );
         }
         self.end_round(read_position);
         // Publish the peers before the rows. Otherwise the leader could apply the arrival of a member that isn't among
@@ -378,7 +479,9 @@ impl Driver {
     /// Gives the read position to the round of reads that has waited for this exchange. Without one, its reads wait for
     /// the next exchange.
     fn end_round(&mut self, read_position: Option<u64>) {
-        let Some((number, None)) = self.round else { return };
+        let Some((number, None)) = self.round else {
+            return;
+        };
         self.round = read_position.map(|read_position| (number, Some(read_position)));
         if read_position.is_none() {
             self.feed.reads.rounds.give_up();
@@ -387,10 +490,26 @@ impl Driver {
 
     /// Passes the entries of a row to the applier, followed by one that records the cursor.
     fn commit(&mut self, row: stentor_journal::Committed) {
-        let Cursor { place: Place { position, checksum }, observable, term, leader, bytes } = row.cursor;
-        let Place { position: observable_position, checksum: observable_checksum } = observable;
-        let cursor =
-            JournalCursor { position, checksum, term, leader, bytes, observable_position, observable_checksum };
+        let Cursor {
+            place: Place { position, checksum },
+            observable,
+            term,
+            leader,
+            bytes,
+        } = row.cursor;
+        let Place {
+            position: observable_position,
+            checksum: observable_checksum,
+        } = observable;
+        let cursor = JournalCursor {
+            position,
+            checksum,
+            term,
+            leader,
+            bytes,
+            observable_position,
+            observable_checksum,
+        };
         // The store writes the cursor in the same batch as the row, so after any crash it says which rows the cache
         // has.
         let end = own_entry(Op::JournalCursor(cursor));
@@ -399,15 +518,28 @@ impl Driver {
             context: Bytes::new(),
             payload: Payload::Entry(data),
         };
-        let entries: Vec<_> = row.entries.into_iter().chain([end]).zip(self.index + 1..).map(committed).collect();
+        let entries: Vec<_> = row
+            .entries
+            .into_iter()
+            .chain([end])
+            .zip(self.index + 1..)
+            .map(committed)
+            .collect();
         self.index += entries.len() as u64;
         self.feed.send(Work::Apply(entries));
     }
 
     /// Continues after the loaded snapshot, if there is one. No exchange may be in flight.
     fn install(&mut self) -> Result<(), Fault> {
-        let Some(loaded) = self.loaded.take() else { return Ok(()) };
-        let LoadedSnapshot { store, cursor, applied, contradicts } = *loaded;
+        let Some(loaded) = self.loaded.take() else {
+            return Ok(());
+        };
+        let LoadedSnapshot {
+            store,
+            cursor,
+            applied,
+            contradicts,
+        } = *loaded;
         let known = self.protocol.cursor().place.position;
         let end = cursor.place.position;
         if !self.protocol.needs_snapshot() || (end <= known && self.index > 0) {
@@ -417,7 +549,11 @@ impl Driver {
         // A snapshot with more rows but no more entries than this member has can't contain this member's rows.
         if contradicts || applied.index <= self.index {
             store.refuse();
-            return Err(Fault::Lost { label: self.protocol.label(), known, end });
+            return Err(Fault::Lost {
+                label: self.protocol.label(),
+                known,
+                end,
+            });
         }
         // The response to an exchange in flight would continue the old cursor, which is why there must be none.
         self.protocol.skip_to(cursor);
@@ -443,22 +579,36 @@ impl Driver {
         }
         let applied = progress.applied();
         reads.serve(applied);
-        let lags =
-            self.index.saturating_sub(applied) >= MAX_UNAPPLIED || progress.waiting_bytes() >= MAX_UNAPPLIED_BYTES;
+        let lags = self.index.saturating_sub(applied) >= MAX_UNAPPLIED
+            || progress.waiting_bytes() >= MAX_UNAPPLIED_BYTES;
         self.protocol.set_paused(lags);
         progress.set_awaited(lags.then_some(applied + 1).or(reads.rounds.awaited()));
     }
 
     fn publish_status(&self) {
         let leader = self.protocol.leader();
-        let role = if leader == Some(self.local.id()) { Role::Leader } else { Role::Follower };
-        let now = RaftStatus { term: self.protocol.cursor().term, leader, role };
-        self.feed.raft_status.send_if_modified(|status| std::mem::replace(status, now) != now);
+        let role = if leader == Some(self.local.id()) {
+            Role::Leader
+        } else {
+            Role::Follower
+        };
+        let now = RaftStatus {
+            term: self.protocol.cursor().term,
+            leader,
+            role,
+        };
+        self.feed
+            .raft_status
+            .send_if_modified(|status| std::mem::replace(status, now) != now);
     }
 
     fn publish_progress(&self) {
         self.feed.publish_committed(self.index);
-        self.local.metrics.journal.position.set(self.protocol.cursor().place.position as i64);
+        self.local
+            .metrics
+            .journal
+            .position
+            .set(self.protocol.cursor().place.position as i64);
     }
 
     /// Tells the other tasks what the protocol knows. This happens a few times per election timeout.
@@ -466,12 +616,24 @@ impl Driver {
         self.feed.reads.rounds.retain(|read| !read.is_closed());
         let peers = self.protocol.peers();
         let snapshot = self.protocol.snapshot().cloned();
-        let since_snapshot =
-            self.protocol.cursor().bytes.saturating_sub(snapshots::summary_of(snapshot.as_ref()).bytes);
-        self.local.metrics.journal.bytes_since_snapshot.set(since_snapshot as i64);
+        let since_snapshot = self
+            .protocol
+            .cursor()
+            .bytes
+            .saturating_sub(snapshots::summary_of(snapshot.as_ref()).bytes);
+        self.local
+            .metrics
+            .journal
+            .bytes_since_snapshot
+            .set(since_snapshot as i64);
         self.journal.state.send_modify(|state| {
             let error = state.error.take().filter(|_| self.outage.is_ongoing());
-            *state = ClusterState { peers, snapshot, needs_snapshot: self.protocol.needs_snapshot(), error };
+            *state = ClusterState {
+                peers,
+                snapshot,
+                needs_snapshot: self.protocol.needs_snapshot(),
+                error,
+            };
         });
     }
 
@@ -479,11 +641,15 @@ impl Driver {
         let state = self.journal.state.borrow();
         self.awaited_checksums.retain(|id, _| state.is_active(*id));
         for (id, peer) in state.peers.iter().filter(|(_, peer)| peer.is_active) {
-            let Vitals { applied: index, checksum, .. } = vitals_of(peer);
-            self.journal
-                .integrity
-                .checksums
-                .compare(Mark { index, checksum }, self.awaited_checksums.entry(*id).or_default());
+            let Vitals {
+                applied: index,
+                checksum,
+                ..
+            } = vitals_of(peer);
+            self.journal.integrity.checksums.compare(
+                Mark { index, checksum },
+                self.awaited_checksums.entry(*id).or_default(),
+            );
         }
     }
 }

@@ -37,17 +37,35 @@ pub(super) async fn run(node: Arc<Node>, journal: Arc<Journal>) {
 }
 
 /// `raise_at` is the time at which to raise the cluster version, if all members support a higher one.
-async fn reconcile(node: &Node, journal: &Journal, raise_at: &mut Option<Instant>) -> Result<(), ProposeError> {
-    let LocalState { store, settings, environment, .. } = &*node.local;
+async fn reconcile(
+    node: &Node,
+    journal: &Journal,
+    raise_at: &mut Option<Instant>,
+) -> Result<(), ProposeError> {
+    let LocalState {
+        store,
+        settings,
+        environment,
+        ..
+    } = &*node.local;
     let own = node.local.id();
     let may_raise = store.view().members().common_version() > store.version();
     *raise_at = may_raise.then_some(raise_at.unwrap_or_else(|| Instant::now() + RAISE_DELAY));
     // If this member is listed already, its arrival only raises the version.
-    if store.view().members().get(own).is_none() || raise_at.is_some_and(|at| at <= Instant::now()) {
+    if store.view().members().get(own).is_none() || raise_at.is_some_and(|at| at <= Instant::now())
+    {
         node.replication.barrier.pass().await?;
         node.membership.begin_awaited_lineage().await?;
-        let record = MemberRecord { peer_urls: Vec::new(), ..cluster::own(settings, own) };
-        change(node, Change::Arrive(record), cluster::new_lineage_id(environment)).await?;
+        let record = MemberRecord {
+            peer_urls: Vec::new(),
+            ..cluster::own(settings, own)
+        };
+        change(
+            node,
+            Change::Arrive(record),
+            cluster::new_lineage_id(environment),
+        )
+        .await?;
     }
     if !node.local.is_leader() {
         return Ok(());
@@ -60,16 +78,29 @@ async fn reconcile(node: &Node, journal: &Journal, raise_at: &mut Option<Instant
         // If this fails, the next round tries again.
         let _ = with_timeout(journal.call_timeout(), journal.database.forget(*id)).await;
     }
-    let absent: Vec<u64> = members.voters().filter(|id| *id != own && !peers.contains_key(id)).collect();
+    let absent: Vec<u64> = members
+        .voters()
+        .filter(|id| *id != own && !peers.contains_key(id))
+        .collect();
     let mut departures = Vec::new();
     for id in absent {
-        info!("{} no longer runs: removing it from the members", node.local.name_of(id));
+        info!(
+            "{} no longer runs: removing it from the members",
+            node.local.name_of(id)
+        );
         departures.push(change(node, Change::Depart(id), 0));
     }
     try_join_all(departures).await.map(drop)
 }
 
 async fn change(node: &Node, change: Change, lineage_id: u64) -> Result<(), ProposeError> {
-    let change = MemberChange { change: Some(change), lineage_id, ..MemberChange::default() };
-    node.membership.change_members(&Caller::Member, change).await.map(drop)
+    let change = MemberChange {
+        change: Some(change),
+        lineage_id,
+        ..MemberChange::default()
+    };
+    node.membership
+        .change_members(&Caller::Member, change)
+        .await
+        .map(drop)
 }

@@ -54,11 +54,25 @@ pub(super) async fn call(journal: &Journal, to: u64, request: Request) -> Result
         let (caller, mut reply) = oneshot::channel();
         calls.waiting.lock().insert(number, caller);
         defer! { calls.waiting.lock().remove(&number); }
-        let payload = PeerCall { sender: None, request: Some(request) }.encode_to_vec().into();
-        let message = PeerMessage { sender: journal.local.id(), number, is_response: false, payload };
+        let payload = PeerCall {
+            sender: None,
+            request: Some(request),
+        }
+        .encode_to_vec()
+        .into();
+        let message = PeerMessage {
+            sender: journal.local.id(),
+            number,
+            is_response: false,
+            payload,
+        };
         let mut retry_after = journal.local.settings.election_timeout / 2;
         loop {
-            journal.outbox.send((to, message.clone())).await.map_err(|_| EtcdError::Stopped)?;
+            journal
+                .outbox
+                .send((to, message.clone()))
+                .await
+                .map_err(|_| EtcdError::Stopped)?;
             match timeout(retry_after, &mut reply).await {
                 Ok(reply) => return reply.map_err(|_| EtcdError::Stopped),
                 Err(_) => retry_after += retry_after / 2,
@@ -71,16 +85,36 @@ pub(super) async fn call(journal: &Journal, to: u64, request: Request) -> Result
         () = inactive => return Err(Status::unavailable("this member doesn't keep up with the journal")),
         reply = replied => reply?,
     };
-    let PeerReply { response, code, message } =
-        PeerReply::decode(reply).map_err(|e| Status::internal(e.to_string()))?;
+    let PeerReply {
+        response,
+        code,
+        message,
+    } = PeerReply::decode(reply).map_err(|e| Status::internal(e.to_string()))?;
     // A newer version may give a response that this one doesn't know.
-    response.ok_or_else(|| Status::new(if code == 0 { Code::Unknown } else { Code::from(code) }, message))
+    response.ok_or_else(|| {
+        Status::new(
+            if code == 0 {
+                Code::Unknown
+            } else {
+                Code::from(code)
+            },
+            message,
+        )
+    })
 }
 
 /// Sends this member's messages, and handles those that arrive. Never returns.
-pub(super) async fn run(node: Arc<Node>, journal: Arc<Journal>, outbox: mpsc::Receiver<(u64, PeerMessage)>) {
+pub(super) async fn run(
+    node: Arc<Node>,
+    journal: Arc<Journal>,
+    outbox: mpsc::Receiver<(u64, PeerMessage)>,
+) {
     let (request_queue, requests) = mpsc::channel(MAX_REQUESTS);
-    futures::future::join(send_and_receive(&journal, request_queue, outbox), serve(&node, &journal, requests)).await;
+    futures::future::join(
+        send_and_receive(&journal, request_queue, outbox),
+        serve(&node, &journal, requests),
+    )
+    .await;
 }
 
 async fn send_and_receive(
@@ -103,13 +137,20 @@ async fn send_and_receive(
         while outgoing.values().all(|batch| batch.len() < MAX_BATCH_BYTES)
             && let Some((receiver, message)) = next.take().or_else(|| outbox.try_recv().ok())
         {
-            outgoing.entry(receiver).or_default().extend(message.encode_length_delimited_to_vec());
+            outgoing
+                .entry(receiver)
+                .or_default()
+                .extend(message.encode_length_delimited_to_vec());
         }
-        let transfer = journal.database.send_and_receive(journal.local.id(), outgoing);
+        let transfer = journal
+            .database
+            .send_and_receive(journal.local.id(), outgoing);
         match with_timeout(journal.call_timeout(), transfer).await {
             Ok(incoming) => {
                 is_failing = false;
-                incoming.into_iter().for_each(|batch| deliver(batch, &journal.calls, &requests));
+                incoming
+                    .into_iter()
+                    .for_each(|batch| deliver(batch, &journal.calls, &requests));
             }
             Err(error) => {
                 if !std::mem::replace(&mut is_failing, true) {
@@ -136,7 +177,12 @@ fn deliver(mut batch: Bytes, calls: &Calls, requests: &mpsc::Sender<PeerMessage>
 /// Serves the requests of other members. A repeated request is ignored while the first is in progress.
 async fn serve(node: &Node, journal: &Journal, requests: mpsc::Receiver<PeerMessage>) {
     let in_progress = &Mutex::new(BTreeSet::new());
-    let serve = |PeerMessage { sender, number, payload, .. }| async move {
+    let serve = |PeerMessage {
+                     sender,
+                     number,
+                     payload,
+                     ..
+                 }| async move {
         if !in_progress.lock().insert((sender, number)) {
             return;
         }
@@ -147,9 +193,11 @@ async fn serve(node: &Node, journal: &Journal, requests: mpsc::Receiver<PeerMess
         in_progress.lock().remove(&(sender, number));
         let reply = match response {
             Ok(Ok(reply)) => reply,
-            Ok(Err(status)) => {
-                PeerReply { response: None, code: status.code().into(), message: status.message().to_owned() }
-            }
+            Ok(Err(status)) => PeerReply {
+                response: None,
+                code: status.code().into(),
+                message: status.message().to_owned(),
+            },
             Err(_) => return,
         };
         let reply = PeerMessage {
@@ -161,5 +209,7 @@ async fn serve(node: &Node, journal: &Journal, requests: mpsc::Receiver<PeerMess
         // The receiver is in the same task.
         let _ = journal.outbox.send((sender, reply)).await;
     };
-    ReceiverStream::new(requests).for_each_concurrent(MAX_REQUESTS, serve).await;
+    ReceiverStream::new(requests)
+        .for_each_concurrent(MAX_REQUESTS, serve)
+        .await;
 }

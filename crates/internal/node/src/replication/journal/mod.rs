@@ -93,8 +93,14 @@ struct LoadedSnapshot {
 /// Converts the cursor that a store has recorded. A store has none before the first row.
 fn cursor_of(record: Option<JournalCursor>) -> Cursor {
     record.map_or_else(Cursor::default, |record| Cursor {
-        place: Place { position: record.position, checksum: record.checksum },
-        observable: Place { position: record.observable_position, checksum: record.observable_checksum },
+        place: Place {
+            position: record.position,
+            checksum: record.checksum,
+        },
+        observable: Place {
+            position: record.observable_position,
+            checksum: record.observable_checksum,
+        },
         term: record.term,
         leader: record.leader,
         bytes: record.bytes,
@@ -108,7 +114,10 @@ fn vitals_of(peer: &Peer) -> Vitals {
 
 impl Journal {
     async fn send(&self, command: Command) -> Result<(), EtcdError> {
-        self.commands.send(command).await.map_err(|_| EtcdError::Stopped)
+        self.commands
+            .send(command)
+            .await
+            .map_err(|_| EtcdError::Stopped)
     }
 
     /// Returns the timeout of an exchange or another small call.
@@ -121,7 +130,11 @@ impl Journal {
         // A member serves clients only once it is in the list of members.
         let has_begun = view.lineage().id != 0 && view.members().get(self.local.id()).is_some();
         self.local.lineage_status.send_if_modified(|status| {
-            let now = LineageStatus { has_begun, is_awaited: view.awaits_lineage(), ..*status };
+            let now = LineageStatus {
+                has_begun,
+                is_awaited: view.awaits_lineage(),
+                ..*status
+            };
             std::mem::replace(status, now) != now
         });
     }
@@ -129,7 +142,10 @@ impl Journal {
 
 impl Subscriber for Journal {
     fn notify(&self, effect: Effect<'_>, _: &Store) {
-        if matches!(effect, Effect::MembersChanged | Effect::LineageBegun | Effect::StoreReplaced) {
+        if matches!(
+            effect,
+            Effect::MembersChanged | Effect::LineageBegun | Effect::StoreReplaced
+        ) {
             self.update_lineage_status();
         }
     }
@@ -149,10 +165,19 @@ impl Backend for Journal {
         if self.local.clock.origin().is_some() {
             // Once the cluster time is known, use the clocks in the peer's heartbeat. That is less precise than a call,
             // but free.
-            let peer = self.state.borrow().peers.get(&of).filter(|peer| peer.is_active)?.clone();
+            let peer = self
+                .state
+                .borrow()
+                .peers
+                .get(&of)
+                .filter(|peer| peer.is_active)?
+                .clone();
             let clocks = vitals_of(&peer).clocks?;
             let written = peer.written?;
-            return Some((clocks, self.started + written.start..self.started + written.end));
+            return Some((
+                clocks,
+                self.started + written.start..self.started + written.end,
+            ));
         }
         let begun = Instant::now();
         let response = <dyn Backend>::members(self, of).await.ok()?;
@@ -161,20 +186,41 @@ impl Backend for Journal {
 
     fn timekeepers(&self) -> Vec<u64> {
         let state = self.state.borrow();
-        let running = state.peers.iter().filter(|(_, peer)| peer.is_active && !peer.payload.is_empty());
-        running.map(|(id, _)| *id).chain([self.local.id()]).collect()
+        let running = state
+            .peers
+            .iter()
+            .filter(|(_, peer)| peer.is_active && !peer.payload.is_empty());
+        running
+            .map(|(id, _)| *id)
+            .chain([self.local.id()])
+            .collect()
     }
 
     async fn followers(&self) -> Result<ProgressResponse, EtcdError> {
         let committed = self.local.progress.committed();
         let follower = |(id, peer): (&u64, &Peer)| {
-            let Vitals { applied, lag_entries, .. } = vitals_of(peer);
+            let Vitals {
+                applied,
+                lag_entries,
+                ..
+            } = vitals_of(peer);
             // An active peer has advanced since its heartbeat, so its lag is a better estimate than its applied index.
-            let matched = if peer.is_active { committed.saturating_sub(lag_entries) } else { applied };
-            FollowerProgress { id: *id, matched, recent: peer.is_active && !peer.declines_leadership }
+            let matched = if peer.is_active {
+                committed.saturating_sub(lag_entries)
+            } else {
+                applied
+            };
+            FollowerProgress {
+                id: *id,
+                matched,
+                recent: peer.is_active && !peer.declines_leadership,
+            }
         };
         let followers = self.state.borrow().peers.iter().map(follower).collect();
-        Ok(ProgressResponse { committed, followers })
+        Ok(ProgressResponse {
+            committed,
+            followers,
+        })
     }
 
     async fn transfer_leadership(&self, to: u64) -> Result<(), EtcdError> {
@@ -190,7 +236,9 @@ impl Backend for Journal {
         Some(match &state.error {
             Some(error) => error.to_string(),
             None if state.needs_snapshot => "this member is loading a snapshot".to_owned(),
-            None => "the database is slow or has just failed over, or this member is behind".to_owned(),
+            None => {
+                "the database is slow or has just failed over, or this member is behind".to_owned()
+            }
         })
     }
 

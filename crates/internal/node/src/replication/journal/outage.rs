@@ -15,7 +15,10 @@ pub(super) fn call_timeout(election_timeout: Duration) -> Duration {
 }
 
 /// Abandons a call after `limit`.
-pub(super) async fn with_timeout<T>(limit: Duration, call: Call<'_, T>) -> Result<T, DatabaseError> {
+pub(super) async fn with_timeout<T>(
+    limit: Duration,
+    call: Call<'_, T>,
+) -> Result<T, DatabaseError> {
     let timed_out = |_| {
         DatabaseError::new(
             ErrorKind::Unreachable,
@@ -45,7 +48,11 @@ impl Outage {
 
     pub(super) fn failed(&mut self, error: &DatabaseError) {
         let now = Instant::now();
-        let failures = self.0.get_or_insert(Failures { since: now, logged: now, kinds: Vec::new() });
+        let failures = self.0.get_or_insert(Failures {
+            since: now,
+            logged: now,
+            kinds: Vec::new(),
+        });
         if now >= failures.logged + LOG_INTERVAL {
             failures.kinds.clear();
         }
@@ -62,8 +69,13 @@ impl Outage {
 
     /// Records a successful call. Returns true if it has ended an outage.
     pub(super) fn end(&mut self) -> bool {
-        let Some(failures) = self.0.take() else { return false };
-        info!(after_ms = failures.since.elapsed().as_millis() as u64, "the database works again");
+        let Some(failures) = self.0.take() else {
+            return false;
+        };
+        info!(
+            after_ms = failures.since.elapsed().as_millis() as u64,
+            "the database works again"
+        );
         true
     }
 }

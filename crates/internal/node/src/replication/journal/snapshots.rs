@@ -47,12 +47,19 @@ const PAUSE_TIMEOUTS: u32 = 10;
 const MAX_DOUBLINGS: u32 = 5;
 
 pub(super) fn summary_of(snapshot: Option<&Snapshot>) -> Summary {
-    snapshot.and_then(|snapshot| Summary::decode(snapshot.summary.clone()).ok()).unwrap_or_default()
+    snapshot
+        .and_then(|snapshot| Summary::decode(snapshot.summary.clone()).ok())
+        .unwrap_or_default()
 }
 
 /// Writes snapshots while this member leads. Never returns.
 pub(super) async fn run_writer(journal: Arc<Journal>) {
-    let LocalState { settings, environment, metrics, .. } = &*journal.local;
+    let LocalState {
+        settings,
+        environment,
+        metrics,
+        ..
+    } = &*journal.local;
     let mut state = journal.state.subscribe();
     let mut failures = 0;
     // The sender lives as long as `journal`.
@@ -88,10 +95,17 @@ pub(super) async fn run_writer(journal: Arc<Journal>) {
 
 /// Returns whether a snapshot is due. The rows since the last one must be larger than the store, which keeps the cost
 /// per write constant.
-fn is_due(Journal { local, integrity, .. }: &Journal, last: Summary) -> bool {
+fn is_due(
+    Journal {
+        local, integrity, ..
+    }: &Journal,
+    last: Summary,
+) -> bool {
     let view = local.view();
     let entries = view.applied().index.saturating_sub(last.index);
-    let bytes = cursor_of(view.journal_cursor()).bytes.saturating_sub(last.bytes);
+    let bytes = cursor_of(view.journal_cursor())
+        .bytes
+        .saturating_sub(last.bytes);
     is_intact(integrity)
         && bytes > view.used_bytes()
         && (entries >= local.settings.snapshot_count || bytes >= SNAPSHOT_BYTES)
@@ -103,24 +117,41 @@ fn is_intact(integrity: &Integrity) -> bool {
 }
 
 async fn write(journal: &Journal) -> Result<(), JournalError> {
-    let Journal { local, integrity, .. } = journal;
+    let Journal {
+        local, integrity, ..
+    } = journal;
     let database = &*journal.database;
     let store = local.store.clone();
     let begun = Instant::now();
-    let opened = local.environment.workers.blocking(move || store.member_snapshot(env!("CARGO_PKG_VERSION")));
+    let opened = local
+        .environment
+        .workers
+        .blocking(move || store.member_snapshot(env!("CARGO_PKG_VERSION")));
     let (view, reader) = opened.await.map_err(stopping)??;
     let Cursor { place, bytes, .. } = cursor_of(view.journal_cursor());
-    let summary = Summary { index: view.applied().index, bytes, needs_bump: false, cluster_version: view.version() };
+    let summary = Summary {
+        index: view.applied().index,
+        bytes,
+        needs_bump: false,
+        cluster_version: view.version(),
+    };
     drop(view);
     let size = reader.remaining_bytes();
     let snapshot = upload(database, reader, place, summary, &local.environment).await?;
     // Checked again, since a dispute may have begun during the upload, and reading the store may have found damage.
     if !is_intact(integrity) {
-        return Err(JournalError::Snapshot("the data of this member is in doubt"));
+        return Err(JournalError::Snapshot(
+            "the data of this member is in doubt",
+        ));
     }
     publish(database, snapshot).await?;
     let took_ms = begun.elapsed().as_millis() as u64;
-    info!(position = place.position, estimated_bytes = size, took_ms, "wrote a snapshot to the database");
+    info!(
+        position = place.position,
+        estimated_bytes = size,
+        took_ms,
+        "wrote a snapshot to the database"
+    );
     Ok(())
 }
 
@@ -151,15 +182,24 @@ pub(super) async fn upload(
     environment: &Environment,
 ) -> Result<Snapshot, JournalError> {
     let id = start(database, environment).await?;
-    let chunk_bytes = reader.remaining_bytes().div_ceil(MIN_CHUNKS).min(MAX_CHUNK_BYTES) as usize;
+    let chunk_bytes = reader
+        .remaining_bytes()
+        .div_ceil(MIN_CHUNKS)
+        .min(MAX_CHUNK_BYTES) as usize;
     let mut written = Vec::new();
     loop {
-        let step = environment.workers.blocking(move || (reader.next_chunk(chunk_bytes), reader));
+        let step = environment
+            .workers
+            .blocking(move || (reader.next_chunk(chunk_bytes), reader));
         let (chunk, rest) = step.await.map_err(stopping)?;
         let Some(chunk) = chunk? else { break };
         let number = written.len() as u32;
         let crc = crc32c::crc32c(&chunk);
-        with_timeout(SNAPSHOT_CALL_TIMEOUT, database.write_chunk(id, number, chunk)).await?;
+        with_timeout(
+            SNAPSHOT_CALL_TIMEOUT,
+            database.write_chunk(id, number, chunk),
+        )
+        .await?;
         written.push(crc);
         reader = rest;
     }
@@ -167,41 +207,78 @@ pub(super) async fn upload(
     for (number, crc) in (0..).zip(&written) {
         match with_timeout(SNAPSHOT_CALL_TIMEOUT, database.read_chunk(id, number)).await? {
             Some(chunk) if crc32c::crc32c(&chunk) == *crc => {}
-            Some(_) => return Err(JournalError::Snapshot("the database has returned other bytes than were written")),
+            Some(_) => {
+                return Err(JournalError::Snapshot(
+                    "the database has returned other bytes than were written",
+                ));
+            }
             None => return Err(JournalError::Snapshot(SUPERSEDED)),
         }
     }
-    Ok(Snapshot { id, place, chunks: written.len() as u32, summary: summary.encode_to_vec().into() })
+    Ok(Snapshot {
+        id,
+        place,
+        chunks: written.len() as u32,
+        summary: summary.encode_to_vec().into(),
+    })
 }
 
 const SUPERSEDED: &str = "another one was started meanwhile, or the database has lost parts of it";
 
-pub(super) async fn publish(database: &dyn Database, snapshot: Snapshot) -> Result<(), JournalError> {
-    let is_published = with_timeout(SNAPSHOT_CALL_TIMEOUT, database.publish_snapshot(snapshot)).await?;
-    if is_published { Ok(()) } else { Err(JournalError::Snapshot(SUPERSEDED)) }
+pub(super) async fn publish(
+    database: &dyn Database,
+    snapshot: Snapshot,
+) -> Result<(), JournalError> {
+    let is_published =
+        with_timeout(SNAPSHOT_CALL_TIMEOUT, database.publish_snapshot(snapshot)).await?;
+    if is_published {
+        Ok(())
+    } else {
+        Err(JournalError::Snapshot(SUPERSEDED))
+    }
 }
 
 /// Loads the newest snapshot whenever the driver needs one. Returns only if this version can't use it.
 pub(super) async fn run_loader(journal: Arc<Journal>, received: Arc<dyn Received>) {
-    let LocalState { settings, metrics, .. } = &*journal.local;
+    let LocalState {
+        settings, metrics, ..
+    } = &*journal.local;
     let mut state = journal.state.subscribe();
     let mut failures = 0;
     let one_at_a_time = Arc::new(Semaphore::new(1));
     loop {
-        let needed = state.wait_for(|state| state.needs_snapshot && state.snapshot.is_some()).await;
-        let Some(snapshot) = needed.ok().and_then(|state| state.snapshot.clone()) else { return };
+        let needed = state
+            .wait_for(|state| state.needs_snapshot && state.snapshot.is_some())
+            .await;
+        let Some(snapshot) = needed.ok().and_then(|state| state.snapshot.clone()) else {
+            return;
+        };
         // Checked first, since the records of a newer version would make every attempt fail.
-        if let Err(error) = version::check(summary_of(Some(&snapshot)).cluster_version, settings.supported_version) {
+        if let Err(error) = version::check(
+            summary_of(Some(&snapshot)).cluster_version,
+            settings.supported_version,
+        ) {
             return journal.local.health.fail(Part::Store, &Halt::Store(error));
         }
-        let Ok(permit) = one_at_a_time.clone().acquire_owned().await else { return };
+        let Ok(permit) = one_at_a_time.clone().acquire_owned().await else {
+            return;
+        };
         let _loading = GaugeGuard::increment(&metrics.server.snapshot_apply_in_progress);
-        info!(position = snapshot.place.position, chunks = snapshot.chunks, "loading a snapshot from the database");
+        info!(
+            position = snapshot.place.position,
+            chunks = snapshot.chunks,
+            "loading a snapshot from the database"
+        );
         match load(&journal.local, &*journal.database, &snapshot, &*received).await {
             Ok((engine, cursor, applied, contradicts)) => {
                 let (done, is_done) = oneshot::channel();
                 let store = ReceivedStore::new(engine, received.clone(), permit, done);
-                let install = Command::Install(Box::new(LoadedSnapshot { store, cursor, applied, contradicts }));
+                let install = Command::Install(Box::new(LoadedSnapshot {
+                    store,
+                    cursor,
+                    applied,
+                    contradicts,
+                }));
                 if journal.send(install).await.is_err() || is_done.await.is_err() {
                     // The member is stopping.
                     return;
@@ -248,34 +325,55 @@ async fn load(
     });
     // A snapshot at position 0 is a restored backup of another cluster.
     let is_backup = snapshot.place.position == 0;
-    let options =
-        RestoreOptions { drop_alarms: is_backup, applied: is_backup.then_some(BEFORE_FIRST), ..Default::default() };
+    let options = RestoreOptions {
+        drop_alarms: is_backup,
+        applied: is_backup.then_some(BEFORE_FIRST),
+        ..Default::default()
+    };
     let restored = receive(chunks, engine.clone(), local.environment.workers, options).await;
     let applied = restored.map_err(|status| failed(status.message()))?.applied;
     let cursor = cursor_of(stentor_state::journal_cursor(&*engine).map_err(failed)?);
     if cursor.place != snapshot.place {
-        return Err(failed("it has another place in the journal than the database says"));
+        return Err(failed(
+            "it has another place in the journal than the database says",
+        ));
     }
     if is_backup {
         let needs_bump = summary_of(Some(snapshot)).needs_bump;
-        stentor_state::mark_restored(&*engine, local.identity.cluster_id, needs_bump).map_err(failed)?;
+        stentor_state::mark_restored(&*engine, local.identity.cluster_id, needs_bump)
+            .map_err(failed)?;
     }
     let own = local.view();
     let other = engine.clone();
     let version = local.settings.supported_version;
-    let compared = local.environment.workers.blocking(move || contradicts(other, version, &own));
-    let contradicts = compared.await.map_err(|error| failed(stopping(error)))?.map_err(failed)?;
+    let compared = local
+        .environment
+        .workers
+        .blocking(move || contradicts(other, version, &own));
+    let contradicts = compared
+        .await
+        .map_err(|error| failed(stopping(error)))?
+        .map_err(failed)?;
     received.complete().map_err(failed)?;
     Ok((engine, cursor, applied, contradicts))
 }
 
 /// Returns whether the keys of a snapshot differ from those of the cache, at the cache's revision. This is the only way
 /// to notice a loss once the rows are trimmed, and watchers must not continue in another history.
-fn contradicts(snapshot: Arc<dyn Engine>, supported_version: u32, own: &View) -> Result<bool, stentor_mvcc::Error> {
+fn contradicts(
+    snapshot: Arc<dyn Engine>,
+    supported_version: u32,
+    own: &View,
+) -> Result<bool, stentor_mvcc::Error> {
     if own.applied().index == 0 {
         return Ok(false);
     }
-    let snapshot = Store::open_supporting(snapshot, stentor_mvcc::Options::default(), supported_version)?.view();
+    let snapshot = Store::open_supporting(
+        snapshot,
+        stentor_mvcc::Options::default(),
+        supported_version,
+    )?
+    .view();
     let at = own.revision();
     if snapshot.compacted().is_some_and(|compacted| compacted > at) {
         // Watchers learn that their history is compacted.

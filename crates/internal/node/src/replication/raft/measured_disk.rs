@@ -17,7 +17,10 @@ pub(crate) struct MeasuredDisk {
 
 impl MeasuredDisk {
     fn measured(&self, file: Arc<dyn File>) -> Arc<dyn File> {
-        Arc::new(MeasuredFile { file, metrics: self.metrics.clone() })
+        Arc::new(MeasuredFile {
+            file,
+            metrics: self.metrics.clone(),
+        })
     }
 }
 
@@ -63,7 +66,10 @@ struct MeasuredFile {
 
 impl MeasuredFile {
     fn written(&self, bytes: &[u8], begun: Instant) {
-        self.metrics.disk.wal_write_duration.observe(begun.elapsed());
+        self.metrics
+            .disk
+            .wal_write_duration
+            .observe(begun.elapsed());
         self.metrics.disk.wal_write_bytes.inc_by(bytes.len() as i64);
     }
 }

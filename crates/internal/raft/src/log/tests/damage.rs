@@ -6,13 +6,19 @@ use stentor_harness::disk::FaultyDisk;
 
 use super::super::files::segment_name;
 use super::super::format::{FIRST_FRAME, SECTOR};
-use super::super::{Disk as _, Durability, END_MARKER, Entry, Log, LogError, LogPosition, Options, SalvagedLog};
+use super::super::{
+    Disk as _, Durability, END_MARKER, Entry, Log, LogError, LogPosition, Options, SalvagedLog,
+};
 use super::{ChangeGenerator, Content};
 
 /// Use small segments with few changes each. Preallocated zeros would waste time, because corrupting them has no
 /// effect.
-const OPTIONS: Options =
-    Options { segment_bytes: 4 << 10, cached_bytes: 0, preallocation_bytes: 512, keeps_purged: false };
+const OPTIONS: Options = Options {
+    segment_bytes: 4 << 10,
+    cached_bytes: 0,
+    preallocation_bytes: 512,
+    keeps_purged: false,
+};
 
 /// Creates a log with some segments, as a killed process leaves it. Returns its content too.
 fn log(seed: u64, last: Durability) -> (FaultyDisk, Content) {
@@ -38,7 +44,11 @@ fn log(seed: u64, last: Durability) -> (FaultyDisk, Content) {
 }
 
 fn entry(term: u64, index: u64) -> Entry {
-    Entry { position: LogPosition { term, index }, data: vec![index as u8; 300].into(), ..Entry::default() }
+    Entry {
+        position: LogPosition { term, index },
+        data: vec![index as u8; 300].into(),
+        ..Entry::default()
+    }
 }
 
 /// Appends the next entry and syncs it.
@@ -60,8 +70,14 @@ fn three_segments(options: Options) -> (FaultyDisk, Log, Vec<FaultyDisk>) {
 }
 
 fn files(disk: &FaultyDisk) -> BTreeMap<String, Vec<u8>> {
-    let names = disk.list().unwrap().into_iter().chain([END_MARKER.to_owned()]);
-    names.filter_map(|name| Some((name.clone(), disk.contents(&name)?))).collect()
+    let names = disk
+        .list()
+        .unwrap()
+        .into_iter()
+        .chain([END_MARKER.to_owned()]);
+    names
+        .filter_map(|name| Some((name.clone(), disk.contents(&name)?)))
+        .collect()
 }
 
 /// Opens a log. If it is damaged, checks that no file has changed, and returns the name of the damaged one.
@@ -71,7 +87,10 @@ fn open(disk: &FaultyDisk) -> Result<Log, String> {
         Ok(log) => Ok(log.expect("the log was not found")),
         Err(LogError::Corrupt { file, .. }) => {
             let created = Log::create(Arc::new(disk.clone()), LogPosition::default(), OPTIONS);
-            assert!(matches!(created, Err(LogError::Corrupt { .. })), "{created:?}");
+            assert!(
+                matches!(created, Err(LogError::Corrupt { .. })),
+                "{created:?}"
+            );
             assert!(files(disk) == before, "files were changed");
             Err(file)
         }
@@ -80,25 +99,46 @@ fn open(disk: &FaultyDisk) -> Result<Log, String> {
 }
 
 /// Damages a copy of a log, and checks that it is either refused or complete. Returns true if it is refused.
-fn is_refused(disk: &FaultyDisk, whole: &Content, what: &str, damage: impl FnOnce(&FaultyDisk) -> bool) -> bool {
+fn is_refused(
+    disk: &FaultyDisk,
+    whole: &Content,
+    what: &str,
+    damage: impl FnOnce(&FaultyDisk) -> bool,
+) -> bool {
     let damaged = disk.copy();
     if !damage(&damaged) {
         return false;
     }
-    open(&damaged).map(|log| assert!(Content::of(&log).unwrap() == *whole, "{what} goes unnoticed")).is_err()
+    open(&damaged)
+        .map(|log| {
+            assert!(
+                Content::of(&log).unwrap() == *whole,
+                "{what} goes unnoticed"
+            )
+        })
+        .is_err()
 }
 
 /// This needs no end marker, so it holds after a power failure and with --unsafe-no-fsync too.
 #[test]
 fn flipped_bits_are_detected_or_irrelevant() {
-    for (seed, last) in [(1, Durability::Buffered), (2, Durability::Synced), (3, Durability::Synced)] {
+    for (seed, last) in [
+        (1, Durability::Buffered),
+        (2, Durability::Synced),
+        (3, Durability::Synced),
+    ] {
         let (disk, whole) = log(seed, last);
         assert!(seed == 3 || disk.delete(END_MARKER));
         let mut refused = 0;
         for (name, bytes) in files(&disk) {
             for offset in 0..bytes.len() as u64 {
                 let flip = |disk: &FaultyDisk| disk.flip(&name, offset, 1 << (offset % 7));
-                refused += u64::from(is_refused(&disk, &whole, &format!("a flip in {name} at {offset}"), flip));
+                refused += u64::from(is_refused(
+                    &disk,
+                    &whole,
+                    &format!("a flip in {name} at {offset}"),
+                    flip,
+                ));
             }
         }
         assert!(refused > 1_000, "{refused}");
@@ -110,12 +150,18 @@ fn cut_zeroed_and_deleted_files_are_detected_or_irrelevant() {
     for seed in 1..=10 {
         let (disk, whole) = log(seed, Durability::Synced);
         for (name, bytes) in files(&disk) {
-            is_refused(&disk, &whole, &format!("deleting {name}"), |disk| disk.delete(&name));
+            is_refused(&disk, &whole, &format!("deleting {name}"), |disk| {
+                disk.delete(&name)
+            });
             for at in (0..bytes.len() as u64).step_by(SECTOR / 4) {
                 let what = |verb| format!("{verb} {name} at {at} with seed {seed}");
                 is_refused(&disk, &whole, &what("cutting"), |disk| disk.cut(&name, at));
-                is_refused(&disk, &whole, &what("zeroing"), |disk| disk.zero(&name, at..at + SECTOR as u64));
-                is_refused(&disk, &whole, &what("zeroing the rest of"), |disk| disk.zero(&name, at..u64::MAX));
+                is_refused(&disk, &whole, &what("zeroing"), |disk| {
+                    disk.zero(&name, at..at + SECTOR as u64)
+                });
+                is_refused(&disk, &whole, &what("zeroing the rest of"), |disk| {
+                    disk.zero(&name, at..u64::MAX)
+                });
             }
         }
     }
@@ -123,7 +169,10 @@ fn cut_zeroed_and_deleted_files_are_detected_or_irrelevant() {
 
 #[test]
 fn frames_know_the_length_of_their_file() {
-    let (disk, log, _) = three_segments(Options { preallocation_bytes: 4 << 10, ..OPTIONS });
+    let (disk, log, _) = three_segments(Options {
+        preallocation_bytes: 4 << 10,
+        ..OPTIONS
+    });
     disk.delete(END_MARKER);
     for length in (2 * SECTOR as u64..log.current.bytes).step_by(8) {
         let cut = disk.copy();
@@ -147,7 +196,11 @@ fn missing_older_and_foreign_segments_are_detected() {
         };
         let older = copies.iter().map(|copy| copy.contents(&name));
         let own = (1..=3).map(|number| disk.contents(&segment_name(number)));
-        for bytes in older.chain(own).chain([other.contents(&name)]).filter(|bytes| *bytes != disk.contents(&name)) {
+        for bytes in older
+            .chain(own)
+            .chain([other.contents(&name)])
+            .filter(|bytes| *bytes != disk.contents(&name))
+        {
             assert_eq!(with(bytes), Err(name.clone()));
         }
     }
@@ -199,7 +252,10 @@ fn a_damaged_log_is_never_taken_for_none() {
         open(&damaged).unwrap_err();
     }
     // So does anything after the first frame, and any other file.
-    for part in [0..FIRST_FRAME as u64, FIRST_FRAME as u64..FIRST_FRAME as u64 + 64] {
+    for part in [
+        0..FIRST_FRAME as u64,
+        FIRST_FRAME as u64..FIRST_FRAME as u64 + 64,
+    ] {
         let damaged = copies[1].copy();
         assert!(damaged.delete(END_MARKER) && damaged.zero(&first, part));
         open(&damaged).unwrap_err();
@@ -213,12 +269,18 @@ fn a_damaged_log_is_never_taken_for_none() {
 fn a_useless_end_marker_is_replaced() {
     let (disk, log, copies) = three_segments(OPTIONS);
     let (other, ..) = three_segments(OPTIONS);
-    for end_marker in
-        [None, Some(Vec::new()), Some(vec![0; 40]), copies[0].contents(END_MARKER), other.contents(END_MARKER)]
-    {
+    for end_marker in [
+        None,
+        Some(Vec::new()),
+        Some(vec![0; 40]),
+        copies[0].contents(END_MARKER),
+        other.contents(END_MARKER),
+    ] {
         let disk = disk.copy();
         disk.delete(END_MARKER);
-        end_marker.into_iter().for_each(|end_marker| disk.put(END_MARKER, end_marker));
+        end_marker
+            .into_iter()
+            .for_each(|end_marker| disk.put(END_MARKER, end_marker));
         let mut opened = open(&disk).unwrap();
         assert_eq!(opened.last(), log.last());
         let before = disk.copy();
@@ -241,13 +303,22 @@ fn the_end_marker_survives_a_power_failure_after_a_clean_stop_or_an_idle_moment(
             log.prepare().unwrap();
         }
         let end = log.end;
-        log.append(None, &[entry(1, log.last().index + 1)], Durability::Buffered).unwrap();
+        log.append(
+            None,
+            &[entry(1, log.last().index + 1)],
+            Durability::Buffered,
+        )
+        .unwrap();
         if is_stopped {
             log.sync_all().unwrap();
         }
         // Loses everything that is not synced.
         disk.crash(&mut || 0);
-        assert!(if is_stopped { disk.zero(&segment_name(3), end..u64::MAX) } else { disk.delete(&segment_name(3)) });
+        assert!(if is_stopped {
+            disk.zero(&segment_name(3), end..u64::MAX)
+        } else {
+            disk.delete(&segment_name(3))
+        });
         assert_eq!(open(&disk).unwrap_err(), segment_name(3));
     }
 }
@@ -283,12 +354,19 @@ fn torn_appends_are_not_damage() {
     let to = log.end as usize;
     let last_with = |is_written: &dyn Fn(usize) -> bool| {
         let torn = before.copy();
-        torn.put(&name, (0..old.len()).map(|at| if is_written(at) { new[at] } else { old[at] }).collect());
+        torn.put(
+            &name,
+            (0..old.len())
+                .map(|at| if is_written(at) { new[at] } else { old[at] })
+                .collect(),
+        );
         open(&torn).unwrap().last()
     };
     let all = (1 << (to.div_ceil(SECTOR) - from / SECTOR)) - 1;
     for subset in 0..=all {
-        let found = last_with(&|at| (from..to).contains(&at) && subset >> (at / SECTOR - from / SECTOR) & 1 == 1);
+        let found = last_with(&|at| {
+            (from..to).contains(&at) && subset >> (at / SECTOR - from / SECTOR) & 1 == 1
+        });
         assert_eq!(found, if subset == all { log.last() } else { last });
     }
     for cut in from..to {
@@ -300,7 +378,11 @@ fn salvaged(disk: &FaultyDisk, id: Option<u64>, after: LogPosition) -> Vec<Entry
     let salvaged = SalvagedLog::find(disk, id, after).unwrap();
     let mut entries = Vec::new();
     while after.index + (entries.len() as u64) < salvaged.last().index {
-        entries.extend(salvaged.entries(after.index + 1 + entries.len() as u64).unwrap());
+        entries.extend(
+            salvaged
+                .entries(after.index + 1 + entries.len() as u64)
+                .unwrap(),
+        );
     }
     entries
 }
@@ -309,9 +391,14 @@ fn salvaged(disk: &FaultyDisk, id: Option<u64>, after: LogPosition) -> Vec<Entry
 fn all_entries_of_an_intact_log_are_salvaged() {
     for seed in 1..=100 {
         let (disk, whole) = log(seed, Durability::Synced);
-        let positions = [whole.start].into_iter().chain(whole.entries.iter().map(|entry| entry.position));
+        let positions = [whole.start]
+            .into_iter()
+            .chain(whole.entries.iter().map(|entry| entry.position));
         for (nth, after) in positions.enumerate() {
-            assert!(salvaged(&disk, None, after) == whole.entries[nth..], "seed {seed}, after {after:?}");
+            assert!(
+                salvaged(&disk, None, after) == whole.entries[nth..],
+                "seed {seed}, after {after:?}"
+            );
         }
     }
 }
@@ -322,14 +409,21 @@ fn entries_are_salvaged_up_to_the_first_damage_that_matters() {
     let entries = Content::of(&log).unwrap().entries;
     let (location, _) = log.index.find(12).unwrap();
     assert!(
-        disk.flip(&segment_name(location.segment), location.offset + 200, 1) && disk.zero(&segment_name(1), 0..512)
+        disk.flip(&segment_name(location.segment), location.offset + 200, 1)
+            && disk.zero(&segment_name(1), 0..512)
     );
     let after = |index| LogPosition { term: 1, index };
     assert!(salvaged(&disk, None, after(3)) == entries[3..11]);
     assert!(salvaged(&disk, None, after(11)).is_empty());
     assert!(salvaged(&disk, None, after(12)) == entries[12..]);
-    assert!(salvaged(&disk, Some(log.id() ^ 1), after(3)).is_empty(), "another log");
-    assert!(salvaged(&disk, None, LogPosition { term: 2, index: 3 }).is_empty(), "entries of an earlier leader");
+    assert!(
+        salvaged(&disk, Some(log.id() ^ 1), after(3)).is_empty(),
+        "another log"
+    );
+    assert!(
+        salvaged(&disk, None, LogPosition { term: 2, index: 3 }).is_empty(),
+        "entries of an earlier leader"
+    );
 }
 
 #[test]
@@ -337,7 +431,8 @@ fn entries_of_different_leaders_are_not_joined_across_damage() {
     let disk = FaultyDisk::new();
     let mut log = Log::create(Arc::new(disk.clone()), LogPosition::default(), OPTIONS).unwrap();
     for (term, index) in [(1, 1), (1, 2), (2, 2), (2, 3)] {
-        log.append(None, &[entry(term, index)], Durability::Synced).unwrap();
+        log.append(None, &[entry(term, index)], Durability::Synced)
+            .unwrap();
     }
     assert!(disk.flip(&segment_name(1), log.index.find(2).unwrap().0.offset, 1));
     assert!(salvaged(&disk, None, LogPosition::default()) == [entry(1, 1), entry(1, 2)]);

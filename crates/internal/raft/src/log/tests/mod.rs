@@ -28,35 +28,55 @@ impl Content {
             let next = start.index + 1 + entries.len() as u64;
             entries.extend(log.entries(next, last.index + 1, 1_000)?);
         }
-        let content = Content { start, hard_state: log.hard_state(), entries };
+        let content = Content {
+            start,
+            hard_state: log.hard_state(),
+            entries,
+        };
         assert_eq!(content.last(), last);
-        for position in content.entries.iter().map(|entry| entry.position).chain([start]) {
+        for position in content
+            .entries
+            .iter()
+            .map(|entry| entry.position)
+            .chain([start])
+        {
             assert_eq!(log.term(position.index), Ok(position.term));
         }
         Ok(content)
     }
 
     fn last(&self) -> LogPosition {
-        self.entries.last().map_or(self.start, |entry| entry.position)
+        self.entries
+            .last()
+            .map_or(self.start, |entry| entry.position)
     }
 
     fn apply(&mut self, change: &Change) {
         match change {
             Change::Append(hard_state, entries) => {
                 if let Some(first) = entries.first() {
-                    self.entries.retain(|entry| entry.position.index < first.position.index);
+                    self.entries
+                        .retain(|entry| entry.position.index < first.position.index);
                     self.entries.extend_from_slice(entries);
                 }
                 self.hard_state = hard_state.unwrap_or(self.hard_state);
             }
             Change::Purge(through) => {
-                if let Some(to) = self.entries.iter().find(|entry| entry.position.index == *through) {
+                if let Some(to) = self
+                    .entries
+                    .iter()
+                    .find(|entry| entry.position.index == *through)
+                {
                     self.start = to.position;
                 }
                 self.entries.retain(|entry| entry.position.index > *through);
             }
             Change::Reset(start, hard_state) => {
-                *self = Content { start: *start, hard_state: *hard_state, entries: Vec::new() };
+                *self = Content {
+                    start: *start,
+                    hard_state: *hard_state,
+                    entries: Vec::new(),
+                };
             }
         }
     }
@@ -93,7 +113,11 @@ impl ChangeGenerator {
     fn new(seed: u64) -> ChangeGenerator {
         let mut rng = StdRng::seed_from_u64(seed);
         let aligned = rng.random_ratio(1, 4);
-        ChangeGenerator { rng, term: 1, aligned }
+        ChangeGenerator {
+            rng,
+            term: 1,
+            aligned,
+        }
     }
 
     fn below(&mut self, end: u64) -> u64 {
@@ -110,16 +134,28 @@ impl ChangeGenerator {
     }
 
     fn hard_state(&mut self) -> HardState {
-        HardState { term: self.term, vote: self.below(4), commit: self.below(100) }
+        HardState {
+            term: self.term,
+            vote: self.below(4),
+            commit: self.below(100),
+        }
     }
 
     fn entries(&mut self, first: u64) -> Vec<Entry> {
         let count = if self.one_in(3) { 1 + self.below(6) } else { 1 };
         let largest = if self.one_in(40) { 6_000 } else { 400 };
         let mut entry = |index| Entry {
-            position: LogPosition { term: self.term, index },
-            kind: [EntryKind::Normal, EntryKind::Change, EntryKind::ChangeV2][self.below(3) as usize],
-            context: if self.one_in(3) { self.bytes(20) } else { Bytes::new() },
+            position: LogPosition {
+                term: self.term,
+                index,
+            },
+            kind: [EntryKind::Normal, EntryKind::Change, EntryKind::ChangeV2]
+                [self.below(3) as usize],
+            context: if self.one_in(3) {
+                self.bytes(20)
+            } else {
+                Bytes::new()
+            },
             data: self.bytes(largest),
         };
         (first..first + count).map(&mut entry).collect()
@@ -139,14 +175,30 @@ impl ChangeGenerator {
     /// Returns a change and the name of its kind.
     fn change(&mut self, content: &Content) -> (&'static str, Change) {
         if self.aligned && !self.one_in(10) {
-            let position = LogPosition { term: self.term, index: content.last().index + 1 };
+            let position = LogPosition {
+                term: self.term,
+                index: content.last().index + 1,
+            };
             let data = vec![1; if self.one_in(4) { 92 } else { 28 }].into();
-            return ("append", Change::Append(None, vec![Entry { position, data, ..Entry::default() }]));
+            return (
+                "append",
+                Change::Append(
+                    None,
+                    vec![Entry {
+                        position,
+                        data,
+                        ..Entry::default()
+                    }],
+                ),
+            );
         }
         match self.below(100) {
             0..66 => ("append", self.append(content, false)),
             66..76 => ("overwrite", self.append(content, true)),
-            76..84 => ("hard state", Change::Append(Some(self.hard_state()), Vec::new())),
+            76..84 => (
+                "hard state",
+                Change::Append(Some(self.hard_state()), Vec::new()),
+            ),
             84..97 => {
                 let through = content.start.index + self.below(content.entries.len() as u64 + 1);
                 ("purge", Change::Purge(through))
@@ -154,7 +206,16 @@ impl ChangeGenerator {
             _ => {
                 self.term += 1;
                 let index = content.start.index + self.below(2 * content.entries.len() as u64 + 2);
-                ("reset", Change::Reset(LogPosition { term: self.term, index }, self.hard_state()))
+                (
+                    "reset",
+                    Change::Reset(
+                        LogPosition {
+                            term: self.term,
+                            index,
+                        },
+                        self.hard_state(),
+                    ),
+                )
             }
         }
     }

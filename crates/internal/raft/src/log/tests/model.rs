@@ -64,10 +64,24 @@ impl Run {
             preallocation_bytes: [0, 512, 4 << 10, 64 << 10][chance.below(4) as usize],
             keeps_purged: false,
         };
-        let start = if chance.one_in(2) { LogPosition::default() } else { LogPosition { term: 3, index: 40 } };
+        let start = if chance.one_in(2) {
+            LogPosition::default()
+        } else {
+            LogPosition { term: 3, index: 40 }
+        };
         chance.term += start.term;
-        let states = vec![Content { start, ..Content::default() }];
-        Run { disk, root, options, chance, states, counts: BTreeMap::new() }
+        let states = vec![Content {
+            start,
+            ..Content::default()
+        }];
+        Run {
+            disk,
+            root,
+            options,
+            chance,
+            states,
+            counts: BTreeMap::new(),
+        }
     }
 
     fn reach(&mut self, what: &'static str) {
@@ -99,7 +113,11 @@ impl Run {
                 }
             }
         }
-        assert!(Log::open(self.root.clone(), self.options).unwrap().is_none());
+        assert!(
+            Log::open(self.root.clone(), self.options)
+                .unwrap()
+                .is_none()
+        );
         let log = Log::create(self.root.clone(), start, self.options).unwrap();
         let again = Log::create(self.root.clone(), start, self.options);
         assert!(matches!(again, Err(LogError::Exists)), "{again:?}");
@@ -114,10 +132,17 @@ impl Run {
     /// Opens the log and checks that its content is one of the possible states.
     fn open(&mut self) -> Log {
         let log = Log::open(self.root.clone(), self.options);
-        let log = log.unwrap_or_else(|e| panic!("does not open: {e}")).expect("the log is gone");
+        let log = log
+            .unwrap_or_else(|e| panic!("does not open: {e}"))
+            .expect("the log is gone");
         let found = Content::of(&log).unwrap();
         let at = self.states.iter().position(|state| *state == found);
-        let at = at.unwrap_or_else(|| panic!("the log is {found:#?}\nand should be one of {:#?}", self.states));
+        let at = at.unwrap_or_else(|| {
+            panic!(
+                "the log is {found:#?}\nand should be one of {:#?}",
+                self.states
+            )
+        });
         // Choose any of the equal ones.
         let lost = self.states.len() - 1 - at;
         let kept = at;
@@ -169,7 +194,11 @@ impl Run {
                 Ok(log) => {
                     // Content that was read must not disappear.
                     let found = Content::of(&log.expect("the log is gone")).unwrap();
-                    assert!(self.states.contains(&found), "the log is {found:#?}\nand not of {:#?}", self.states);
+                    assert!(
+                        self.states.contains(&found),
+                        "the log is {found:#?}\nand not of {:#?}",
+                        self.states
+                    );
                     self.states = vec![found];
                 }
                 Err(LogError::Io { .. }) => self.reach("failed opening"),
@@ -206,7 +235,11 @@ impl Run {
         }
         let log = self.open();
         if before > 1 {
-            self.reach(if *self.now() == attempted { "kept after a failure" } else { "gone after a failure" });
+            self.reach(if *self.now() == attempted {
+                "kept after a failure"
+            } else {
+                "gone after a failure"
+            });
         }
         log
     }
@@ -239,7 +272,11 @@ impl Run {
     }
 
     fn durability(&mut self) -> Durability {
-        if self.chance.one_in(3) { Durability::Synced } else { Durability::Buffered }
+        if self.chance.one_in(3) {
+            Durability::Synced
+        } else {
+            Durability::Buffered
+        }
     }
 
     fn changed(&mut self, change: &Change, durability: Durability) {
@@ -261,7 +298,11 @@ impl Run {
         let disk = self.disk.clone().unwrap();
         let write = self.chance.one_in(2);
         let after = self.chance.below(2);
-        let kind = if self.chance.one_in(3) { io::ErrorKind::StorageFull } else { io::ErrorKind::Other };
+        let kind = if self.chance.one_in(3) {
+            io::ErrorKind::StorageFull
+        } else {
+            io::ErrorKind::Other
+        };
         if write {
             disk.fail_write(after, kind);
         } else {
@@ -323,7 +364,10 @@ impl Run {
 
     fn read(&mut self, log: &Log) {
         let content = self.now().clone();
-        assert_eq!((log.start(), log.last(), log.hard_state()), (content.start, content.last(), content.hard_state));
+        assert_eq!(
+            (log.start(), log.last(), log.hard_state()),
+            (content.start, content.last(), content.hard_state)
+        );
         if content.entries.is_empty() {
             return;
         }
@@ -332,13 +376,19 @@ impl Run {
         let to = from + 1 + self.chance.below(content.entries.len() as u64 - from);
         let max_bytes = self.chance.below(2_000);
         let mut bytes = 0;
-        let expected = content.entries[from as usize..to as usize].iter().enumerate().take_while(|(at, entry)| {
-            bytes += (entry.data.len() + entry.context.len()) as u64;
-            *at == 0 || bytes <= max_bytes
-        });
+        let expected = content.entries[from as usize..to as usize]
+            .iter()
+            .enumerate()
+            .take_while(|(at, entry)| {
+                bytes += (entry.data.len() + entry.context.len()) as u64;
+                *at == 0 || bytes <= max_bytes
+            });
         let expected: Vec<_> = expected.map(|(_, entry)| entry.clone()).collect();
         let first = content.start.index + 1;
-        assert_eq!(log.entries(first + from, first + to, max_bytes).unwrap(), expected);
+        assert_eq!(
+            log.entries(first + from, first + to, max_bytes).unwrap(),
+            expected
+        );
     }
 
     fn look_at_files(&mut self) {
@@ -347,7 +397,12 @@ impl Run {
         if logs.len() > 1 {
             self.reach("several segments");
         }
-        if logs.len() == 1 && names.len() > 1 && !names.iter().any(|name| name.starts_with("0000000000000001")) {
+        if logs.len() == 1
+            && names.len() > 1
+            && !names
+                .iter()
+                .any(|name| name.starts_with("0000000000000001"))
+        {
             self.reach("segment recycled");
         }
     }
@@ -373,11 +428,16 @@ fn faulty_disk_agrees_with_the_model() {
             disk.allow_direct_writes();
         }
         let run = Run::new(seed, Arc::new(disk.clone()), Some(disk));
-        run.all().into_iter().for_each(|(name, count)| *counts.entry(name).or_default() += count);
+        run.all()
+            .into_iter()
+            .for_each(|(name, count)| *counts.entry(name).or_default() += count);
     }
     println!("{counts:?}");
     for what in REACHED.iter().filter(|_| cases >= ENOUGH_CASES) {
-        assert!(counts.contains_key(what), "{what} was not reached: {counts:?}");
+        assert!(
+            counts.contains_key(what),
+            "{what} was not reached: {counts:?}"
+        );
     }
 }
 

@@ -9,15 +9,24 @@ use rand::{Rng, SeedableRng};
 use stentor_harness::disk::FaultyDisk;
 
 use super::super::{
-    Disk as _, Durability, Entry, HardState, Log, LogError, LogPosition, Options, ReadError, ReadOnlyLog, Unavailable,
+    Disk as _, Durability, Entry, HardState, Log, LogError, LogPosition, Options, ReadError,
+    ReadOnlyLog, Unavailable,
 };
 use super::Content;
 
-const SMALL: Options =
-    Options { segment_bytes: 8 << 10, cached_bytes: 0, preallocation_bytes: 2 << 10, keeps_purged: false };
+const SMALL: Options = Options {
+    segment_bytes: 8 << 10,
+    cached_bytes: 0,
+    preallocation_bytes: 2 << 10,
+    keeps_purged: false,
+};
 
 fn entry(term: u64, index: u64, bytes: usize) -> Entry {
-    Entry { position: LogPosition { term, index }, data: Bytes::from(vec![index as u8; bytes]), ..Entry::default() }
+    Entry {
+        position: LogPosition { term, index },
+        data: Bytes::from(vec![index as u8; bytes]),
+        ..Entry::default()
+    }
 }
 
 fn created(options: Options) -> (FaultyDisk, Log) {
@@ -44,7 +53,14 @@ fn log_ids_are_unique_and_permanent() {
         append(&mut log, 1, index, 256).unwrap();
     }
     log.purge(200).unwrap();
-    log.reset(LogPosition { term: 2, index: 1_000 }, HardState::default()).unwrap();
+    log.reset(
+        LogPosition {
+            term: 2,
+            index: 1_000,
+        },
+        HardState::default(),
+    )
+    .unwrap();
     drop(log);
     assert_eq!(reopened(&disk).id(), id);
 }
@@ -55,8 +71,17 @@ fn a_single_append_takes_one_write_and_one_sync() {
     for index in 1..=500 {
         let writes = disk.writes();
         let syncs = disk.syncs();
-        let hard_state = HardState { term: 1, vote: 1, commit: index - 1 };
-        log.append(Some(hard_state), &[entry(1, index, 256)], Durability::Synced).unwrap();
+        let hard_state = HardState {
+            term: 1,
+            vote: 1,
+            commit: index - 1,
+        };
+        log.append(
+            Some(hard_state),
+            &[entry(1, index, 256)],
+            Durability::Synced,
+        )
+        .unwrap();
         assert_eq!((disk.writes() - writes, disk.syncs() - syncs), (1, 1));
     }
 }
@@ -71,7 +96,12 @@ fn prepared_files_save_work_during_appends() {
         append(&mut log, 1, index, 256).unwrap();
         costly += u64::from(disk.writes() > writes + 1);
     }
-    let segments = disk.list().unwrap().iter().filter(|name| name.ends_with(".log")).count() as u64;
+    let segments = disk
+        .list()
+        .unwrap()
+        .iter()
+        .filter(|name| name.ends_with(".log"))
+        .count() as u64;
     assert_eq!(costly, segments - 1);
     assert!(segments > 5, "{segments}");
 }
@@ -100,35 +130,75 @@ fn purging_the_excess_keeps_the_newest_bytes() {
         log.purge(log.excess(limit)).unwrap();
         // A file has room for six entries.
         let kept = index - log.start().index;
-        assert!((index.min(5 * 6)..=6 * 6).contains(&kept), "{kept} of {index}");
+        assert!(
+            (index.min(5 * 6)..=6 * 6).contains(&kept),
+            "{kept} of {index}"
+        );
     }
 }
 
 #[test]
 fn purged_entries_can_be_read_if_their_files_are_kept() {
-    let keeping = Options { keeps_purged: true, ..SMALL };
+    let keeping = Options {
+        keeps_purged: true,
+        ..SMALL
+    };
     let (disk, mut log) = created(keeping);
     let entries: Vec<_> = (1..=300).map(|index| entry(1, index, 256)).collect();
     for entry in &entries {
-        let hard_state = HardState { term: 1, vote: 1, commit: entry.position.index - 1 };
-        log.append(Some(hard_state), std::slice::from_ref(entry), Durability::Synced).unwrap();
+        let hard_state = HardState {
+            term: 1,
+            vote: 1,
+            commit: entry.position.index - 1,
+        };
+        log.append(
+            Some(hard_state),
+            std::slice::from_ref(entry),
+            Durability::Synced,
+        )
+        .unwrap();
     }
     log.purge(250).unwrap();
     drop(log);
     let mut log = Log::open(Arc::new(disk.clone()), keeping).unwrap().unwrap();
     assert_eq!(log.start().index, 250);
-    assert_eq!(log.excess(log.bytes() / 2), 250, "files of purged entries don't count");
+    assert_eq!(
+        log.excess(log.bytes() / 2),
+        250,
+        "files of purged entries don't count"
+    );
     // The last entry was never committed, and the snapshot has another one in its place.
-    log.reset(LogPosition { term: 2, index: 300 }, HardState { term: 2, vote: 0, commit: 300 }).unwrap();
+    log.reset(
+        LogPosition {
+            term: 2,
+            index: 300,
+        },
+        HardState {
+            term: 2,
+            vote: 0,
+            commit: 300,
+        },
+    )
+    .unwrap();
     let after = [entry(2, 301, 1), entry(2, 302, 1)];
     log.append(None, &after, Durability::Synced).unwrap();
     drop(log);
 
     let reading = ReadOnlyLog::open(Arc::new(disk.clone())).unwrap().unwrap();
-    let spans: Vec<_> = reading.spans().iter().map(|span| (span.first(), span.last(), span.commit())).collect();
+    let spans: Vec<_> = reading
+        .spans()
+        .iter()
+        .map(|span| (span.first(), span.last(), span.commit()))
+        .collect();
     assert_eq!(spans, [(1, 300, 299), (301, 302, 300)]);
-    assert_eq!(reading.entries(&reading.spans()[0], 1, u64::MAX).unwrap(), entries);
-    assert_eq!(reading.entries(&reading.spans()[1], 301, u64::MAX).unwrap(), after);
+    assert_eq!(
+        reading.entries(&reading.spans()[0], 1, u64::MAX).unwrap(),
+        entries
+    );
+    assert_eq!(
+        reading.entries(&reading.spans()[1], 301, u64::MAX).unwrap(),
+        after
+    );
 
     // Opening the log without the option removes the files.
     drop(reopened(&disk));
@@ -139,13 +209,36 @@ fn purged_entries_can_be_read_if_their_files_are_kept() {
 #[test]
 fn invalid_calls_change_nothing() {
     let (disk, mut log) = created(SMALL);
-    log.append(None, &[entry(1, 1, 1), entry(1, 2, 1), entry(1, 3, 1)], Durability::Synced).unwrap();
+    log.append(
+        None,
+        &[entry(1, 1, 1), entry(1, 2, 1), entry(1, 3, 1)],
+        Durability::Synced,
+    )
+    .unwrap();
     log.purge(1).unwrap();
-    for entries in [&[entry(1, 5, 1)][..], &[entry(1, 1, 1)], &[entry(1, 4, 1), entry(1, 6, 1)], &[entry(1, 0, 1)]] {
+    for entries in [
+        &[entry(1, 5, 1)][..],
+        &[entry(1, 1, 1)],
+        &[entry(1, 4, 1), entry(1, 6, 1)],
+        &[entry(1, 0, 1)],
+    ] {
         let refused = log.append(None, entries, Durability::Synced);
-        assert!(matches!(refused, Err(LogError::Misplaced { first: 2, last: 3, .. })), "{refused:?}");
+        assert!(
+            matches!(
+                refused,
+                Err(LogError::Misplaced {
+                    first: 2,
+                    last: 3,
+                    ..
+                })
+            ),
+            "{refused:?}"
+        );
     }
-    assert!(matches!(log.purge(4), Err(LogError::Misplaced { index: 4, .. })));
+    assert!(matches!(
+        log.purge(4),
+        Err(LogError::Misplaced { index: 4, .. })
+    ));
     let before = Content::of(&log).unwrap();
     drop(log);
     assert_eq!(Content::of(&reopened(&disk)).unwrap(), before);
@@ -154,14 +247,25 @@ fn invalid_calls_change_nothing() {
 #[test]
 fn missing_entries_are_reported_as_purged_or_beyond_the_end() {
     let (_, mut log) = created(SMALL);
-    log.append(None, &[entry(1, 1, 1), entry(2, 2, 1), entry(2, 3, 1)], Durability::Buffered).unwrap();
+    log.append(
+        None,
+        &[entry(1, 1, 1), entry(2, 2, 1), entry(2, 3, 1)],
+        Durability::Buffered,
+    )
+    .unwrap();
     log.purge(1).unwrap();
-    assert_eq!((log.term(0), log.term(1), log.term(4)), (Err(Unavailable::Purged), Ok(1), Err(Unavailable::Beyond)));
+    assert_eq!(
+        (log.term(0), log.term(1), log.term(4)),
+        (Err(Unavailable::Purged), Ok(1), Err(Unavailable::Beyond))
+    );
     let unavailable = |from, to| match log.entries(from, to, 0) {
         Err(ReadError::Unavailable(why)) => why,
         other => panic!("{other:?}"),
     };
-    assert_eq!((unavailable(1, 2), unavailable(2, 5)), (Unavailable::Purged, Unavailable::Beyond));
+    assert_eq!(
+        (unavailable(1, 2), unavailable(2, 5)),
+        (Unavailable::Purged, Unavailable::Beyond)
+    );
     assert_eq!(log.entries(2, 4, 0).unwrap(), [entry(2, 2, 1)]);
     assert_eq!(log.entries(2, 2, 0).unwrap(), []);
 }
@@ -200,9 +304,20 @@ fn failed_logs_refuse_changes_until_reopened() {
     append(&mut log, 1, 1, 10).unwrap();
     disk.fail_sync(0, io::ErrorKind::Other);
     let failed = append(&mut log, 1, 2, 10);
-    assert!(matches!(failed, Err(LogError::Io { action: "sync", .. })), "{failed:?}");
-    for refused in [log.append(None, &[], Durability::Synced), log.sync(), log.purge(1), log.prepare().map(drop)] {
-        assert!(matches!(refused, Err(LogError::Failed { .. })), "{refused:?}");
+    assert!(
+        matches!(failed, Err(LogError::Io { action: "sync", .. })),
+        "{failed:?}"
+    );
+    for refused in [
+        log.append(None, &[], Durability::Synced),
+        log.sync(),
+        log.purge(1),
+        log.prepare().map(drop),
+    ] {
+        assert!(
+            matches!(refused, Err(LogError::Failed { .. })),
+            "{refused:?}"
+        );
     }
     assert_eq!(log.entries(1, 2, 0).unwrap(), [entry(1, 1, 10)]);
     drop(log);
@@ -212,7 +327,9 @@ fn failed_logs_refuse_changes_until_reopened() {
     drop(log);
     let mut state = 1_u64;
     disk.crash(&mut || {
-        state = state.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1);
+        state = state
+            .wrapping_mul(6_364_136_223_846_793_005)
+            .wrapping_add(1);
         state >> 33
     });
     assert_eq!(reopened(&disk).last().index, 2);
@@ -224,9 +341,12 @@ fn discarded_frames_never_reappear() {
     let (disk, mut log) = created(SMALL);
     append(&mut log, 1, 1, 4).unwrap();
     let end = log.end;
-    log.append(None, &[entry(1, 2, 4)], Durability::Buffered).unwrap();
-    log.append(None, &[entry(1, 3, 4)], Durability::Buffered).unwrap();
-    log.append(None, &[entry(1, 4, 4)], Durability::Buffered).unwrap();
+    log.append(None, &[entry(1, 2, 4)], Durability::Buffered)
+        .unwrap();
+    log.append(None, &[entry(1, 3, 4)], Durability::Buffered)
+        .unwrap();
+    log.append(None, &[entry(1, 4, 4)], Durability::Buffered)
+        .unwrap();
     let frame = (log.end - end) / 3;
     drop(log);
     // Lose the first of the three.
@@ -252,7 +372,10 @@ fn an_unfinished_segment_does_not_hide_later_appends() {
         // Creating the file and filling it with zeros succeed.
         disk.fail_write(2, io::ErrorKind::StorageFull);
         let refused = append(&mut log, 1, 2, 5_000);
-        assert!(matches!(refused, Err(LogError::Exhausted(_))), "{refused:?}");
+        assert!(
+            matches!(refused, Err(LogError::Exhausted(_))),
+            "{refused:?}"
+        );
         append(&mut log, 1, 2, 1).unwrap();
         let mut rng = StdRng::seed_from_u64(seed);
         disk.crash(&mut || rng.random());
@@ -269,7 +392,10 @@ fn a_log_fails_if_an_unfinished_segment_may_come_back() {
     disk.fail_write(0, io::ErrorKind::StorageFull);
     append(&mut log, 1, 2, 5_000).unwrap_err();
     let refused = append(&mut log, 1, 2, 1);
-    assert!(matches!(refused, Err(LogError::Failed { .. })), "{refused:?}");
+    assert!(
+        matches!(refused, Err(LogError::Failed { .. })),
+        "{refused:?}"
+    );
 }
 
 /// Two crashes interrupt the start of the same segment, in the same spare file. The header of the first attempt would
@@ -287,7 +413,10 @@ fn a_spare_file_does_not_hide_later_appends() {
             let appended = append(&mut log, 1, index + 1, 5_000);
             disk.crash(&mut || rng.random());
             log = reopened(&disk);
-            assert!(log.last().index >= index + u64::from(appended.is_ok()), "seed {seed}");
+            assert!(
+                log.last().index >= index + u64::from(appended.is_ok()),
+                "seed {seed}"
+            );
         }
     }
 }
@@ -302,5 +431,15 @@ fn newer_log_versions_are_refused() {
     disk.put(&name, super::super::parse::with_right_checksums(&segment));
     assert!(disk.delete(super::super::END_MARKER));
     let refused = Log::open(Arc::new(disk), SMALL).map(drop);
-    assert!(matches!(refused, Err(LogError::Version { found: 2, supported: 1, .. })), "{refused:?}");
+    assert!(
+        matches!(
+            refused,
+            Err(LogError::Version {
+                found: 2,
+                supported: 1,
+                ..
+            })
+        ),
+        "{refused:?}"
+    );
 }

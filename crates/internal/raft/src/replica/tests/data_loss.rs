@@ -10,8 +10,13 @@ fn with_an_empty_member() -> (Cluster, LogPosition) {
     assert!(!cluster[1].replica.has_committed(floor));
     cluster.deliver_all();
     assert!(cluster[1].replica.has_committed(floor));
-    cluster
-        .insert(3, Member::with(Options { floor, ..Options::new(3, LogPosition::default(), Membership::default()) }));
+    cluster.insert(
+        3,
+        Member::with(Options {
+            floor,
+            ..Options::new(3, LogPosition::default(), Membership::default())
+        }),
+    );
     (cluster, floor)
 }
 
@@ -34,7 +39,10 @@ fn logs_from_two_leaders_of_one_term_contradict_each_other() {
     let log_with = |data: &[&'static str]| {
         let mut cluster = Cluster::with_leader(3);
         for data in data {
-            cluster[1].replica.propose(Bytes::new(), Bytes::from(*data)).unwrap();
+            cluster[1]
+                .replica
+                .propose(Bytes::new(), Bytes::from(*data))
+                .unwrap();
         }
         cluster.deliver_all();
         cluster.remove(&2).unwrap().replica
@@ -48,8 +56,16 @@ fn logs_from_two_leaders_of_one_term_contradict_each_other() {
 fn a_member_without_the_required_log_does_not_campaign() {
     let mut cluster = Cluster::with_leader(3);
     let second = &mut cluster[2];
-    second.replica.set_required_log(LogPosition { term: 9, index: 9 });
-    second.step(message(MessageType::MsgTimeoutNow, 1, 2, second.replica.term(), 0));
+    second
+        .replica
+        .set_required_log(LogPosition { term: 9, index: 9 });
+    second.step(message(
+        MessageType::MsgTimeoutNow,
+        1,
+        2,
+        second.replica.term(),
+        0,
+    ));
     (0..100).for_each(|_| second.replica.tick());
     second.advance();
     assert!(second.outputs.sent.is_empty());
@@ -62,7 +78,13 @@ fn a_member_without_the_required_log_does_not_campaign() {
 #[test]
 fn a_late_acknowledgement_does_not_prevent_the_repair() {
     let (mut cluster, floor) = with_an_empty_member();
-    let late = message(MessageType::MsgAppendResponse, 3, 1, floor.term, floor.index - 1);
+    let late = message(
+        MessageType::MsgAppendResponse,
+        3,
+        1,
+        floor.term,
+        floor.index - 1,
+    );
     cluster[1].step(late);
     (0..4).for_each(|_| cluster.deliver_heartbeat(1));
     assert!(cluster[3].replica.can_campaign());

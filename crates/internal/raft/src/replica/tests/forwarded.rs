@@ -7,8 +7,16 @@ fn proposed(cluster: &Cluster) -> Vec<Vec<Bytes>> {
     let of = |member: &Member| {
         let first = member.replica.log().start().index + 1;
         let last = member.replica.log().last().index;
-        let entries = member.replica.log().entries(first, last + 1, u64::MAX).unwrap();
-        entries.into_iter().map(|entry| entry.data.clone()).filter(|data| data == "data").collect()
+        let entries = member
+            .replica
+            .log()
+            .entries(first, last + 1, u64::MAX)
+            .unwrap();
+        entries
+            .into_iter()
+            .map(|entry| entry.data.clone())
+            .filter(|data| data == "data")
+            .collect()
     };
     cluster.values().map(of).collect()
 }
@@ -21,8 +29,13 @@ fn the_next_leader_gets_proposals_made_during_a_transfer() {
     let orders = cluster[1].take_sent();
     cluster[3].propose(2);
     let forwarded = cluster[3].take_sent();
-    let [both] = &forwarded[..] else { panic!("{forwarded:?}") };
-    assert!(both.is_proposal() && both.to() == 1 && both.0.get_entries().len() == 2, "they go together");
+    let [both] = &forwarded[..] else {
+        panic!("{forwarded:?}")
+    };
+    assert!(
+        both.is_proposal() && both.to() == 1 && both.0.get_entries().len() == 2,
+        "they go together"
+    );
     cluster.deliver(forwarded);
     assert!(cluster[1].take_sent().is_empty());
     cluster.deliver(orders);
@@ -47,7 +60,10 @@ fn leaders_accept_deferred_proposals_after_a_failed_transfer() {
     cluster[3].propose(1);
     cluster.deliver_all();
     assert_eq!(proposed(&cluster), vec![Vec::<Bytes>::new(); 3]);
-    assert_eq!(cluster[1].replica.propose(Bytes::new(), "own".into()), Err(Refused::NoLeader));
+    assert_eq!(
+        cluster[1].replica.propose(Bytes::new(), "own".into()),
+        Err(Refused::NoLeader)
+    );
     for _ in 0..10 {
         cluster.deliver_heartbeat(1);
     }
@@ -76,11 +92,17 @@ fn removed_leaders_forward_proposals() {
     }
     cluster[3].propose(1);
     let late = cluster[3].take_sent();
-    assert!(late.iter().any(|message| message.is_proposal() && message.to() == 1));
+    assert!(
+        late.iter()
+            .any(|message| message.is_proposal() && message.to() == 1)
+    );
     cluster.deliver(late);
     cluster.deliver(withheld);
     cluster.deliver_all();
-    assert_eq!(proposed(&cluster)[1..], vec![vec![Bytes::from("data"); 2]; 2]);
+    assert_eq!(
+        proposed(&cluster)[1..],
+        vec![vec![Bytes::from("data"); 2]; 2]
+    );
 }
 
 /// The proposer has given up, and must not see the entry applied minutes later.

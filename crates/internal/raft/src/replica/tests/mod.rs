@@ -42,7 +42,10 @@ impl Outputs for Recorder {
     fn send(&mut self, messages: Vec<Message>) {
         let saved = open(&self.disk.copy()).hard_state().term;
         // A pre-vote request contains the next term.
-        let early = messages.iter().map(Message::term).filter(|term| *term > saved + 1 || (*term > saved && saved > 0));
+        let early = messages
+            .iter()
+            .map(Message::term)
+            .filter(|term| *term > saved + 1 || (*term > saved && saved > 0));
         self.too_early = self.too_early.max(early.max());
         self.sent.extend(messages);
     }
@@ -64,11 +67,20 @@ impl Outputs for Recorder {
 }
 
 fn open(disk: &FaultyDisk) -> Log {
-    Log::open(Arc::new(disk.clone()), log::Options::default()).unwrap().unwrap()
+    Log::open(Arc::new(disk.clone()), log::Options::default())
+        .unwrap()
+        .unwrap()
 }
 
 fn message(msg_type: MessageType, from: u64, to: u64, term: u64, index: u64) -> Message {
-    Message(raft::eraftpb::Message { msg_type, from, to, term, index, ..Default::default() })
+    Message(raft::eraftpb::Message {
+        msg_type,
+        from,
+        to,
+        term,
+        index,
+        ..Default::default()
+    })
 }
 
 impl Member {
@@ -78,14 +90,25 @@ impl Member {
 
     fn with(options: Options) -> Member {
         let disk = FaultyDisk::new();
-        let log = Log::create(Arc::new(disk.clone()), options.applied, log::Options::default()).unwrap();
+        let log = Log::create(
+            Arc::new(disk.clone()),
+            options.applied,
+            log::Options::default(),
+        )
+        .unwrap();
         Member::of(log, disk, options)
     }
 
     fn of(log: Log, disk: FaultyDisk, options: Options) -> Member {
         let id = options.id;
         let replica = Replica::new(log, options, Box::new(move || id)).unwrap();
-        Member { replica, outputs: Recorder { disk, ..Recorder::default() } }
+        Member {
+            replica,
+            outputs: Recorder {
+                disk,
+                ..Recorder::default()
+            },
+        }
     }
 
     fn advance(&mut self) {
@@ -107,7 +130,9 @@ impl Member {
     }
 
     fn propose_change(&mut self, change: Change) {
-        self.replica.propose_change(Bytes::new(), change, Bytes::new()).unwrap();
+        self.replica
+            .propose_change(Bytes::new(), change, Bytes::new())
+            .unwrap();
     }
 
     fn apply(&mut self) {
@@ -159,7 +184,11 @@ impl IndexMut<u64> for Cluster {
 
 impl Cluster {
     fn of_voters(count: u64) -> Cluster {
-        Cluster((1..=count).map(|id| (id, Member::new(id, START, Membership::of_voters(1..=count)))).collect())
+        Cluster(
+            (1..=count)
+                .map(|id| (id, Member::new(id, START, Membership::of_voters(1..=count))))
+                .collect(),
+        )
     }
 
     /// Creates a cluster of voters in which member 1 leads.
@@ -187,8 +216,17 @@ impl Cluster {
     /// Delivers the messages that have been sent so far. Returns false if there were none.
     fn deliver_sent(&mut self) -> bool {
         // A message must carry its sender's id.
-        assert!(self.iter().all(|(id, member)| member.outputs.sent.iter().all(|message| message.from() == *id)));
-        let sent: Vec<Message> = self.values_mut().flat_map(|member| member.outputs.sent.drain(..)).collect();
+        assert!(self.iter().all(|(id, member)| {
+            member
+                .outputs
+                .sent
+                .iter()
+                .all(|message| message.from() == *id)
+        }));
+        let sent: Vec<Message> = self
+            .values_mut()
+            .flat_map(|member| member.outputs.sent.drain(..))
+            .collect();
         let has_sent = !sent.is_empty();
         self.deliver(sent);
         has_sent
@@ -269,7 +307,13 @@ fn removed_leaders_transfer_leadership() {
     cluster.values_mut().find(leads).unwrap().propose(1);
     cluster.deliver_all();
     let last = cluster[2].replica.log().last();
-    assert_eq!((cluster[2].replica.committed(), cluster[3].replica.committed()), (last.index, last.index));
+    assert_eq!(
+        (
+            cluster[2].replica.committed(),
+            cluster[3].replica.committed()
+        ),
+        (last.index, last.index)
+    );
 }
 
 /// The successor is asked to start an election before it has applied the removal, and the request is not repeated.
@@ -282,14 +326,21 @@ fn a_successor_may_apply_the_leaders_removal_later() {
         cluster[1].apply();
         cluster.deliver_sent();
     }
-    assert!([2, 3].iter().all(|id| cluster[*id].outputs.committed.len() == 1));
+    assert!(
+        [2, 3]
+            .iter()
+            .all(|id| cluster[*id].outputs.committed.len() == 1)
+    );
     cluster.remove(&1);
     // If the old leader applies the change first, a proposal of the other member has to wait, since there is no link to
     // the old leader any more.
     let second = &mut cluster[2];
     second.apply();
     second.advance();
-    assert_eq!((second.replica.status().leader, second.outputs.sent.len()), (None, 0));
+    assert_eq!(
+        (second.replica.status().leader, second.outputs.sent.len()),
+        (None, 0)
+    );
     cluster.deliver_all();
     assert_eq!(cluster[3].role(), Role::Leader, "without a tick");
 }
@@ -310,7 +361,11 @@ fn the_last_remaining_member_leads_after_a_crash() {
         let disk = cluster[left].outputs.disk.copy();
         let log = open(&disk);
         // Simulate a store that had not persisted the entry.
-        let mut member = Member::of(log, disk, Options::new(left, before, Membership::of_voters(1..=2)));
+        let mut member = Member::of(
+            log,
+            disk,
+            Options::new(left, before, Membership::of_voters(1..=2)),
+        );
         for _ in 0..60 {
             member.replica.tick();
             member.advance();
@@ -329,7 +384,11 @@ fn unreadable_entries_stop_a_member_before_it_sends_anything() {
     drop(cluster);
     // Read everything from disk again.
     let log = open(&disk);
-    let mut member = Member::of(log, disk.clone(), Options::new(1, START, Membership::of_voters(1..=3)));
+    let mut member = Member::of(
+        log,
+        disk.clone(),
+        Options::new(1, START, Membership::of_voters(1..=3)),
+    );
     assert!((0..1_000).all(|offset| disk.flip("0000000000000001.log", offset, 1)));
     let last = member.replica.log().last();
     let mut heartbeat = message(MessageType::MsgHeartbeat, 2, 1, last.term, 0);
@@ -338,7 +397,10 @@ fn unreadable_entries_stop_a_member_before_it_sends_anything() {
     assert_eq!(member.replica.committed(), last.index);
     // An election searches them for membership changes.
     member.replica.campaign().unwrap();
-    assert!(matches!(member.replica.advance(&mut member.outputs), Err(ReplicaError::Read(_))));
+    assert!(matches!(
+        member.replica.advance(&mut member.outputs),
+        Err(ReplicaError::Read(_))
+    ));
     assert!(member.outputs.sent.is_empty() && member.outputs.committed.is_empty());
 }
 
@@ -346,14 +408,25 @@ fn unreadable_entries_stop_a_member_before_it_sends_anything() {
 fn concurrent_membership_changes_are_serialized() {
     let mut cluster = Cluster::with_leader(3);
     for id in 1..=3 {
-        for change in [Change::AddLearner(id + 3), Change::Remove(id + 3), Change::AddLearner(id + 6)] {
+        for change in [
+            Change::AddLearner(id + 3),
+            Change::Remove(id + 3),
+            Change::AddLearner(id + 6),
+        ] {
             cluster[id].propose_change(change);
         }
     }
     assert!(cluster[1].replica.blocking_change().is_some());
     cluster.deliver_all();
-    let expected = Membership { voters: [1, 2, 3].into(), learners: [7, 8, 9].into() };
-    assert!(cluster.values().all(|member| *member.replica.membership() == expected));
+    let expected = Membership {
+        voters: [1, 2, 3].into(),
+        learners: [7, 8, 9].into(),
+    };
+    assert!(
+        cluster
+            .values()
+            .all(|member| *member.replica.membership() == expected)
+    );
     assert_eq!(cluster[1].replica.blocking_change(), None);
 }
 
@@ -367,14 +440,24 @@ fn refused_membership_changes_do_not_block_later_ones() {
     let mut cluster = Cluster((1..=3).map(|id| (id, Member::with(options(id)))).collect());
     cluster.elect(1);
     let leader = &mut cluster[1];
-    leader.replica.propose(Bytes::new(), "more than ten bytes".into()).unwrap();
-    let add =
-        |leader: &mut Member| leader.replica.propose_change(Bytes::new(), Change::AddLearner(4), "its record".into());
+    leader
+        .replica
+        .propose(Bytes::new(), "more than ten bytes".into())
+        .unwrap();
+    let add = |leader: &mut Member| {
+        leader
+            .replica
+            .propose_change(Bytes::new(), Change::AddLearner(4), "its record".into())
+    };
     assert_eq!(add(leader), Err(Refused::Overloaded));
     cluster.deliver_all();
     add(&mut cluster[1]).unwrap();
     cluster.deliver_all();
-    assert!(cluster.values().all(|member| member.replica.membership().learners.contains(&4)));
+    assert!(
+        cluster
+            .values()
+            .all(|member| member.replica.membership().learners.contains(&4))
+    );
 }
 
 #[test]
@@ -384,26 +467,39 @@ fn the_last_voter_can_be_elected_without_knowing_of_the_commit() {
     let forwarded = cluster[2].take_sent();
     let first = &mut cluster[1];
     first.propose_change(Change::Remove(1));
-    assert_eq!(first.replica.propose(Bytes::new(), "late".into()), Err(Refused::NoLeader));
-    forwarded.into_iter().for_each(|message| first.step(message));
+    assert_eq!(
+        first.replica.propose(Bytes::new(), "late".into()),
+        Err(Refused::NoLeader)
+    );
+    forwarded
+        .into_iter()
+        .for_each(|message| first.step(message));
     let sent = first.take_sent();
     let removal = first.replica.log().last();
     // The second member has acknowledged the entry, and then nothing from the first arrives any more.
     cluster.deliver(sent);
     let responses = cluster[2].take_sent();
     let first = &mut cluster[1];
-    responses.into_iter().for_each(|message| first.step(message));
+    responses
+        .into_iter()
+        .for_each(|message| first.step(message));
     first.advance();
     first.apply();
     first.advance();
     first.outputs.sent.clear();
-    assert_eq!((first.replica.committed(), first.replica.log().last()), (removal.index, removal));
+    assert_eq!(
+        (first.replica.committed(), first.replica.log().last()),
+        (removal.index, removal)
+    );
     assert!(cluster[2].replica.committed() < removal.index);
     for _ in 0..30 {
         cluster.tick();
     }
     let second = &cluster[2].replica;
-    assert_eq!((second.status().role, second.membership()), (Role::Leader, &Membership::of_voters([2])));
+    assert_eq!(
+        (second.status().role, second.membership()),
+        (Role::Leader, &Membership::of_voters([2]))
+    );
 }
 
 #[test]
@@ -413,15 +509,26 @@ fn proposals_are_distinguished_from_other_messages() {
     second.propose(1);
     second.replica.read_index(1);
     second.advance();
-    let kinds: Vec<(u64, bool)> =
-        second.outputs.sent.iter().map(|message| (message.to(), message.is_proposal())).collect();
+    let kinds: Vec<(u64, bool)> = second
+        .outputs
+        .sent
+        .iter()
+        .map(|message| (message.to(), message.is_proposal()))
+        .collect();
     assert_eq!(kinds, [(1, true), (1, false)]);
 }
 
 #[test]
 fn sole_voters_persist_their_term_before_sending() {
-    let membership = Membership { voters: [1].into(), learners: [2].into() };
-    let mut cluster = Cluster((1..=2).map(|id| (id, Member::new(id, START, membership.clone()))).collect());
+    let membership = Membership {
+        voters: [1].into(),
+        learners: [2].into(),
+    };
+    let mut cluster = Cluster(
+        (1..=2)
+            .map(|id| (id, Member::new(id, START, membership.clone())))
+            .collect(),
+    );
     cluster.elect(1);
     assert_eq!(cluster[1].outputs.too_early, None);
     // Repeat with a term that is already persisted.
@@ -443,7 +550,12 @@ fn membership_changes_included_in_a_snapshot_are_ignored() {
         cluster.deliver_sent();
     }
     let mut third = cluster.remove(&3).unwrap();
-    assert_eq!(third.outputs.committed.len(), 1, "{:?}", third.outputs.committed);
+    assert_eq!(
+        third.outputs.committed.len(),
+        1,
+        "{:?}",
+        third.outputs.committed
+    );
     cluster.deliver_all();
     cluster[1].propose_change(Change::Remove(4));
     cluster.deliver_all();
@@ -457,7 +569,14 @@ fn membership_changes_included_in_a_snapshot_are_ignored() {
     third.advance();
     assert_eq!(third.outputs.installed, [last]);
     assert_eq!(third.replica.membership(), &Membership::of_voters(1..=3));
-    let mut known: Vec<u64> = third.replica.node.raft.prs().iter().map(|(id, _)| *id).collect();
+    let mut known: Vec<u64> = third
+        .replica
+        .node
+        .raft
+        .prs()
+        .iter()
+        .map(|(id, _)| *id)
+        .collect();
     known.sort_unstable();
     assert_eq!(known, [1, 2, 3]);
 }
@@ -485,16 +604,34 @@ fn crashes_after_installing_a_snapshot_leave_a_usable_log() {
     let mut append = message(MessageType::MsgAppend, 1, 3, 2, at.index);
     append.0.log_term = at.term;
     append.0.commit = at.index + 1;
-    append.0.set_entries(vec![Entry { term: 2, index: at.index + 1, ..Entry::default() }].into());
+    append.0.set_entries(
+        vec![Entry {
+            term: 2,
+            index: at.index + 1,
+            ..Entry::default()
+        }]
+        .into(),
+    );
     member.step(snapshot);
     member.step(append);
     member.outputs.disk.fail_write(1, std::io::ErrorKind::Other);
-    assert!(matches!(member.replica.advance(&mut member.outputs), Err(ReplicaError::Log(_))));
+    assert!(matches!(
+        member.replica.advance(&mut member.outputs),
+        Err(ReplicaError::Log(_))
+    ));
     let disk = member.outputs.disk.clone();
     drop(member);
     disk.crash(&mut || 0);
     let log = open(&disk);
-    assert_eq!((log.start(), log.last(), log.hard_state().commit), (at, at, at.index));
+    assert_eq!(
+        (log.start(), log.last(), log.hard_state().commit),
+        (at, at, at.index)
+    );
     let options = Options::new(3, at, Membership::of_voters(1..=3));
-    assert_eq!(Replica::new(log, options, Box::new(|| 0)).unwrap().committed(), at.index);
+    assert_eq!(
+        Replica::new(log, options, Box::new(|| 0))
+            .unwrap()
+            .committed(),
+        at.index
+    );
 }

@@ -4,7 +4,11 @@ use super::*;
 
 /// Takes the messages of one type that a member has sent.
 fn take(cluster: &mut Cluster, id: u64, kind: MessageType) -> Vec<Message> {
-    cluster[id].outputs.sent.extract_if(.., |message| message.0.get_msg_type() == kind).collect()
+    cluster[id]
+        .outputs
+        .sent
+        .extract_if(.., |message| message.0.get_msg_type() == kind)
+        .collect()
 }
 
 /// Advances members and delivers their messages in a single step.
@@ -19,7 +23,11 @@ fn deliver_once(cluster: &mut Cluster, from: impl IntoIterator<Item = u64>) {
 fn read_heartbeat_receivers(cluster: &mut Cluster, id: u64) -> Vec<u64> {
     cluster[id].advance();
     let heartbeats = take(cluster, id, MessageType::MsgHeartbeat);
-    let mut receivers: Vec<u64> = heartbeats.iter().filter(|m| !m.0.context.is_empty()).map(Message::to).collect();
+    let mut receivers: Vec<u64> = heartbeats
+        .iter()
+        .filter(|m| !m.0.context.is_empty())
+        .map(Message::to)
+        .collect();
     receivers.sort_unstable();
     receivers
 }
@@ -93,7 +101,11 @@ fn deposed_leaders_drop_read_requests() {
     }
     cluster.elect(1);
     assert_eq!(read_heartbeat_receivers(&mut cluster, 1), [0_u64; 0]);
-    assert!(cluster.values().all(|member| member.outputs.reads.is_empty()));
+    assert!(
+        cluster
+            .values()
+            .all(|member| member.outputs.reads.is_empty())
+    );
     cluster[2].replica.read_index(9);
     cluster.deliver_all();
     let committed = cluster[1].replica.committed();

@@ -34,9 +34,21 @@ impl Requests {
         let (mut parts, body) = request.into_parts();
         let decision = Arc::<Decision>::default();
         let caller = Credentials::of(&parts.headers);
-        parts.extensions.insert::<Arc<dyn Authority>>(decision.clone());
-        let client = parts.extensions.get::<ClientId>().copied().unwrap_or_default();
-        parts.extensions.insert::<Arc<dyn Source>>(Arc::new(CallerSource::new(self.clone(), caller.clone(), client)));
+        parts
+            .extensions
+            .insert::<Arc<dyn Authority>>(decision.clone());
+        let client = parts
+            .extensions
+            .get::<ClientId>()
+            .copied()
+            .unwrap_or_default();
+        parts
+            .extensions
+            .insert::<Arc<dyn Source>>(Arc::new(CallerSource::new(
+                self.clone(),
+                caller.clone(),
+                client,
+            )));
         let requests = WatchRequests::pass_on(self.clone(), caller, decision, body);
         next.run(Request::from_parts(parts, requests)).await
     }

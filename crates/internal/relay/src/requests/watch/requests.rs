@@ -38,8 +38,20 @@ pub(super) struct WatchRequests {
 
 impl WatchRequests {
     /// Returns the requests in `body` for the local service.
-    pub(super) fn pass_on(layer: Requests, caller: Credentials, decision: Arc<Decision>, body: Body) -> Body {
-        let requests = WatchRequests { layer, caller, decision, body, received: Bytes::new(), permitted_after: None };
+    pub(super) fn pass_on(
+        layer: Requests,
+        caller: Credentials,
+        decision: Arc<Decision>,
+        body: Body,
+    ) -> Body {
+        let requests = WatchRequests {
+            layer,
+            caller,
+            decision,
+            body,
+            received: Bytes::new(),
+            permitted_after: None,
+        };
         messages::body(stream::unfold(requests, async |mut requests| {
             let next = requests.next().await?;
             Some((next.map(Frame::data), requests))
@@ -74,7 +86,9 @@ impl WatchRequests {
         let messages = std::iter::from_fn(|| framing::split_first(&mut received));
         let creates: Vec<_> = messages.filter_map(|message| create_of(&message)).collect();
         let changes = self.layer.permissions.changes();
-        let checks = creates.chunks(MAX_RANGES).map(|creates| refusal(&self.layer, &self.caller, creates));
+        let checks = creates
+            .chunks(MAX_RANGES)
+            .map(|creates| refusal(&self.layer, &self.caller, creates));
         let is_permitted = creates.len() > 1 && join_all(checks).await.iter().all(Option::is_none);
         self.permitted_after = is_permitted.then_some(changes);
     }
@@ -84,7 +98,8 @@ impl WatchRequests {
         if self.permitted_after == Some(self.layer.permissions.changes()) {
             self.decision.set(None);
         } else if let Some(create) = create_of(message) {
-            self.decision.set(refusal(&self.layer, &self.caller, &[create]).await);
+            self.decision
+                .set(refusal(&self.layer, &self.caller, &[create]).await);
         }
     }
 }
@@ -99,15 +114,25 @@ fn create_of(message: &Bytes) -> Option<WatchCreateRequest> {
 
 /// Waits until these watchers can start, and returns the reason if the source refuses one. Also waits while the source
 /// can't be reached, since the other watchers of the call go on.
-async fn refusal(layer: &Requests, caller: &Credentials, creates: &[WatchCreateRequest]) -> Option<EtcdError> {
+async fn refusal(
+    layer: &Requests,
+    caller: &Credentials,
+    creates: &[WatchCreateRequest],
+) -> Option<EtcdError> {
     // Events are complete only then.
     layer.relay.ready().await;
-    let ranges: Vec<_> =
-        creates.iter().map(range_of).filter(|range| !range.is_empty()).map(|range| range.to_wire()).collect();
+    let ranges: Vec<_> = creates
+        .iter()
+        .map(range_of)
+        .filter(|range| !range.is_empty())
+        .map(|range| range.to_wire())
+        .collect();
     if ranges.is_empty() {
         return None;
     }
-    if creates.iter().any(|create| create.start_revision == 0 && !layer.relay.source().is_copied(&range_of(create))) {
+    if creates.iter().any(|create| {
+        create.start_revision == 0 && !layer.relay.source().is_copied(&range_of(create))
+    }) {
         // The watcher starts after the local revision, which changes of its keys don't advance at once. If this
         // fails, it starts earlier, as on a member that is behind.
         let _ = layer.catch_up(caller, &ranges).await;
@@ -120,7 +145,9 @@ async fn refusal(layer: &Requests, caller: &Credentials, creates: &[WatchCreateR
             Ok(()) => return None,
             Err(failure) if failure.code() == tonic::Code::Unavailable => sleep(RETRY_DELAY).await,
             Err(refusal) => {
-                return Some(EtcdError::from_text(refusal.message()).unwrap_or(EtcdError::PermissionDenied));
+                return Some(
+                    EtcdError::from_text(refusal.message()).unwrap_or(EtcdError::PermissionDenied),
+                );
             }
         }
     }
@@ -128,6 +155,10 @@ async fn refusal(layer: &Requests, caller: &Credentials, creates: &[WatchCreateR
 
 /// Returns the range of a watcher. An empty key means the lowest one.
 pub(super) fn range_of(create: &WatchCreateRequest) -> KeyInterval {
-    let key = if create.key.is_empty() { Bytes::from_static(b"\0") } else { create.key.clone() };
+    let key = if create.key.is_empty() {
+        Bytes::from_static(b"\0")
+    } else {
+        create.key.clone()
+    };
     KeyInterval::from_wire(key, create.range_end.clone())
 }

@@ -46,7 +46,12 @@ pub(super) struct CallerSource {
 
 impl CallerSource {
     pub(super) fn new(layer: Requests, caller: Credentials, client: ClientId) -> CallerSource {
-        CallerSource { checked: Arc::new(AtomicU64::new(layer.permissions.changes())), layer, caller, client }
+        CallerSource {
+            checked: Arc::new(AtomicU64::new(layer.permissions.changes())),
+            layer,
+            caller,
+            client,
+        }
     }
 }
 
@@ -58,7 +63,13 @@ impl Source for CallerSource {
     fn watch(&self, request: WatchCreateRequest) -> Box<dyn SourceWatch> {
         let layer = self.layer.clone();
         let client = self.client;
-        Box::new(SourceFeed { layer, client, request, items: None, progress: Arc::default() })
+        Box::new(SourceFeed {
+            layer,
+            client,
+            request,
+            items: None,
+            progress: Arc::default(),
+        })
     }
 
     fn void_below(&self) -> Option<Revision> {
@@ -98,10 +109,24 @@ impl SourceWatch for SourceFeed {
     fn poll_next(&mut self, cx: &mut Context<'_>) -> Poll<SourceItem> {
         loop {
             let read_ahead = self.items.get_or_insert_with(|| {
-                let Requests { relay, backpressure, waiting_bytes, .. } = &self.layer;
-                let items = items(relay.clone(), backpressure.clone(), self.request.clone(), self.progress.clone());
+                let Requests {
+                    relay,
+                    backpressure,
+                    waiting_bytes,
+                    ..
+                } = &self.layer;
+                let items = items(
+                    relay.clone(),
+                    backpressure.clone(),
+                    self.request.clone(),
+                    self.progress.clone(),
+                );
                 // A watcher may pause for as long as it likes.
-                let limits = Limits { queue_bytes: QUEUE_BYTES, unread_bytes: BUFFER_BYTES, stall_time: None };
+                let limits = Limits {
+                    queue_bytes: QUEUE_BYTES,
+                    unread_bytes: BUFFER_BYTES,
+                    stall_time: None,
+                };
                 ReadAhead::start(
                     items.boxed(),
                     size,
@@ -112,9 +137,10 @@ impl SourceWatch for SourceFeed {
             match ready!(read_ahead.poll_next_unpin(cx)) {
                 Some(Ok(item)) => {
                     let last = match &item {
-                        SourceItem::Events(events) => {
-                            events.last().and_then(|e| e.kv.as_ref()).map(|kv| kv.mod_revision)
-                        }
+                        SourceItem::Events(events) => events
+                            .last()
+                            .and_then(|e| e.kv.as_ref())
+                            .map(|kv| kv.mod_revision),
                         SourceItem::Progress(revision) => Some(revision.get()),
                         _ => None,
                     };
@@ -136,7 +162,10 @@ impl SourceWatch for SourceFeed {
 
 fn size(item: &SourceItem) -> usize {
     match item {
-        SourceItem::Events(events) => events.iter().map(|event| event.encoded_len() + size_of_val(event)).sum(),
+        SourceItem::Events(events) => events
+            .iter()
+            .map(|event| event.encoded_len() + size_of_val(event))
+            .sum(),
         _ => 0,
     }
 }
@@ -220,14 +249,25 @@ fn items(
 }
 
 fn builder(relay: &Relay, request: &WatchCreateRequest) -> WatchBuilder {
-    let watch = relay.source().client().watch(to_client_range(&range_of(request)));
+    let watch = relay
+        .source()
+        .client()
+        .watch(to_client_range(&range_of(request)));
     let from = Revision::new(request.start_revision).unwrap_or(Revision::FIRST);
     let watch = match from.previous() <= relay.revision() {
         // Fails if the source was replaced.
-        true => watch.after(ReadPoint::in_cluster(from.previous(), relay.node().identity().cluster_id)),
+        true => watch.after(ReadPoint::in_cluster(
+            from.previous(),
+            relay.node().identity().cluster_id,
+        )),
         false => watch.from(from),
     };
-    let mut watch = watch.fragment(false).progress().notices().buffer_bytes(BUFFER_BYTES).ready_timeout(None);
+    let mut watch = watch
+        .fragment(false)
+        .progress()
+        .notices()
+        .buffer_bytes(BUFFER_BYTES)
+        .ready_timeout(None);
     let has = |filter: FilterType| request.filters.contains(&(filter as i32));
     if request.prev_kv {
         watch = watch.prev_kv();
@@ -244,7 +284,11 @@ fn builder(relay: &Relay, request: &WatchCreateRequest) -> WatchBuilder {
 fn ended(error: &Error) -> SourceItem {
     match error.compact_revision() {
         Some(compacted) => SourceItem::Compacted(compacted),
-        None if matches!(error.kind(), ErrorKind::HistoryReset | ErrorKind::Closed) => SourceItem::Lost,
-        None => SourceItem::Failed(format!("stentor: the source refuses this watch to the relay: {error:#}")),
+        None if matches!(error.kind(), ErrorKind::HistoryReset | ErrorKind::Closed) => {
+            SourceItem::Lost
+        }
+        None => SourceItem::Failed(format!(
+            "stentor: the source refuses this watch to the relay: {error:#}"
+        )),
     }
 }

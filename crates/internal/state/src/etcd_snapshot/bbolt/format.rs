@@ -57,7 +57,13 @@ impl Meta {
             bytes.extend(number.to_le_bytes());
         }
         let sequence = 0;
-        for number in [self.root, sequence, self.free_list, self.pages, self.transaction] {
+        for number in [
+            self.root,
+            sequence,
+            self.free_list,
+            self.pages,
+            self.transaction,
+        ] {
             bytes.extend(number.to_le_bytes());
         }
         bytes.extend(fnv1a(&bytes[PAGE_HEADER..]).to_le_bytes());
@@ -79,7 +85,9 @@ impl Meta {
         }
         if fnv1a(&meta[..META_LEN - 8]) != large(META_LEN - 8) {
             // This is reported only if the other page is invalid too.
-            return Err(Error::Damaged("the checksums of both meta pages are wrong".to_owned()));
+            return Err(Error::Damaged(
+                "the checksums of both meta pages are wrong".to_owned(),
+            ));
         }
         Ok(Meta {
             page_size: small(8),
@@ -98,24 +106,44 @@ pub fn is_bbolt(begin: &[u8]) -> bool {
 }
 
 pub(crate) fn page_header(id: u64, flags: u16, count: u16, overflow: u32) -> Vec<u8> {
-    [&id.to_le_bytes()[..], &flags.to_le_bytes(), &count.to_le_bytes(), &overflow.to_le_bytes()].concat()
+    [
+        &id.to_le_bytes()[..],
+        &flags.to_le_bytes(),
+        &count.to_le_bytes(),
+        &overflow.to_le_bytes(),
+    ]
+    .concat()
 }
 
 pub(crate) fn u16_at(bytes: &[u8], at: usize) -> Option<u16> {
-    bytes.get(at..)?.first_chunk().copied().map(u16::from_le_bytes)
+    bytes
+        .get(at..)?
+        .first_chunk()
+        .copied()
+        .map(u16::from_le_bytes)
 }
 
 pub(crate) fn u32_at(bytes: &[u8], at: usize) -> Option<u32> {
-    bytes.get(at..)?.first_chunk().copied().map(u32::from_le_bytes)
+    bytes
+        .get(at..)?
+        .first_chunk()
+        .copied()
+        .map(u32::from_le_bytes)
 }
 
 pub(crate) fn u64_at(bytes: &[u8], at: usize) -> Option<u64> {
-    bytes.get(at..)?.first_chunk().copied().map(u64::from_le_bytes)
+    bytes
+        .get(at..)?
+        .first_chunk()
+        .copied()
+        .map(u64::from_le_bytes)
 }
 
 /// Computes the 64-bit FNV-1a hash.
 fn fnv1a(bytes: &[u8]) -> u64 {
-    bytes.iter().fold(0xcbf2_9ce4_8422_2325, |hash, byte| (hash ^ u64::from(*byte)).wrapping_mul(0x0100_0000_01b3))
+    bytes.iter().fold(0xcbf2_9ce4_8422_2325, |hash, byte| {
+        (hash ^ u64::from(*byte)).wrapping_mul(0x0100_0000_01b3)
+    })
 }
 
 #[cfg(test)]
@@ -124,7 +152,13 @@ mod tests {
 
     #[test]
     fn changed_meta_pages_are_detected() {
-        let meta = Meta { page_size: 4096, root: 9, free_list: 2, pages: 10, transaction: 3 };
+        let meta = Meta {
+            page_size: 4096,
+            root: 9,
+            free_list: 2,
+            pages: 10,
+            transaction: 3,
+        };
         let page: [u8; HEAD] = meta.encode(1).try_into().unwrap();
         assert_eq!(Meta::decode(&page).unwrap(), meta);
         for at in PAGE_HEADER..HEAD {

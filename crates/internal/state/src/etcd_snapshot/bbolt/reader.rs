@@ -7,7 +7,8 @@ use bytes::Bytes;
 use stentor_mvcc::engine::Entry;
 
 use super::format::{
-    BRANCH, BUCKET_HEADER, ELEMENT, HEAD, IS_BUCKET, LEAF, Meta, PAGE_HEADER, VERSION, u16_at, u32_at, u64_at,
+    BRANCH, BUCKET_HEADER, ELEMENT, HEAD, IS_BUCKET, LEAF, Meta, PAGE_HEADER, VERSION, u16_at,
+    u32_at, u64_at,
 };
 
 /// Base-2 logarithms of the possible page sizes. A file has that of the machine that wrote it.
@@ -25,7 +26,9 @@ pub enum Error {
     #[error("not a bbolt database")]
     NotADatabase,
     /// The file was written on a big-endian machine.
-    #[error("the database was written on a machine with big-endian byte order, which is not supported")]
+    #[error(
+        "the database was written on a machine with big-endian byte order, which is not supported"
+    )]
     ByteOrder,
     /// The file has an unknown format version.
     #[error("the database has format version {0}, but only version {VERSION} is supported")]
@@ -63,8 +66,13 @@ impl<F: Read + Seek> Database<F> {
         };
         let mut newest = first;
         for page_size in sizes {
-            let Ok(second) = read_meta(&mut file, page_size)? else { continue };
-            let is_newer = newest.as_ref().ok().is_none_or(|newest| newest.transaction < second.transaction);
+            let Ok(second) = read_meta(&mut file, page_size)? else {
+                continue;
+            };
+            let is_newer = newest
+                .as_ref()
+                .ok()
+                .is_none_or(|newest| newest.transaction < second.transaction);
             if is_newer && u64::from(second.page_size) == page_size {
                 newest = Ok(second);
             }
@@ -75,7 +83,9 @@ impl<F: Read + Seek> Database<F> {
         }
         match meta.pages.checked_mul(meta.page_size.into()) {
             Some(expected) if expected <= length => Ok(Database { file, meta }),
-            Some(expected) => Err(damaged(format!("it has {length} bytes instead of {expected}"))),
+            Some(expected) => Err(damaged(format!(
+                "it has {length} bytes instead of {expected}"
+            ))),
             None => Err(damaged(format!("it claims to have {} pages", meta.pages))),
         }
     }
@@ -98,10 +108,14 @@ impl<F: Read + Seek> Database<F> {
         let Some(value) = found else { return Ok(None) };
         let mut elements = Elements::new(self.root_of(value)?);
         Ok(Some(std::iter::from_fn(move || {
-            let pair = elements.next(self).transpose()?.and_then(|element| match element.is_bucket {
-                true => Err(damaged("a bucket contains another one")),
-                false => Ok((element.key, element.value)),
-            });
+            let pair =
+                elements
+                    .next(self)
+                    .transpose()?
+                    .and_then(|element| match element.is_bucket {
+                        true => Err(damaged("a bucket contains another one")),
+                        false => Ok((element.key, element.value)),
+                    });
             // Ends after an error.
             Some(pair.inspect_err(|_| elements.path.clear()))
         })))
@@ -121,7 +135,10 @@ impl<F: Read + Seek> Database<F> {
         let size = u64::from(self.meta.page_size);
         // The first two pages contain no nodes.
         if !(2..self.meta.pages).contains(&id) {
-            return Err(damaged(format!("it refers to page {id} of {}", self.meta.pages)));
+            return Err(damaged(format!(
+                "it refers to page {id} of {}",
+                self.meta.pages
+            )));
         }
         self.file.seek(SeekFrom::Start(id * size))?;
         let mut bytes = vec![0; size as usize];
@@ -164,10 +181,16 @@ struct Elements {
 
 impl Elements {
     fn new(root: Node) -> Elements {
-        Elements { path: vec![(root, 0)], ..Elements::default() }
+        Elements {
+            path: vec![(root, 0)],
+            ..Elements::default()
+        }
     }
 
-    fn next<F: Read + Seek>(&mut self, database: &mut Database<F>) -> Result<Option<Element>, Error> {
+    fn next<F: Read + Seek>(
+        &mut self,
+        database: &mut Database<F>,
+    ) -> Result<Option<Element>, Error> {
         while let Some((node, position)) = self.path.last_mut() {
             if *position == node.count {
                 self.path.pop();
@@ -177,8 +200,15 @@ impl Elements {
             *position += 1;
             if node.is_leaf {
                 let element = node.element(at)?;
-                if self.last_key.as_ref().is_some_and(|last| *last >= element.key) {
-                    return Err(damaged(format!("the keys of page {} are out of order", node.id)));
+                if self
+                    .last_key
+                    .as_ref()
+                    .is_some_and(|last| *last >= element.key)
+                {
+                    return Err(damaged(format!(
+                        "the keys of page {} are out of order",
+                        node.id
+                    )));
                 }
                 self.last_key = Some(element.key.clone());
                 return Ok(Some(element));
@@ -218,13 +248,19 @@ impl Node {
             _ => return Err(damaged(format!("page {id} is not part of a tree"))),
         };
         let count = u16_at(&bytes, 10).unwrap_or_default().into();
-        Ok(Node { id, bytes, is_leaf, count })
+        Ok(Node {
+            id,
+            bytes,
+            is_leaf,
+            count,
+        })
     }
 
     fn element(&self, index: usize) -> Result<Element, Error> {
         let header = PAGE_HEADER + index * ELEMENT;
         let read = || {
-            let [flags, position, key, value] = [0, 4, 8, 12].map(|at| u32_at(&self.bytes, header + at));
+            let [flags, position, key, value] =
+                [0, 4, 8, 12].map(|at| u32_at(&self.bytes, header + at));
             let start = header.checked_add(position? as usize)?;
             let middle = start.checked_add(key? as usize)?;
             let end = middle.checked_add(value? as usize)?;

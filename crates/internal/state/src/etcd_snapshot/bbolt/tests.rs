@@ -18,7 +18,9 @@ fn random_bucket(rng: &mut StdRng) -> Bucket {
         (0..len).map(|_| rng.random()).collect()
     };
     let count = [0, 3, 300, 3000][rng.random_range(0..4)];
-    (0..count).map(|_| (bytes(rng, 1..30), bytes(rng, 0..largest))).collect()
+    (0..count)
+        .map(|_| (bytes(rng, 1..30), bytes(rng, 0..largest)))
+        .collect()
 }
 
 fn file_of(buckets: &BTreeMap<String, Bucket>) -> Vec<u8> {
@@ -34,7 +36,10 @@ fn file_of(buckets: &BTreeMap<String, Bucket>) -> Vec<u8> {
     writer.finish().unwrap().into_inner()
 }
 
-fn read(file: &[u8], names: impl Iterator<Item = String>) -> Result<BTreeMap<String, Bucket>, Error> {
+fn read(
+    file: &[u8],
+    names: impl Iterator<Item = String>,
+) -> Result<BTreeMap<String, Bucket>, Error> {
     let mut database = Database::open(Cursor::new(file))?;
     names
         .map(|name| {
@@ -51,8 +56,9 @@ fn written_files_read_the_same() {
     let mut largest = 0;
     let mut empty = 0;
     for _ in 0..60 {
-        let buckets: BTreeMap<_, _> =
-            (0..rng.random_range(0..4)).map(|n| (format!("bucket {n}"), random_bucket(&mut rng))).collect();
+        let buckets: BTreeMap<_, _> = (0..rng.random_range(0..4))
+            .map(|n| (format!("bucket {n}"), random_bucket(&mut rng)))
+            .collect();
         let file = file_of(&buckets);
         assert_eq!(file.len() % 4096, 0);
         assert_eq!(read(&file, buckets.keys().cloned()).unwrap(), buckets);
@@ -65,15 +71,21 @@ fn written_files_read_the_same() {
 #[test]
 fn damaged_files_are_errors_or_read_as_something_else() {
     let pairs = |count: u32, len: usize| -> Bucket {
-        (0..count).map(|n| (n.to_be_bytes().to_vec(), vec![n as u8; len])).collect()
+        (0..count)
+            .map(|n| (n.to_be_bytes().to_vec(), vec![n as u8; len]))
+            .collect()
     };
-    let buckets = BTreeMap::from([("a".to_owned(), pairs(200, 9)), ("b".to_owned(), pairs(3, 5000))]);
+    let buckets = BTreeMap::from([
+        ("a".to_owned(), pairs(200, 9)),
+        ("b".to_owned(), pairs(3, 5000)),
+    ]);
     let file = file_of(&buckets);
     let names = || buckets.keys().cloned();
     let mut refused = 0;
     let mut different = 0;
     let mut unused = 0;
-    let mut check = |changed: Vec<u8>, what: String| match catch_unwind(|| read(&changed, names())) {
+    let mut check = |changed: Vec<u8>, what: String| match catch_unwind(|| read(&changed, names()))
+    {
         Ok(Err(error)) => {
             assert!(!error.to_string().is_empty());
             refused += 1;
@@ -92,7 +104,10 @@ fn damaged_files_are_errors_or_read_as_something_else() {
             }
         }
     }
-    assert!(refused > 500 && different > 500 && unused > 500, "{refused} {different} {unused}");
+    assert!(
+        refused > 500 && different > 500 && unused > 500,
+        "{refused} {different} {unused}"
+    );
     for len in (0..file.len()).step_by(511) {
         assert!(read(&file[..len], names()).is_err(), "cut at {len}");
     }
@@ -101,9 +116,13 @@ fn damaged_files_are_errors_or_read_as_something_else() {
 /// The checksum protects the meta pages only, so any page may refer to any other.
 #[test]
 fn cycles_are_detected() {
-    let pairs = (0..1000_u32).map(|n| (n.to_be_bytes().to_vec(), vec![0; 20])).collect();
+    let pairs = (0..1000_u32)
+        .map(|n| (n.to_be_bytes().to_vec(), vec![0; 20]))
+        .collect();
     let mut file = file_of(&BTreeMap::from([("a".to_owned(), pairs)]));
-    let branch = (3..file.len() / 4096).find(|page| file[page * 4096 + 8] == 1).unwrap();
+    let branch = (3..file.len() / 4096)
+        .find(|page| file[page * 4096 + 8] == 1)
+        .unwrap();
     let child = branch * 4096 + 16 + 8;
     file[child..child + 8].copy_from_slice(&(branch as u64).to_le_bytes());
     let error = read(&file, ["a".to_owned()].into_iter()).unwrap_err();
@@ -112,7 +131,10 @@ fn cycles_are_detected() {
 
 #[test]
 fn the_newer_of_the_intact_meta_pages_is_used() {
-    let buckets = BTreeMap::from([("a".to_owned(), Bucket::from([(b"k".to_vec(), b"v".to_vec())]))]);
+    let buckets = BTreeMap::from([(
+        "a".to_owned(),
+        Bucket::from([(b"k".to_vec(), b"v".to_vec())]),
+    )]);
     let file = file_of(&buckets);
     for page in [0, 4096] {
         let mut damaged = file.clone();
@@ -121,7 +143,10 @@ fn the_newer_of_the_intact_meta_pages_is_used() {
     }
     let mut both = file.clone();
     (both[40], both[4096 + 40]) = (0xff, 0xff);
-    assert!(matches!(read(&both, buckets.keys().cloned()), Err(Error::Damaged(_))));
+    assert!(matches!(
+        read(&both, buckets.keys().cloned()),
+        Err(Error::Damaged(_))
+    ));
 }
 
 #[test]

@@ -3,7 +3,9 @@
 use std::collections::BTreeMap;
 use std::io::{self, Seek, SeekFrom, Write};
 
-use super::format::{BRANCH, BUCKET_HEADER, ELEMENT, FREE_LIST, IS_BUCKET, LEAF, Meta, PAGE_HEADER, page_header};
+use super::format::{
+    BRANCH, BUCKET_HEADER, ELEMENT, FREE_LIST, IS_BUCKET, LEAF, Meta, PAGE_HEADER, page_header,
+};
 
 /// Size of a page in bytes, as on most machines. bbolt accepts other sizes than its own.
 const PAGE: usize = 4096;
@@ -35,7 +37,11 @@ impl<F: Write + Seek> Writer<F> {
     pub(crate) fn new(mut file: F) -> io::Result<Writer<F>> {
         // The first pages are written at the end. Until then, the file is not a database.
         file.write_all(&[0; PAGE * FIRST_PAGE as usize])?;
-        Ok(Writer { file, next_page: FIRST_PAGE, buckets: BTreeMap::new() })
+        Ok(Writer {
+            file,
+            next_page: FIRST_PAGE,
+            buckets: BTreeMap::new(),
+        })
     }
 
     /// Starts a bucket. It becomes part of the database when it is [finished](BucketWriter::finish).
@@ -46,7 +52,12 @@ impl<F: Write + Seek> Writer<F> {
         if self.buckets.contains_key(name) {
             return Err(invalid("a bucket of this name exists"));
         }
-        Ok(BucketWriter { name: name.to_owned(), tree: Tree::default(), last_key: Vec::new(), writer: self })
+        Ok(BucketWriter {
+            name: name.to_owned(),
+            tree: Tree::default(),
+            last_key: Vec::new(),
+            writer: self,
+        })
     }
 
     /// Completes the database and returns the file. Its length is a multiple of 4,096 bytes.
@@ -67,7 +78,11 @@ impl<F: Write + Seek> Writer<F> {
             transaction,
         };
         let free_list = page_header(FREE_LIST_PAGE, FREE_LIST, 0, 0);
-        for (page, contents) in [(0, meta(1).encode(0)), (1, meta(0).encode(1)), (2, free_list)] {
+        for (page, contents) in [
+            (0, meta(1).encode(0)),
+            (1, meta(0).encode(1)),
+            (2, free_list),
+        ] {
             self.file.seek(SeekFrom::Start(page * PAGE as u64))?;
             self.file.write_all(&contents)?;
         }
@@ -112,7 +127,13 @@ impl<F: Write + Seek> BucketWriter<'_, F> {
         // The value in the tree of buckets begins with the root page and a sequence number.
         let bucket = if branches.is_empty() && leaf.len() <= MAX_INLINE {
             let header = page_header(0, LEAF, leaf.headers.len() as u16, 0);
-            [&[0; BUCKET_HEADER][..], &header, &leaf.encode_headers(), &leaf.data].concat()
+            [
+                &[0; BUCKET_HEADER][..],
+                &header,
+                &leaf.encode_headers(),
+                &leaf.data,
+            ]
+            .concat()
         } else {
             let root = self.tree.finish(self.writer)?;
             [root.to_le_bytes(), [0; 8]].concat()
@@ -135,19 +156,38 @@ struct Tree {
 }
 
 impl Tree {
-    fn put<F: Write + Seek>(&mut self, writer: &mut Writer<F>, flags: u32, key: &[u8], value: &[u8]) -> io::Result<()> {
+    fn put<F: Write + Seek>(
+        &mut self,
+        writer: &mut Writer<F>,
+        flags: u32,
+        key: &[u8],
+        value: &[u8],
+    ) -> io::Result<()> {
         let key_len = key.len() as u32;
         let value_len = value.len() as u32;
         if !self.leaf.headers.is_empty() && !self.leaf.has_room_for(key.len() + value.len()) {
             let page = self.leaf.write(writer, LEAF)?;
             self.add_child(writer, 0, page)?;
         }
-        self.leaf.push(Header::Leaf { flags, key_len, value_len }, key, value);
+        self.leaf.push(
+            Header::Leaf {
+                flags,
+                key_len,
+                value_len,
+            },
+            key,
+            value,
+        );
         Ok(())
     }
 
     /// Adds a written page to the branch at `level`, and writes that branch first if it is full.
-    fn add_child<F: Write + Seek>(&mut self, writer: &mut Writer<F>, level: usize, child: Written) -> io::Result<()> {
+    fn add_child<F: Write + Seek>(
+        &mut self,
+        writer: &mut Writer<F>,
+        level: usize,
+        child: Written,
+    ) -> io::Result<()> {
         if level == self.branches.len() {
             self.branches.push(Node::default());
         }
@@ -157,7 +197,10 @@ impl Tree {
             let page = branch.write(writer, BRANCH)?;
             self.add_child(writer, level + 1, page)?;
         }
-        let header = Header::Branch { key_len: child.first_key.len() as u32, child: child.page };
+        let header = Header::Branch {
+            key_len: child.first_key.len() as u32,
+            child: child.page,
+        };
         self.branches[level].push(header, &child.first_key, &[]);
         Ok(())
     }
@@ -186,8 +229,15 @@ struct Node {
 
 /// Describes an element of a node. Lengths are in bytes and fit, because they were checked.
 enum Header {
-    Leaf { flags: u32, key_len: u32, value_len: u32 },
-    Branch { key_len: u32, child: u64 },
+    Leaf {
+        flags: u32,
+        key_len: u32,
+        value_len: u32,
+    },
+    Branch {
+        key_len: u32,
+        child: u64,
+    },
 }
 
 /// A written node, as its parent refers to it.
@@ -222,7 +272,11 @@ impl Node {
         let mut position = (count * ELEMENT) as u32;
         for header in &self.headers {
             let data_len = match *header {
-                Header::Leaf { flags, key_len, value_len } => {
+                Header::Leaf {
+                    flags,
+                    key_len,
+                    value_len,
+                } => {
                     for number in [flags, position, key_len, value_len] {
                         headers.extend(number.to_le_bytes());
                     }
@@ -243,16 +297,25 @@ impl Node {
     /// Writes the node and empties it.
     fn write<F: Write + Seek>(&mut self, writer: &mut Writer<F>, kind: u16) -> io::Result<Written> {
         let pages = self.len().div_ceil(PAGE);
-        let count = u16::try_from(self.headers.len()).map_err(|_| invalid("a page has too many elements"))?;
+        let count = u16::try_from(self.headers.len())
+            .map_err(|_| invalid("a page has too many elements"))?;
         let overflow = u32::try_from(pages - 1).map_err(|_| invalid("a page is too large"))?;
         let page = writer.next_page;
         let padding = &[0; PAGE][..pages * PAGE - self.len()];
-        for part in [&page_header(page, kind, count, overflow), &self.encode_headers(), &self.data, padding] {
+        for part in [
+            &page_header(page, kind, count, overflow),
+            &self.encode_headers(),
+            &self.data,
+            padding,
+        ] {
             writer.file.write_all(part)?;
         }
         writer.next_page += pages as u64;
         self.headers.clear();
         self.data.clear();
-        Ok(Written { page, first_key: std::mem::take(&mut self.first_key) })
+        Ok(Written {
+            page,
+            first_key: std::mem::take(&mut self.first_key),
+        })
     }
 }

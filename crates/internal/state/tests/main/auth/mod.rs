@@ -8,10 +8,11 @@ use stentor_mvcc::{Error, LogPosition};
 use stentor_proto::EtcdError;
 use stentor_proto::authpb::{Permission, UserAddOptions, permission::Type};
 use stentor_proto::etcdserverpb::{
-    AuthDisableRequest, AuthEnableRequest, AuthRoleAddRequest, AuthRoleDeleteRequest, AuthRoleGrantPermissionRequest,
-    AuthRoleRevokePermissionRequest, AuthUserAddRequest, AuthUserChangePasswordRequest, AuthUserDeleteRequest,
-    AuthUserGrantRoleRequest, AuthUserRevokeRoleRequest, LeaseGrantRequest, PutRequest, RangeRequest, RequestOp,
-    TxnRequest, request_op,
+    AuthDisableRequest, AuthEnableRequest, AuthRoleAddRequest, AuthRoleDeleteRequest,
+    AuthRoleGrantPermissionRequest, AuthRoleRevokePermissionRequest, AuthUserAddRequest,
+    AuthUserChangePasswordRequest, AuthUserDeleteRequest, AuthUserGrantRoleRequest,
+    AuthUserRevokeRoleRequest, LeaseGrantRequest, PutRequest, RangeRequest, RequestOp, TxnRequest,
+    request_op,
 };
 use stentor_proto::storagepb::{AuthChange, LogEntry, Login, auth_change::Change, log_entry::Op};
 use stentor_state::auth::{Request, UserIdentity};
@@ -21,29 +22,49 @@ use crate::{open, read_all, restored};
 
 pub(crate) fn add_user(name: &str) -> Change {
     let (name, hashed_password) = (name.to_owned(), "a hash".to_owned());
-    Change::UserAdd(AuthUserAddRequest { name, hashed_password, ..Default::default() })
+    Change::UserAdd(AuthUserAddRequest {
+        name,
+        hashed_password,
+        ..Default::default()
+    })
 }
 
 pub(crate) fn add_role(name: &str) -> Change {
-    Change::RoleAdd(AuthRoleAddRequest { name: name.to_owned() })
+    Change::RoleAdd(AuthRoleAddRequest {
+        name: name.to_owned(),
+    })
 }
 
 pub(crate) fn grant_role(user: &str, role: &str) -> Change {
-    Change::UserGrantRole(AuthUserGrantRoleRequest { user: user.to_owned(), role: role.to_owned() })
+    Change::UserGrantRole(AuthUserGrantRoleRequest {
+        user: user.to_owned(),
+        role: role.to_owned(),
+    })
 }
 
 pub(crate) fn permission(kind: Type, key: &str, range_end: &str) -> Permission {
     let (key, range_end) = (key.to_owned().into(), range_end.to_owned().into());
-    Permission { perm_type: kind.into(), key, range_end }
+    Permission {
+        perm_type: kind.into(),
+        key,
+        range_end,
+    }
 }
 
 pub(crate) fn grant(role: &str, perm: Permission) -> Change {
-    Change::RoleGrantPermission(AuthRoleGrantPermissionRequest { name: role.to_owned(), perm: Some(perm) })
+    Change::RoleGrantPermission(AuthRoleGrantPermissionRequest {
+        name: role.to_owned(),
+        perm: Some(perm),
+    })
 }
 
 fn revoke(role: &str, key: &str, range_end: &str) -> Change {
     let (key, range_end) = (key.to_owned().into(), range_end.to_owned().into());
-    Change::RoleRevokePermission(AuthRoleRevokePermissionRequest { role: role.to_owned(), key, range_end })
+    Change::RoleRevokePermission(AuthRoleRevokePermissionRequest {
+        role: role.to_owned(),
+        key,
+        range_end,
+    })
 }
 
 fn enable() -> Change {
@@ -51,7 +72,9 @@ fn enable() -> Change {
 }
 
 pub(crate) fn change(store: &Store, change: Change) -> Result<(), EtcdError> {
-    match store.execute(Op::Auth(AuthChange { change: Some(change) })) {
+    match store.execute(Op::Auth(AuthChange {
+        change: Some(change),
+    })) {
         Ok(_) => Ok(()),
         Err(Error::Refused(refusal)) => Err(refusal),
         Err(error) => panic!("{error}"),
@@ -69,13 +92,20 @@ pub(crate) fn store_on(disk: &Disk) -> Store {
         grant_role("alice", "app"),
         enable(),
     ];
-    changes.into_iter().for_each(|wanted| change(&store, wanted).unwrap());
+    changes
+        .into_iter()
+        .for_each(|wanted| change(&store, wanted).unwrap());
     store
 }
 
 fn may_read(store: &Store, key: &str) -> Result<(), EtcdError> {
-    let range = RangeRequest { key: key.to_owned().into(), ..Default::default() };
-    store.view().authorize(&Caller::named("alice"), &Request::Range(&range))
+    let range = RangeRequest {
+        key: key.to_owned().into(),
+        ..Default::default()
+    };
+    store
+        .view()
+        .authorize(&Caller::named("alice"), &Request::Range(&range))
 }
 
 #[test]
@@ -84,8 +114,12 @@ fn changes_follow_the_rules_of_etcd() {
     let named = |name: &str| name.to_owned();
     let delete_user = |name| Change::UserDelete(AuthUserDeleteRequest { name: named(name) });
     let delete_role = |role| Change::RoleDelete(AuthRoleDeleteRequest { role: named(role) });
-    let revoke_role =
-        |name, role| Change::UserRevokeRole(AuthUserRevokeRoleRequest { name: named(name), role: named(role) });
+    let revoke_role = |name, role| {
+        Change::UserRevokeRole(AuthUserRevokeRoleRequest {
+            name: named(name),
+            role: named(role),
+        })
+    };
     let read = || permission(Type::Read, "k", "");
     let steps = [
         (enable(), Err(EtcdError::RootUserNotExist)),
@@ -109,14 +143,26 @@ fn changes_follow_the_rules_of_etcd() {
         (delete_user("bob"), Err(EtcdError::UserNotFound)),
         (revoke_role("root", "app"), Err(EtcdError::RoleNotGranted)),
         (
-            Change::RoleGrantPermission(AuthRoleGrantPermissionRequest { name: named("app"), perm: None }),
+            Change::RoleGrantPermission(AuthRoleGrantPermissionRequest {
+                name: named("app"),
+                perm: None,
+            }),
             Err(EtcdError::PermissionNotGiven),
         ),
-        (grant("app", permission(Type::Read, "", "")), Err(EtcdError::InvalidAuthMgmt)),
-        (grant("app", permission(Type::Read, "b", "a")), Err(EtcdError::InvalidAuthMgmt)),
+        (
+            grant("app", permission(Type::Read, "", "")),
+            Err(EtcdError::InvalidAuthMgmt),
+        ),
+        (
+            grant("app", permission(Type::Read, "b", "a")),
+            Err(EtcdError::InvalidAuthMgmt),
+        ),
         (grant("ops", read()), Err(EtcdError::RoleNotFound)),
         (grant("app", read()), Ok(())),
-        (revoke("app", "k", "l"), Err(EtcdError::PermissionNotGranted)),
+        (
+            revoke("app", "k", "l"),
+            Err(EtcdError::PermissionNotGranted),
+        ),
         (revoke("app", "k", ""), Ok(())),
         (delete_role("app"), Ok(())),
         (delete_role("app"), Err(EtcdError::RoleNotFound)),
@@ -126,10 +172,18 @@ fn changes_follow_the_rules_of_etcd() {
         let description = format!("{wanted:?}");
         let is_enabling = matches!(wanted, Change::Enable(_));
         assert_eq!(change(&store, wanted), expected, "{description}");
-        let has_changed = expected.is_ok() && !is_enabling && !description.starts_with("UserGrantRole");
-        assert!(store.view().auth().revision() > before || !has_changed, "{description}");
+        let has_changed =
+            expected.is_ok() && !is_enabling && !description.starts_with("UserGrantRole");
+        assert!(
+            store.view().auth().revision() > before || !has_changed,
+            "{description}"
+        );
     }
-    assert_eq!(store.view().revision().get(), 1, "users and roles create no revision of keys");
+    assert_eq!(
+        store.view().revision().get(),
+        1,
+        "users and roles create no revision of keys"
+    );
 }
 
 #[test]
@@ -137,7 +191,10 @@ fn granting_a_range_again_replaces_its_access() {
     let store = store_on(&Disk::new());
     change(&store, grant("app", permission(Type::Read, "a", "c"))).unwrap();
     change(&store, grant("app", permission(Type::Write, "a", "c"))).unwrap();
-    assert_eq!(store.view().auth().permissions_of_role("app"), Some(vec![permission(Type::Write, "a", "c")]));
+    assert_eq!(
+        store.view().auth().permissions_of_role("app"),
+        Some(vec![permission(Type::Write, "a", "c")])
+    );
     assert_eq!(may_read(&store, "b"), Err(EtcdError::PermissionDenied));
 }
 
@@ -146,9 +203,23 @@ fn deleting_a_role_takes_it_from_its_users() {
     let store = store_on(&Disk::new());
     change(&store, grant("app", permission(Type::Read, "a", ""))).unwrap();
     assert_eq!(may_read(&store, "a"), Ok(()));
-    change(&store, Change::RoleDelete(AuthRoleDeleteRequest { role: "app".to_owned() })).unwrap();
+    change(
+        &store,
+        Change::RoleDelete(AuthRoleDeleteRequest {
+            role: "app".to_owned(),
+        }),
+    )
+    .unwrap();
     assert_eq!(may_read(&store, "a"), Err(EtcdError::PermissionDenied));
-    assert!(store.view().auth().user("alice").unwrap().roles().is_empty());
+    assert!(
+        store
+            .view()
+            .auth()
+            .user("alice")
+            .unwrap()
+            .roles()
+            .is_empty()
+    );
 }
 
 /// The entries are in one group, so the permission is there when they are proposed and when the group begins.
@@ -159,16 +230,45 @@ fn writes_are_checked_against_the_permissions_at_their_position_in_the_log() {
     let put = |user: &str, by_member| LogEntry {
         user: user.to_owned(),
         by_member,
-        op: Some(Op::Put(PutRequest { key: "k".into(), ..Default::default() })),
+        op: Some(Op::Put(PutRequest {
+            key: "k".into(),
+            ..Default::default()
+        })),
         ..LogEntry::default()
     };
-    let revoke = AuthChange { change: Some(revoke("app", "k", "")) };
-    let revoke = LogEntry { user: "root".to_owned(), op: Some(Op::Auth(revoke)), ..LogEntry::default() };
-    let entries = [put("alice", false), revoke, put("alice", false), put("", false), put("", true), put("root", false)];
-    let last = LogPosition { term: 1, index: store.view().applied().index + entries.len() as u64 };
+    let revoke = AuthChange {
+        change: Some(revoke("app", "k", "")),
+    };
+    let revoke = LogEntry {
+        user: "root".to_owned(),
+        op: Some(Op::Auth(revoke)),
+        ..LogEntry::default()
+    };
+    let entries = [
+        put("alice", false),
+        revoke,
+        put("alice", false),
+        put("", false),
+        put("", true),
+        put("root", false),
+    ];
+    let last = LogPosition {
+        term: 1,
+        index: store.view().applied().index + entries.len() as u64,
+    };
     let outcomes = store.apply(&entries, last).unwrap();
     let refusals: Vec<_> = outcomes.into_iter().map(Result::err).collect();
-    assert_eq!(refusals, [None, None, Some(EtcdError::PermissionDenied), Some(EtcdError::UserEmpty), None, None]);
+    assert_eq!(
+        refusals,
+        [
+            None,
+            None,
+            Some(EtcdError::PermissionDenied),
+            Some(EtcdError::UserEmpty),
+            None,
+            None
+        ]
+    );
 }
 
 #[test]
@@ -176,7 +276,11 @@ fn users_and_roles_survive_restarts_and_snapshots() {
     let disk = Disk::new();
     let store = store_on(&disk);
     let no_password = Some(UserAddOptions { no_password: true });
-    let by_certificate = AuthUserAddRequest { name: "bob".to_owned(), options: no_password, ..Default::default() };
+    let by_certificate = AuthUserAddRequest {
+        name: "bob".to_owned(),
+        options: no_password,
+        ..Default::default()
+    };
     change(&store, Change::UserAdd(by_certificate)).unwrap();
     change(&store, grant("app", permission(Type::Readwrite, "a", "c"))).unwrap();
     let snapshot = read_all(store.snapshot("test").unwrap());
@@ -188,9 +292,15 @@ fn users_and_roles_survive_restarts_and_snapshots() {
         assert!(view.auth().is_enabled());
         assert_eq!(view.auth().revision(), revision);
         assert_eq!(view.auth().user_names(), ["alice", "bob", "root"]);
-        assert_eq!(view.auth().user("alice").unwrap().password_hash(), Some(&b"a hash"[..]));
+        assert_eq!(
+            view.auth().user("alice").unwrap().password_hash(),
+            Some(&b"a hash"[..])
+        );
         assert_eq!(view.auth().user("bob").unwrap().password_hash(), None);
-        assert_eq!((may_read(&store, "b"), may_read(&store, "c")), (Ok(()), Err(EtcdError::PermissionDenied)));
+        assert_eq!(
+            (may_read(&store, "b"), may_read(&store, "c")),
+            (Ok(()), Err(EtcdError::PermissionDenied))
+        );
     }
 }
 
@@ -198,11 +308,19 @@ fn users_and_roles_survive_restarts_and_snapshots() {
 fn tokens_end_with_their_credentials_and_not_with_other_changes() {
     let store = store_on(&Disk::new());
     let is_current = |issued_at| {
-        let identity = UserIdentity { name: "alice".into(), issued_at: Some(issued_at), expires_unix_ms: None };
+        let identity = UserIdentity {
+            name: "alice".into(),
+            issued_at: Some(issued_at),
+            expires_unix_ms: None,
+        };
         store.view().auth().identify(&identity).is_ok()
     };
     let login = |auth_revision| {
-        let login = Login { user: "alice".to_owned(), auth_revision, token: "t".to_owned() };
+        let login = Login {
+            user: "alice".to_owned(),
+            auth_revision,
+            token: "t".to_owned(),
+        };
         change(&store, Change::Login(login))
     };
     let issued_at = store.view().auth().revision();
@@ -232,17 +350,35 @@ fn the_keys_of_a_lease_are_checked_once_for_each_permission() {
     for (start, end) in [("a", "b"), ("c", "d")] {
         change(&store, grant("app", permission(Type::Write, start, end))).unwrap();
     }
-    store.execute(Op::LeaseGrant(LeaseGrantRequest { id: 1, ttl: 60 })).unwrap();
-    let attached = |key: String| PutRequest { key: key.into(), lease: 1, ..Default::default() };
+    store
+        .execute(Op::LeaseGrant(LeaseGrantRequest { id: 1, ttl: 60 }))
+        .unwrap();
+    let attached = |key: String| PutRequest {
+        key: key.into(),
+        lease: 1,
+        ..Default::default()
+    };
     for n in 0..500 {
         store.execute(Op::Put(attached(format!("a{n}")))).unwrap();
         store.execute(Op::Put(attached(format!("c{n}")))).unwrap();
     }
-    let put = |n| RequestOp { request: Some(request_op::Request::RequestPut(attached(format!("a{n}")))) };
-    let txn = TxnRequest { success: (0..100).map(put).collect(), ..Default::default() };
-    let check = || store.view().authorize(&Caller::named("alice"), &Request::Txn(&txn));
+    let put = |n| RequestOp {
+        request: Some(request_op::Request::RequestPut(attached(format!("a{n}")))),
+    };
+    let txn = TxnRequest {
+        success: (0..100).map(put).collect(),
+        ..Default::default()
+    };
+    let check = || {
+        store
+            .view()
+            .authorize(&Caller::named("alice"), &Request::Txn(&txn))
+    };
     let (allowed, done) = work::measure(check);
-    assert!(allowed.is_ok() && done < 200 * work::KEY, "{allowed:?} after {done} units");
+    assert!(
+        allowed.is_ok() && done < 200 * work::KEY,
+        "{allowed:?} after {done} units"
+    );
     store.execute(Op::Put(attached("b".to_owned()))).unwrap();
     assert_eq!(check(), Err(EtcdError::PermissionDenied));
 }

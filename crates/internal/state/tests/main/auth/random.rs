@@ -12,8 +12,8 @@ use stentor_mvcc::LogPosition;
 use stentor_mvcc::engine::memory::Disk;
 use stentor_proto::authpb::{Permission, permission::Type};
 use stentor_proto::etcdserverpb::{
-    Compare, DeleteRangeRequest, LeaseGrantRequest, LeaseRevokeRequest, PutRequest, RangeRequest, RequestOp,
-    TxnRequest, request_op::Request as Operation, response_op::Response,
+    Compare, DeleteRangeRequest, LeaseGrantRequest, LeaseRevokeRequest, PutRequest, RangeRequest,
+    RequestOp, TxnRequest, request_op::Request as Operation, response_op::Response,
 };
 use stentor_proto::mvccpb::KeyValue;
 use stentor_proto::storagepb::{LogEntry, log_entry::Op};
@@ -34,7 +34,9 @@ struct Granted(Vec<Permission>);
 impl Granted {
     fn allow(&self, key: &[u8], without: Type) -> bool {
         let range = |p: &Permission| KeyInterval::from_wire(p.key.clone(), p.range_end.clone());
-        self.0.iter().any(|p| p.perm_type() != without && range(p).contains(key))
+        self.0
+            .iter()
+            .any(|p| p.perm_type() != without && range(p).contains(key))
     }
 
     fn read(&self, key: &[u8]) -> bool {
@@ -57,31 +59,58 @@ fn range(random: &mut StdRng) -> (Bytes, Bytes) {
 fn random_put(random: &mut StdRng) -> PutRequest {
     let key = any(random, &KEYS).into();
     let lease = any(random, &LEASES);
-    PutRequest { key, value: "new".into(), lease, prev_kv: random.random(), ..Default::default() }
+    PutRequest {
+        key,
+        value: "new".into(),
+        lease,
+        prev_kv: random.random(),
+        ..Default::default()
+    }
 }
 
 fn random_txn(random: &mut StdRng, depth: u32) -> TxnRequest {
     let ops = |random: &mut StdRng| {
-        let operation = |random: &mut StdRng| match random.random_range(0..if depth == 0 { 3 } else { 4 }) {
-            0 => {
-                let (key, range_end) = range(random);
-                Operation::RequestRange(RangeRequest { key, range_end, ..Default::default() })
-            }
-            1 => Operation::RequestPut(random_put(random)),
-            2 => {
-                let (key, range_end) = range(random);
-                Operation::RequestDeleteRange(DeleteRangeRequest { key, range_end, prev_kv: random.random() })
-            }
-            _ => Operation::RequestTxn(random_txn(random, depth - 1)),
-        };
+        let operation =
+            |random: &mut StdRng| match random.random_range(0..if depth == 0 { 3 } else { 4 }) {
+                0 => {
+                    let (key, range_end) = range(random);
+                    Operation::RequestRange(RangeRequest {
+                        key,
+                        range_end,
+                        ..Default::default()
+                    })
+                }
+                1 => Operation::RequestPut(random_put(random)),
+                2 => {
+                    let (key, range_end) = range(random);
+                    Operation::RequestDeleteRange(DeleteRangeRequest {
+                        key,
+                        range_end,
+                        prev_kv: random.random(),
+                    })
+                }
+                _ => Operation::RequestTxn(random_txn(random, depth - 1)),
+            };
         let count = random.random_range(0..3);
-        (0..count).map(|_| RequestOp { request: Some(operation(random)) }).collect()
+        (0..count)
+            .map(|_| RequestOp {
+                request: Some(operation(random)),
+            })
+            .collect()
     };
     let compare = random.random_bool(0.4).then(|| {
         let (key, range_end) = range(random);
-        Compare { key, range_end, ..Default::default() }
+        Compare {
+            key,
+            range_end,
+            ..Default::default()
+        }
     });
-    TxnRequest { compare: compare.into_iter().collect(), success: ops(random), failure: ops(random) }
+    TxnRequest {
+        compare: compare.into_iter().collect(),
+        success: ops(random),
+        failure: ops(random),
+    }
 }
 
 fn random_op(random: &mut StdRng) -> Op {
@@ -89,9 +118,15 @@ fn random_op(random: &mut StdRng) -> Op {
         0 | 1 => Op::Put(random_put(random)),
         2 => {
             let (key, range_end) = range(random);
-            Op::DeleteRange(DeleteRangeRequest { key, range_end, prev_kv: random.random() })
+            Op::DeleteRange(DeleteRangeRequest {
+                key,
+                range_end,
+                prev_kv: random.random(),
+            })
         }
-        3 => Op::LeaseRevoke(LeaseRevokeRequest { id: any(random, &LEASES[1..]) }),
+        3 => Op::LeaseRevoke(LeaseRevokeRequest {
+            id: any(random, &LEASES[1..]),
+        }),
         _ => Op::Txn(random_txn(random, 2)),
     }
 }
@@ -103,7 +138,9 @@ fn shown(response: Option<Response>, keys: &mut BTreeSet<Bytes>) {
         Some(Response::ResponsePut(put)) => put.prev_kv.into_iter().collect(),
         Some(Response::ResponseDeleteRange(delete)) => delete.prev_kvs,
         Some(Response::ResponseTxn(txn)) => {
-            txn.responses.into_iter().for_each(|op| shown(op.response, keys));
+            txn.responses
+                .into_iter()
+                .for_each(|op| shown(op.response, keys));
             Vec::new()
         }
         None => Vec::new(),
@@ -126,8 +163,19 @@ fn compared(txn: &TxnRequest, store: &BTreeMap<Bytes, KeyValue>, keys: &mut BTre
 
 fn content(store: &Store) -> BTreeMap<Bytes, KeyValue> {
     let (key, range_end) = KeyInterval::all().to_wire();
-    let range = store.view().range(&RangeRequest { key, range_end, ..Default::default() }).unwrap();
-    range.kvs.into_iter().map(|pair| (pair.key.clone(), pair)).collect()
+    let range = store
+        .view()
+        .range(&RangeRequest {
+            key,
+            range_end,
+            ..Default::default()
+        })
+        .unwrap();
+    range
+        .kvs
+        .into_iter()
+        .map(|pair| (pair.key.clone(), pair))
+        .collect()
 }
 
 /// Creates a store with all keys, some of them attached to leases, and random permissions for `alice`.
@@ -136,12 +184,19 @@ fn begin(random: &mut StdRng) -> (Store, Granted) {
     change(&store, add_role("ops")).unwrap();
     change(&store, grant_role("alice", "ops")).unwrap();
     for id in &LEASES[1..] {
-        store.execute(Op::LeaseGrant(LeaseGrantRequest { id: *id, ttl: 60 })).unwrap();
+        store
+            .execute(Op::LeaseGrant(LeaseGrantRequest { id: *id, ttl: 60 }))
+            .unwrap();
     }
     for key in KEYS {
         let lease = any(random, &LEASES);
         store
-            .execute(Op::Put(PutRequest { key: key.into(), value: "old".into(), lease, ..Default::default() }))
+            .execute(Op::Put(PutRequest {
+                key: key.into(),
+                value: "old".into(),
+                lease,
+                ..Default::default()
+            }))
             .unwrap();
     }
     let mut granted = Vec::new();
@@ -151,12 +206,17 @@ fn begin(random: &mut StdRng) -> (Store, Granted) {
         let perm = permission(kind, key, end);
         if change(&store, grant(role, perm.clone())).is_ok() {
             // A second grant of a role for the same range replaces the first one.
-            let is_same = |(r, p): &(_, Permission)| *r == role && p.key == perm.key && p.range_end == perm.range_end;
+            let is_same = |(r, p): &(_, Permission)| {
+                *r == role && p.key == perm.key && p.range_end == perm.range_end
+            };
             granted.retain(|entry| !is_same(entry));
             granted.push((role, perm));
         }
     }
-    (store, Granted(granted.into_iter().map(|(_, perm)| perm).collect()))
+    (
+        store,
+        Granted(granted.into_iter().map(|(_, perm)| perm).collect()),
+    )
 }
 
 /// etcd 21681, 21682 and 21685: previous values, leases and nested transactions bypassed the check.
@@ -169,23 +229,43 @@ fn requests_reach_only_permitted_keys() {
         for _ in 0..8 {
             let before = content(&store);
             let op = random_op(random);
-            let name = format!("{op:?}").split('(').next().unwrap_or_default().to_owned();
+            let name = format!("{op:?}")
+                .split('(')
+                .next()
+                .unwrap_or_default()
+                .to_owned();
             let context = || format!("case {case}: {op:?} with {:?}", granted.0);
-            let entry = LogEntry { user: "alice".to_owned(), op: Some(op.clone()), ..LogEntry::default() };
-            let last = LogPosition { term: 1, index: store.view().applied().index + 1 };
+            let entry = LogEntry {
+                user: "alice".to_owned(),
+                op: Some(op.clone()),
+                ..LogEntry::default()
+            };
+            let last = LogPosition {
+                term: 1,
+                index: store.view().applied().index + 1,
+            };
             let outcome = store.apply(&[entry], last).unwrap().remove(0);
             let after = content(&store);
-            let changed = KEYS.iter().filter(|key| before.get(key.as_bytes()) != after.get(key.as_bytes()));
+            let changed = KEYS
+                .iter()
+                .filter(|key| before.get(key.as_bytes()) != after.get(key.as_bytes()));
             let mut seen = BTreeSet::new();
             let response = match outcome {
                 Err(EtcdError::PermissionDenied) => {
                     assert_eq!(before, after, "{}", context());
                     // A lone put has few reasons to be refused, so each refusal can be verified.
                     if let Op::Put(put) = &op {
-                        let leased = before.values().filter(|pair| put.lease != 0 && pair.lease == put.lease);
-                        let may_write = granted.write(&put.key) && leased.into_iter().all(|p| granted.write(&p.key));
+                        let leased = before
+                            .values()
+                            .filter(|pair| put.lease != 0 && pair.lease == put.lease);
+                        let may_write = granted.write(&put.key)
+                            && leased.into_iter().all(|p| granted.write(&p.key));
                         let may_read = !put.prev_kv || granted.read(&put.key);
-                        assert!(!(may_write && may_read), "refused without a reason: {}", context());
+                        assert!(
+                            !(may_write && may_read),
+                            "refused without a reason: {}",
+                            context()
+                        );
                     }
                     *refused.entry(name).or_insert(0) += 1;
                     continue;
@@ -196,14 +276,25 @@ fn requests_reach_only_permitted_keys() {
             };
             *permitted.entry(name).or_insert(0) += 1;
             for key in changed {
-                assert!(granted.write(key.as_bytes()), "{key:?} was changed: {}", context());
+                assert!(
+                    granted.write(key.as_bytes()),
+                    "{key:?} was changed: {}",
+                    context()
+                );
             }
             match response {
-                ApplyResponse::Put(put) => shown(Some(Response::ResponsePut(put.into_known())), &mut seen),
-                ApplyResponse::DeleteRange(delete) => {
-                    shown(Some(Response::ResponseDeleteRange(delete.into_known())), &mut seen);
+                ApplyResponse::Put(put) => {
+                    shown(Some(Response::ResponsePut(put.into_known())), &mut seen)
                 }
-                ApplyResponse::Txn(txn) => shown(Some(Response::ResponseTxn(txn.into_known())), &mut seen),
+                ApplyResponse::DeleteRange(delete) => {
+                    shown(
+                        Some(Response::ResponseDeleteRange(delete.into_known())),
+                        &mut seen,
+                    );
+                }
+                ApplyResponse::Txn(txn) => {
+                    shown(Some(Response::ResponseTxn(txn.into_known())), &mut seen)
+                }
                 _ => {}
             }
             if let Op::Txn(txn) = &op {
@@ -216,7 +307,10 @@ fn requests_reach_only_permitted_keys() {
     }
     for reached in [&permitted, &refused] {
         for name in ["Put", "DeleteRange", "LeaseRevoke", "Txn"] {
-            assert!(reached.get(name).is_some_and(|times| *times > 100), "{name}: {permitted:?}, {refused:?}");
+            assert!(
+                reached.get(name).is_some_and(|times| *times > 100),
+                "{name}: {permitted:?}, {refused:?}"
+            );
         }
     }
 }
@@ -231,11 +325,25 @@ fn reads_show_only_permitted_keys() {
         let view = store.view();
         for _ in 0..8 {
             let (key, range_end) = range(random);
-            let request = RangeRequest { key, range_end, ..Default::default() };
-            let keys: Vec<_> = view.range(&request).unwrap().kvs.into_iter().map(|pair| pair.key).collect();
+            let request = RangeRequest {
+                key,
+                range_end,
+                ..Default::default()
+            };
+            let keys: Vec<_> = view
+                .range(&request)
+                .unwrap()
+                .kvs
+                .into_iter()
+                .map(|pair| pair.key)
+                .collect();
             match view.authorize(&Caller::named("alice"), &Request::Range(&request)) {
                 Ok(()) => {
-                    assert!(keys.iter().all(|key| granted.read(key)), "case {case}: {request:?}, {:?}", granted.0);
+                    assert!(
+                        keys.iter().all(|key| granted.read(key)),
+                        "case {case}: {request:?}, {:?}",
+                        granted.0
+                    );
                     permitted += 1;
                 }
                 Err(error) => {
@@ -245,5 +353,8 @@ fn reads_show_only_permitted_keys() {
             }
         }
     }
-    assert!(permitted > 1_000 && refused > 1_000, "{permitted} {refused}");
+    assert!(
+        permitted > 1_000 && refused > 1_000,
+        "{permitted} {refused}"
+    );
 }

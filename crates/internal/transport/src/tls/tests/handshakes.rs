@@ -14,19 +14,29 @@ use crate::{Listener, MemoryPort};
 
 /// Duration in paused time, which advances only when all tasks are idle.
 const LONG: Duration = Duration::from_secs(3600);
-const LIMITS: HandshakeLimits =
-    HandshakeLimits { time: Duration::from_secs(10), at_once: 2, grace: Duration::from_secs(1) };
+const LIMITS: HandshakeLimits = HandshakeLimits {
+    time: Duration::from_secs(10),
+    at_once: 2,
+    grace: Duration::from_secs(1),
+};
 
 /// Returns the settings of a member with a generated certificate.
 pub(in crate::tls) fn own(directory: &Path) -> TlsConfig {
     TlsConfig {
-        certificate: OwnCertificate::SelfSigned { directory: directory.into(), hosts: vec!["a".into()], years: 1 },
+        certificate: OwnCertificate::SelfSigned {
+            directory: directory.into(),
+            hosts: vec!["a".into()],
+            years: 1,
+        },
         as_client: None,
         trusted_ca: None,
         crl: None,
         allowed: Allowed::Any,
         compares_addresses: false,
-        protocols: Protocols { tls12: CipherSuite::ALL.to_vec(), tls13: true },
+        protocols: Protocols {
+            tls12: CipherSuite::ALL.to_vec(),
+            tls13: true,
+        },
     }
 }
 
@@ -43,7 +53,8 @@ impl Scene {
         let folder = tempfile::tempdir().unwrap();
         let config = own(folder.path());
         let port = MemoryPort::default();
-        let mut listener = TlsListener::with_limits(port.listen(), Acceptor::load(&config).unwrap(), limits);
+        let mut listener =
+            TlsListener::with_limits(port.listen(), Acceptor::load(&config).unwrap(), limits);
         let serving = tokio::spawn(async move {
             loop {
                 let mut stream = listener.accept().await.unwrap().stream;
@@ -52,7 +63,12 @@ impl Scene {
             }
         });
         let connector = PeerConnector::load(&config).unwrap();
-        Scene { port, connector, _folder: folder, _serving: serving }
+        Scene {
+            port,
+            connector,
+            _folder: folder,
+            _serving: serving,
+        }
     }
 
     /// Opens a connection that never sends anything.
@@ -61,7 +77,9 @@ impl Scene {
     }
 
     async fn is_taken(&self) -> bool {
-        let Ok(mut stream) = self.connector.connect(self.silent(), "a").await else { return false };
+        let Ok(mut stream) = self.connector.connect(self.silent(), "a").await else {
+            return false;
+        };
         stream.read_u8().await.is_ok_and(|byte| byte == b'!')
     }
 }
@@ -75,7 +93,11 @@ async fn is_closed(stream: &mut DuplexStream) -> bool {
 /// Regression test for GHSA-6vch-q96h-7gc3, with silent clients next to a normal one.
 #[tokio::test]
 async fn silent_clients_do_not_delay_other_handshakes() {
-    let scene = Scene::new(HandshakeLimits { at_once: 5, time: LONG, grace: LONG });
+    let scene = Scene::new(HandshakeLimits {
+        at_once: 5,
+        time: LONG,
+        grace: LONG,
+    });
     let silent: Vec<_> = (0..4).map(|_| scene.silent()).collect();
     for _ in 0..3 {
         assert!(scene.is_taken().await);
@@ -107,12 +129,18 @@ async fn the_oldest_handshake_is_aborted_at_the_limit() {
     assert!(is_closed(&mut second).await);
     assert_eq!(begun.elapsed().as_secs(), LIMITS.time.as_secs());
     assert!(is_closed(&mut third).await);
-    assert_eq!(begun.elapsed().as_secs(), (LIMITS.grace + LIMITS.time).as_secs());
+    assert_eq!(
+        begun.elapsed().as_secs(),
+        (LIMITS.grace + LIMITS.time).as_secs()
+    );
 }
 
 #[tokio::test]
 async fn aborted_handshakes_free_their_slots() {
-    let scene = Scene::new(HandshakeLimits { grace: Duration::ZERO, ..LIMITS });
+    let scene = Scene::new(HandshakeLimits {
+        grace: Duration::ZERO,
+        ..LIMITS
+    });
     let silent: Vec<_> = (0..20).map(|_| scene.silent()).collect();
     assert!(scene.is_taken().await);
     drop(silent);

@@ -20,11 +20,18 @@ fn certificates_are_generated_once_and_renewed_after_expiry() {
     let directory = folder.path().join("fixtures/client");
     let now = SystemTime::now();
     let first = read(&directory, &hosts(), 2, now).unwrap();
-    assert!(first == read(&directory, &[], 1, now + 729 * DAY).unwrap(), "the certificate is valid for two years");
+    assert!(
+        first == read(&directory, &[], 1, now + 729 * DAY).unwrap(),
+        "the certificate is valid for two years"
+    );
     let second = read(&directory, &hosts(), 2, now + 731 * DAY).unwrap();
     assert!(first != second, "an expired certificate is replaced");
     assert!(second == read(&directory, &hosts(), 2, now + 731 * DAY).unwrap());
-    assert_eq!(fs::read_dir(&directory).unwrap().count(), 2, "no other files may remain");
+    assert_eq!(
+        fs::read_dir(&directory).unwrap().count(),
+        2,
+        "no other files may remain"
+    );
 }
 
 #[test]
@@ -35,10 +42,21 @@ fn generated_keys_are_private_and_certificates_name_the_hosts() {
     let pair = read(&directory, &hosts(), 1, SystemTime::now()).unwrap();
     let (_, pem) = x509_parser::pem::parse_x509_pem(&pair.certificate.bytes).unwrap();
     let (_, certificate) = X509Certificate::from_der(&pem.contents).unwrap();
-    let names = certificate.subject_alternative_name().unwrap().unwrap().value.general_names.len();
+    let names = certificate
+        .subject_alternative_name()
+        .unwrap()
+        .unwrap()
+        .value
+        .general_names
+        .len();
     assert_eq!((names, certificate.is_ca()), (2, false));
     for (path, mode) in [(directory.clone(), 0o700), (files(&directory).key, 0o600)] {
-        assert_eq!(fs::metadata(&path).unwrap().permissions().mode() & 0o777, mode, "{}", path.display());
+        assert_eq!(
+            fs::metadata(&path).unwrap().permissions().mode() & 0o777,
+            mode,
+            "{}",
+            path.display()
+        );
     }
 }
 
@@ -50,7 +68,11 @@ fn damaged_generated_certificates_are_replaced() {
     let files = files(folder.path());
     // An interruption between the two writes leaves a key that doesn't match the certificate.
     let other = tempfile::tempdir().unwrap();
-    fs::write(&files.key, read(other.path(), &hosts(), 1, now).unwrap().key.bytes).unwrap();
+    fs::write(
+        &files.key,
+        read(other.path(), &hosts(), 1, now).unwrap().key.bytes,
+    )
+    .unwrap();
     let second = read(folder.path(), &hosts(), 1, now).unwrap();
     assert!(first != second);
     fs::write(&files.certificate, "-----BEGIN half of").unwrap();
@@ -62,7 +84,10 @@ fn damaged_generated_certificates_are_replaced() {
     let error = read(folder.path(), &hosts(), 1, now).err().unwrap();
     assert!(matches!(error, TlsError::Read { .. }), "{error}");
     let error = read(&files.certificate, &hosts(), 1, now).err().unwrap();
-    assert!(matches!(error, TlsError::Read { .. } | TlsError::Save { .. }), "{error}");
+    assert!(
+        matches!(error, TlsError::Read { .. } | TlsError::Save { .. }),
+        "{error}"
+    );
 }
 
 #[test]

@@ -16,7 +16,11 @@ pub(crate) struct Background {
 impl Background {
     /// Creates an empty set of tasks, which run in the current runtime until `stop`.
     pub(crate) fn new(stop: CancellationToken) -> Background {
-        Background { tasks: TaskTracker::new(), runtime: Handle::current(), stop }
+        Background {
+            tasks: TaskTracker::new(),
+            runtime: Handle::current(),
+            stop,
+        }
     }
 
     /// Runs `work` to its end even if the handle is dropped. Returns `None` if the member stops before.
@@ -24,7 +28,10 @@ impl Background {
         &self,
         work: impl Future<Output = T> + Send + 'static,
     ) -> JoinHandle<Option<T>> {
-        self.tasks.spawn_on(self.stop.clone().run_until_cancelled_owned(work), &self.runtime)
+        self.tasks.spawn_on(
+            self.stop.clone().run_until_cancelled_owned(work),
+            &self.runtime,
+        )
     }
 
     /// Waits until the member stops and all tasks have ended.

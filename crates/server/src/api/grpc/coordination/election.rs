@@ -7,8 +7,8 @@ use stentor_proto::mvccpb::KeyValue;
 use stentor_proto::mvccpb::event::EventType;
 use stentor_proto::v3electionpb::election_server::Election;
 use stentor_proto::v3electionpb::{
-    CampaignRequest, CampaignResponse, LeaderKey, LeaderRequest, LeaderResponse, ProclaimRequest, ProclaimResponse,
-    ResignRequest, ResignResponse,
+    CampaignRequest, CampaignResponse, LeaderKey, LeaderRequest, LeaderResponse, ProclaimRequest,
+    ProclaimResponse, ResignRequest, ResignResponse,
 };
 use stentor_proto::{EtcdError, KeyInterval, Revision};
 use tonic::{Request, Response};
@@ -24,30 +24,57 @@ impl Election for Coordination {
     /// value.
     async fn campaign(&self, request: Request<CampaignRequest>) -> Reply<CampaignResponse> {
         let (store, CampaignRequest { name, lease, value }) = self.split(request);
-        let Holder { key, created, lease, seen } =
-            self.acquire(&store, &name, lease, value).await?.ok_or(Error::NotLeader)?;
-        let leader = Some(LeaderKey { name, key, rev: created.get(), lease: lease.get() });
-        Ok(Response::new(CampaignResponse { header: store.header(seen), leader }))
+        let Holder {
+            key,
+            created,
+            lease,
+            seen,
+        } = self
+            .acquire(&store, &name, lease, value)
+            .await?
+            .ok_or(Error::NotLeader)?;
+        let leader = Some(LeaderKey {
+            name,
+            key,
+            rev: created.get(),
+            lease: lease.get(),
+        });
+        Ok(Response::new(CampaignResponse {
+            header: store.header(seen),
+            leader,
+        }))
     }
 
     async fn leader(&self, request: Request<LeaderRequest>) -> Reply<LeaderResponse> {
         let (store, LeaderRequest { name }) = self.split(request);
         let keys = store.read(Queue::named(&name).keys()).await?;
         let revision = keys.revision();
-        let oldest = store.search(keys, move |keys| keys.oldest_at(revision)).await?.map_err(Error::Read)?;
-        Ok(Response::new(LeaderResponse { header: store.header(revision), kv: Some(oldest.ok_or(Error::NoLeader)?) }))
+        let oldest = store
+            .search(keys, move |keys| keys.oldest_at(revision))
+            .await?
+            .map_err(Error::Read)?;
+        Ok(Response::new(LeaderResponse {
+            header: store.header(revision),
+            kv: Some(oldest.ok_or(Error::NoLeader)?),
+        }))
     }
 
     /// Changes the value of a leader. Fails if its key is gone.
     async fn proclaim(&self, request: Request<ProclaimRequest>) -> Reply<ProclaimResponse> {
         let (store, ProclaimRequest { leader, value }) = self.split(request);
-        let LeaderKey { key, rev, lease, .. } = leader.ok_or(Error::LeaderMissing)?;
+        let LeaderKey {
+            key, rev, lease, ..
+        } = leader.ok_or(Error::LeaderMissing)?;
         let put = store::put(&key, value, LeaseId::new(lease));
-        let proclaimed = store.write(Some(store::created_at(&key, revision(rev))), put).await?;
+        let proclaimed = store
+            .write(Some(store::created_at(&key, revision(rev))), put)
+            .await?;
         if !proclaimed.succeeded {
             return Err(Error::NotLeader.into());
         }
-        Ok(Response::new(ProclaimResponse { header: store.header(proclaimed.revision) }))
+        Ok(Response::new(ProclaimResponse {
+            header: store.header(proclaimed.revision),
+        }))
     }
 
     /// Deletes the key of a leader. Succeeds if it is gone.
@@ -56,7 +83,9 @@ impl Election for Coordination {
         let LeaderKey { key, rev, .. } = leader.ok_or(Error::LeaderMissing)?;
         let is_same = store::created_at(&key, revision(rev));
         let deleted = store.write(Some(is_same), store::delete(key)).await?;
-        Ok(Response::new(ResignResponse { header: store.header(deleted.revision) }))
+        Ok(Response::new(ResignResponse {
+            header: store.header(deleted.revision),
+        }))
     }
 
     type ObserveStream = Replies<LeaderResponse>;
@@ -101,16 +130,26 @@ impl Election for Coordination {
 
 /// Returns the leader at revision `at`, or the next one if there was none. Without a revision, or if it is compacted,
 /// begins with the current one.
-async fn find_leader(store: &Store, queue: &Queue, mut at: Option<Revision>) -> Result<(KeyValue, Revision), Error> {
+async fn find_leader(
+    store: &Store,
+    queue: &Queue,
+    mut at: Option<Revision>,
+) -> Result<(KeyValue, Revision), Error> {
     loop {
         // The revision is that of an event, so this member has applied it and needn't ask the others.
-        let keys =
-            if at.is_some() { store.applied(queue.keys())? } else { store.read_with_retries(queue.keys()).await? };
+        let keys = if at.is_some() {
+            store.applied(queue.keys())?
+        } else {
+            store.read_with_retries(queue.keys()).await?
+        };
         let from = at.unwrap_or_else(|| keys.revision());
         at = match store.search(keys, move |keys| keys.oldest_at(from)).await? {
             Ok(Some(leader)) => return Ok((leader, from)),
             Ok(None) => {
-                let candidates = store.changes(&[queue.keys()], from, Some(FilterType::Nodelete)).next().await;
+                let candidates = store
+                    .changes(&[queue.keys()], from, Some(FilterType::Nodelete))
+                    .next()
+                    .await;
                 let first = candidates.and_then(|events| events.into_iter().next()?.kv);
                 first.map(|first| revision(first.mod_revision))
             }

@@ -111,20 +111,36 @@ impl From<Error> for Status {
             Error::Read(error) => stentor_node::store_status(error),
             error => Status::unknown(error.to_string()),
         };
-        if status.code() == Code::Unavailable { status } else { Status::unknown(status.message()) }
+        if status.code() == Code::Unavailable {
+            status
+        } else {
+            Status::unknown(status.message())
+        }
     }
 }
 
 impl Coordination {
     /// Creates the locks and elections of `node`, whose store `hub` observes. Waiting calls end at `stop`; `background`
     /// then removes their keys.
-    pub(crate) fn new(node: &Node, hub: Arc<Hub>, background: Background, stop: CancellationToken) -> Coordination {
-        Coordination { store: Store::new(node, hub), background, stop }
+    pub(crate) fn new(
+        node: &Node,
+        hub: Arc<Hub>,
+        background: Background,
+        stop: CancellationToken,
+    ) -> Coordination {
+        Coordination {
+            store: Store::new(node, hub),
+            background,
+            stop,
+        }
     }
 
     /// Returns the store on behalf of the caller of a request, and the message.
     fn split<T>(&self, request: tonic::Request<T>) -> (Store, T) {
-        (self.store.on_behalf_of(caller(request.extensions())), request.into_inner())
+        (
+            self.store.on_behalf_of(caller(request.extensions())),
+            request.into_inner(),
+        )
     }
 
     /// Joins a queue and waits until its key is the first. Returns `None` if the key is deleted before. If `lease` is
@@ -132,10 +148,19 @@ impl Coordination {
     ///
     /// # Cancel safety
     /// If the future is dropped, the caller leaves the queue.
-    async fn acquire(&self, store: &Store, name: &[u8], lease: i64, value: Bytes) -> Result<Option<Holder>, Error> {
+    async fn acquire(
+        &self,
+        store: &Store,
+        name: &[u8],
+        lease: i64,
+        value: Bytes,
+    ) -> Result<Option<Holder>, Error> {
         let queue = Queue::named(name);
         let place = Place::enter(store, &self.background, &queue, lease, value).await?;
-        let turn = self.stop.run_until_cancelled(place.wait_for_turn(&queue)).await;
+        let turn = self
+            .stop
+            .run_until_cancelled(place.wait_for_turn(&queue))
+            .await;
         match turn.unwrap_or_else(|| Err(EtcdError::Stopped.into())) {
             Ok(Some(seen)) => Ok(Some(place.keep(seen))),
             failed => {

@@ -63,7 +63,13 @@ impl Place {
         lease: i64,
         value: Bytes,
     ) -> Result<Place, Error> {
-        let writing = Place::write(store.clone(), background.clone(), queue.clone(), lease, value);
+        let writing = Place::write(
+            store.clone(),
+            background.clone(),
+            queue.clone(),
+            lease,
+            value,
+        );
         // If the handle is dropped, the runtime drops the result of the task, and with it the place.
         match timeout(store.time_limit(), background.spawn(writing)).await {
             Ok(Ok(Some(written))) => {
@@ -89,12 +95,27 @@ impl Place {
             None => (store.grant(TTL).await?, true),
         };
         let name = queue.key_of(lease);
-        let key = OwnKey { store: store.clone(), name: name.clone(), lease, owns_lease, owned_at: None };
-        let mut place = Place { key, created: Revision::ZERO, written: Revision::ZERO, background, is_kept: false };
+        let key = OwnKey {
+            store: store.clone(),
+            name: name.clone(),
+            lease,
+            owns_lease,
+            owned_at: None,
+        };
+        let mut place = Place {
+            key,
+            created: Revision::ZERO,
+            written: Revision::ZERO,
+            background,
+            is_kept: false,
+        };
         let put = store::put(&name, value, Some(lease));
         let is_new = store::created_at(&name, Revision::ZERO);
-        let txn =
-            TxnRequest { compare: vec![is_new], success: vec![put.clone()], failure: vec![store::get(&name), put] };
+        let txn = TxnRequest {
+            compare: vec![is_new],
+            success: vec![put.clone()],
+            failure: vec![store::get(&name), put],
+        };
         let outcome = store.txn(txn, MAX_DELAY).await?;
         place.written = outcome.revision;
         match outcome.pair {
@@ -104,7 +125,9 @@ impl Place {
             }
             // If the caller has given up in the meantime, a newer call of the same client may use the key. So it
             // belongs to this call only once the caller has received it.
-            Some(existing) => place.created = store::stored_revision(Some(existing.create_revision))?,
+            Some(existing) => {
+                place.created = store::stored_revision(Some(existing.create_revision))?
+            }
         }
         Ok(place)
     }
@@ -139,11 +162,21 @@ impl Place {
             }
             let seen = keys.revision();
             let created = self.created;
-            let predecessor = store.search(keys, move |keys| predecessor(keys, created)).await??;
-            let Some(predecessor) = predecessor else { return Ok(Some(seen)) };
-            let either = [&KeyInterval::key(predecessor), &KeyInterval::key(name.clone())];
+            let predecessor = store
+                .search(keys, move |keys| predecessor(keys, created))
+                .await??;
+            let Some(predecessor) = predecessor else {
+                return Ok(Some(seen));
+            };
+            let either = [
+                &KeyInterval::key(predecessor),
+                &KeyInterval::key(name.clone()),
+            ];
             // If some changes are missing, the keys have to be read again as well.
-            let _ = store.changes(&either, seen, Some(FilterType::Noput)).next().await;
+            let _ = store
+                .changes(&either, seen, Some(FilterType::Noput))
+                .next()
+                .await;
             keys = store.read_with_retries(queue.keys()).await?;
         }
     }
@@ -161,7 +194,12 @@ impl Place {
     /// Leaves the key in the store: the caller holds the lock or leads.
     pub(super) fn keep(mut self, seen: Revision) -> Holder {
         self.is_kept = true;
-        Holder { key: self.key.name.clone(), created: self.created, lease: self.key.lease, seen }
+        Holder {
+            key: self.key.name.clone(),
+            created: self.created,
+            lease: self.key.lease,
+            seen,
+        }
     }
 
     /// Leaves the queue, and returns when the key is deleted. Dropping the future doesn't interrupt that.
@@ -205,7 +243,9 @@ impl OwnKey {
         }
         if let Some(owned_at) = self.owned_at {
             let is_owned = store::modified_at(&self.name, owned_at);
-            store.write(Some(is_owned), store::delete(self.name.clone())).await?;
+            store
+                .write(Some(is_owned), store::delete(self.name.clone()))
+                .await?;
         }
         Ok(())
     }

@@ -18,7 +18,10 @@ pub(super) struct Queue {
 impl Queue {
     pub(super) fn named(name: &[u8]) -> Queue {
         let prefix = Bytes::from([name, b"/"].concat());
-        Queue { keys: KeyInterval::prefix(prefix.clone()), prefix }
+        Queue {
+            keys: KeyInterval::prefix(prefix.clone()),
+            prefix,
+        }
     }
 
     /// Returns the range that contains exactly the keys of the queue.

@@ -6,7 +6,10 @@ use std::time::Duration;
 use bytes::Bytes;
 use stentor_kv_watch::{ClientAuthority, StreamLabel};
 use stentor_mvcc::{LeaseId, check};
-use stentor_node::{Consistency, FairThreads, Growth, Leases, LocalState, Node, ProposeError, Reads, Workers, Writes};
+use stentor_node::{
+    Consistency, FairThreads, Growth, Leases, LocalState, Node, ProposeError, Reads, Workers,
+    Writes,
+};
 use stentor_proto::bug;
 use stentor_proto::etcdserverpb::compare::{CompareTarget, TargetUnion};
 use stentor_proto::etcdserverpb::range_request::{SortOrder, SortTarget};
@@ -14,7 +17,8 @@ use stentor_proto::etcdserverpb::request_op::Request;
 use stentor_proto::etcdserverpb::response_op::Response;
 use stentor_proto::etcdserverpb::watch_create_request::FilterType;
 use stentor_proto::etcdserverpb::{
-    Compare, DeleteRangeRequest, PutRequest, RangeRequest, RequestOp, ResponseHeader, TxnRequest, WatchCreateRequest,
+    Compare, DeleteRangeRequest, PutRequest, RangeRequest, RequestOp, ResponseHeader, TxnRequest,
+    WatchCreateRequest,
 };
 use stentor_proto::mvccpb::{Event, KeyValue};
 use stentor_proto::storagepb::log_entry::Op;
@@ -59,7 +63,10 @@ impl Store {
 
     /// Returns the same store on behalf of another caller.
     pub(super) fn on_behalf_of(&self, caller: Caller) -> Store {
-        Store { caller, ..self.clone() }
+        Store {
+            caller,
+            ..self.clone()
+        }
     }
 
     pub(super) fn header(&self, revision: Revision) -> Option<ResponseHeader> {
@@ -79,7 +86,10 @@ impl Store {
     fn permitted(&self, view: View, range: &KeyInterval) -> Result<Keys, Error> {
         // Reading a range needs the same permission as watching it.
         view.authorize(&self.caller, &auth::Request::Watch(range))?;
-        Ok(Keys { view, range: range.clone() })
+        Ok(Keys {
+            view,
+            range: range.clone(),
+        })
     }
 
     /// Like [`Store::read`], but waits until there is a leader, however long that takes.
@@ -101,7 +111,10 @@ impl Store {
         if keys.view.count(&keys.range) <= SHORT_QUEUE {
             return Ok(search(&keys));
         }
-        Ok(self.searches.run(self.local.environment.workers, move || search(&keys)).await?)
+        Ok(self
+            .searches
+            .run(self.local.environment.workers, move || search(&keys))
+            .await?)
     }
 
     /// Returns the time after which a write normally fails.
@@ -110,8 +123,16 @@ impl Store {
     }
 
     /// Executes an operation, unless there is a condition that doesn't hold.
-    pub(super) async fn write(&self, condition: Option<Compare>, operation: RequestOp) -> Result<Outcome, Error> {
-        let txn = TxnRequest { compare: Vec::from_iter(condition), success: vec![operation], failure: Vec::new() };
+    pub(super) async fn write(
+        &self,
+        condition: Option<Compare>,
+        operation: RequestOp,
+    ) -> Result<Outcome, Error> {
+        let txn = TxnRequest {
+            compare: Vec::from_iter(condition),
+            success: vec![operation],
+            failure: Vec::new(),
+        };
         self.txn(txn, self.time_limit()).await
     }
 
@@ -123,24 +144,39 @@ impl Store {
         }
         check::txn(&txn, self.local.settings.max_txn_ops)?;
         self.writes.check_space(Growth::Txn(&txn)).await?;
-        let response = match self.writes.write_within(limit, &self.caller, Op::Txn(txn)).await? {
+        let response = match self
+            .writes
+            .write_within(limit, &self.caller, Op::Txn(txn))
+            .await?
+        {
             ApplyResponse::Txn(response) => response.read()?,
             response => {
                 bug!("unexpected response to a transaction: {response:?}");
                 return Err(ProposeError::Internal.into());
             }
         };
-        let pair = response.responses.into_iter().find_map(|operation| match operation.response {
-            Some(Response::ResponseRange(range)) => range.kvs.into_iter().next(),
-            _ => None,
-        });
+        let pair = response
+            .responses
+            .into_iter()
+            .find_map(|operation| match operation.response {
+                Some(Response::ResponseRange(range)) => range.kvs.into_iter().next(),
+                _ => None,
+            });
         let revision = stored_revision(response.header.map(|header| header.revision))?;
-        Ok(Outcome { succeeded: response.succeeded, revision, pair })
+        Ok(Outcome {
+            succeeded: response.succeeded,
+            revision,
+            pair,
+        })
     }
 
     /// Grants a lease and returns its id.
     pub(super) async fn grant(&self, ttl: Duration) -> Result<LeaseId, Error> {
-        Ok(self.leases.grant(&self.caller, 0, ttl.as_secs() as i64).await?.id)
+        Ok(self
+            .leases
+            .grant(&self.caller, 0, ttl.as_secs() as i64)
+            .await?
+            .id)
     }
 
     /// Renews a lease. Returns whether it exists.
@@ -157,22 +193,43 @@ impl Store {
     }
 
     /// Watches the changes after a revision, in order, of all keys in `ranges`. Skips changes of the kind `without`.
-    pub(super) fn changes(&self, ranges: &[&KeyInterval], after: Revision, without: Option<FilterType>) -> Changes {
+    pub(super) fn changes(
+        &self,
+        ranges: &[&KeyInterval],
+        after: Revision,
+        without: Option<FilterType>,
+    ) -> Changes {
         let label = StreamLabel {
             opened_unix_ms: (self.local.environment.wall_unix_ms)(),
             user_agent: "Lock or Election call".to_owned(),
             ..StreamLabel::default()
         };
-        let authority = Arc::new(ClientAuthority::new(self.local.clone(), self.caller.clone()));
-        let options = StreamOptions { label: Some(label.text()), authority, ..StreamOptions::default() };
+        let authority = Arc::new(ClientAuthority::new(
+            self.local.clone(),
+            self.caller.clone(),
+        ));
+        let options = StreamOptions {
+            label: Some(label.text()),
+            authority,
+            ..StreamOptions::default()
+        };
         let mut stream = WatchStream::open(&self.hub, options);
         for range in ranges {
             let (key, range_end) = range.to_wire();
             let filters = without.map(Into::into).into_iter().collect();
             let start_revision = after.next().get();
-            stream.create(WatchCreateRequest { key, range_end, start_revision, filters, ..Default::default() });
+            stream.create(WatchCreateRequest {
+                key,
+                range_end,
+                start_revision,
+                filters,
+                ..Default::default()
+            });
         }
-        Changes { stream, workers: self.local.environment.workers }
+        Changes {
+            stream,
+            workers: self.local.environment.workers,
+        }
     }
 }
 
@@ -206,19 +263,26 @@ impl Keys {
 
     /// Iterates over all keys, with the revisions that created them.
     pub(super) fn iter(&self) -> impl Iterator<Item = Result<(&[u8], Revision), Error>> {
-        self.view.index().range(&self.range, self.view.revision()).map(|(key, found)| {
-            let Some(newest) = found.newest else {
-                // Skipping the key could give a lock to two callers.
-                bug!("a key at the newest revision has no newest version");
-                return Err(ProposeError::Internal.into());
-            };
-            Ok((key, newest.create))
-        })
+        self.view
+            .index()
+            .range(&self.range, self.view.revision())
+            .map(|(key, found)| {
+                let Some(newest) = found.newest else {
+                    // Skipping the key could give a lock to two callers.
+                    bug!("a key at the newest revision has no newest version");
+                    return Err(ProposeError::Internal.into());
+                };
+                Ok((key, newest.create))
+            })
     }
 
     /// Returns the revision that created a key, if it exists.
     pub(super) fn created(&self, key: &[u8]) -> Option<Revision> {
-        let found = self.view.index().get(key, self.view.revision()).filter(|_| self.range.contains(key));
+        let found = self
+            .view
+            .index()
+            .get(key, self.view.revision())
+            .filter(|_| self.range.contains(key));
         Some(found?.newest?.create)
     }
 
@@ -226,7 +290,10 @@ impl Keys {
     ///
     /// # Errors
     /// Returns [`EtcdError::Compacted`] if the revision is compacted.
-    pub(super) fn oldest_at(&self, revision: Revision) -> Result<Option<KeyValue>, stentor_mvcc::Error> {
+    pub(super) fn oldest_at(
+        &self,
+        revision: Revision,
+    ) -> Result<Option<KeyValue>, stentor_mvcc::Error> {
         let (key, range_end) = self.range.to_wire();
         let request = RangeRequest {
             key,
@@ -253,7 +320,10 @@ impl Changes {
     pub(super) async fn next(&mut self) -> Option<Vec<Event>> {
         let workers = self.workers;
         loop {
-            let response = self.stream.response(|read| workers.blocking(move || read.run())).await;
+            let response = self
+                .stream
+                .response(|read| workers.blocking(move || read.run()))
+                .await;
             match response {
                 Some(response) if !response.canceled && response.events.is_empty() => {}
                 Some(response) if !response.canceled => return Some(response.events),
@@ -270,13 +340,23 @@ impl Changes {
 /// Returns the condition that a key was created at a revision. Revision 0 means that it doesn't exist.
 pub(super) fn created_at(key: &Bytes, revision: Revision) -> Compare {
     let target_union = Some(TargetUnion::CreateRevision(revision.get()));
-    Compare { key: key.clone(), target: CompareTarget::Create.into(), target_union, ..Compare::default() }
+    Compare {
+        key: key.clone(),
+        target: CompareTarget::Create.into(),
+        target_union,
+        ..Compare::default()
+    }
 }
 
 /// Returns the condition that a key was last modified at a revision.
 pub(super) fn modified_at(key: &Bytes, revision: Revision) -> Compare {
     let target_union = Some(TargetUnion::ModRevision(revision.get()));
-    Compare { key: key.clone(), target: CompareTarget::Mod.into(), target_union, ..Compare::default() }
+    Compare {
+        key: key.clone(),
+        target: CompareTarget::Mod.into(),
+        target_union,
+        ..Compare::default()
+    }
 }
 
 /// Returns an operation that puts a key with a lease. Without one, the key keeps its lease.
@@ -288,17 +368,30 @@ pub(super) fn put(key: &Bytes, value: Bytes, lease: Option<LeaseId>) -> RequestO
         ignore_lease: lease.is_none(),
         ..PutRequest::default()
     };
-    RequestOp { request: Some(Request::RequestPut(request)) }
+    RequestOp {
+        request: Some(Request::RequestPut(request)),
+    }
 }
 
 /// Returns an operation that reads a key without its value.
 pub(super) fn get(key: &Bytes) -> RequestOp {
-    let request = RangeRequest { key: key.clone(), keys_only: true, ..RangeRequest::default() };
-    RequestOp { request: Some(Request::RequestRange(request)) }
+    let request = RangeRequest {
+        key: key.clone(),
+        keys_only: true,
+        ..RangeRequest::default()
+    };
+    RequestOp {
+        request: Some(Request::RequestRange(request)),
+    }
 }
 
 /// Returns an operation that deletes a key.
 pub(super) fn delete(key: Bytes) -> RequestOp {
-    let request = DeleteRangeRequest { key, ..DeleteRangeRequest::default() };
-    RequestOp { request: Some(Request::RequestDeleteRange(request)) }
+    let request = DeleteRangeRequest {
+        key,
+        ..DeleteRangeRequest::default()
+    };
+    RequestOp {
+        request: Some(Request::RequestDeleteRange(request)),
+    }
 }

@@ -21,7 +21,10 @@ use super::call::{Reply, split};
 use crate::ops::row_limits::Rows;
 
 /// Number of items in a page.
-const ROWS: Rows = Rows { default: 1_000, max: 10_000 };
+const ROWS: Rows = Rows {
+    default: 1_000,
+    max: 10_000,
+};
 
 /// Request of a method of the service.
 trait HistoryRequest: Send + 'static {
@@ -89,14 +92,21 @@ impl history_server::History for HistoryService {
 impl HistoryService {
     /// Serves a request on a blocking thread, under the same limits as other reads.
     async fn serve<R: HistoryRequest>(&self, request: Request<R>) -> Reply<R::Response> {
-        let account = request.extensions().get::<MemoryAccount>().cloned().unwrap_or_default();
+        let account = request
+            .extensions()
+            .get::<MemoryAccount>()
+            .cloned()
+            .unwrap_or_default();
         let (caller, request) = split(request);
         let keys = request.keys();
         if keys.as_ref().is_some_and(|keys| keys.start().is_empty()) {
             return Err(EtcdError::EmptyKey.into());
         }
         // Like a watch, each method shows the changes of its range.
-        let access = keys.as_ref().filter(|_| !R::SKIPS_FORBIDDEN).map_or(auth::Request::Any, auth::Request::Watch);
+        let access = keys
+            .as_ref()
+            .filter(|_| !R::SKIPS_FORBIDDEN)
+            .map_or(auth::Request::Any, auth::Request::Watch);
         self.reads.authorize(&caller, &access).await?;
         // A view that waits for its turn would delay compaction.
         let _turn = account.turn().await;
@@ -108,10 +118,22 @@ impl HistoryService {
             let header = Some(local.header(view.revision()));
             let now_unix_ms = (local.environment.wall_unix_ms)();
             history.with_timeline(&view, |timeline| {
-                request.read(&Call { history: &history, caller: &caller, view: &view, timeline, header, now_unix_ms })
+                request.read(&Call {
+                    history: &history,
+                    caller: &caller,
+                    view: &view,
+                    timeline,
+                    header,
+                    now_unix_ms,
+                })
             })
         };
-        self.reads.admission().run(PAGE_BYTES as u64, read).await?.map(Response::new).map_err(status)
+        self.reads
+            .admission()
+            .run(PAGE_BYTES as u64, read)
+            .await?
+            .map(Response::new)
+            .map_err(status)
     }
 }
 
@@ -119,7 +141,9 @@ impl HistoryService {
 pub(super) fn status(error: Error) -> Status {
     match error {
         Error::TooOld { oldest } => {
-            let time = i64::try_from(oldest.unix_ms).ok().filter(|unix_ms| *unix_ms > 0);
+            let time = i64::try_from(oldest.unix_ms)
+                .ok()
+                .filter(|unix_ms| *unix_ms > 0);
             let time = time.and_then(|unix_ms| jiff::Timestamp::from_millisecond(unix_ms).ok());
             Status::out_of_range(format!(
                 "stentor: history starts at revision {}{}: choose that revision or a later moment. The server's \
@@ -128,26 +152,44 @@ pub(super) fn status(error: Error) -> Status {
                 time.map(|time| format!(" ({time})")).unwrap_or_default(),
             ))
         }
-        Error::Future { .. } | Error::Skipped { .. } => Status::out_of_range(format!("stentor: {error}")),
+        Error::Future { .. } | Error::Skipped { .. } => {
+            Status::out_of_range(format!("stentor: {error}"))
+        }
         Error::Store(error) => store_status(error),
     }
 }
 
 impl Call<'_> {
     fn resolve(&self, moment: Option<pb::Moment>) -> Result<(Revision, Option<pb::Stamp>), Error> {
-        let exactly = |revision| Resolved { revision, is_reliable: true };
+        let exactly = |revision| Resolved {
+            revision,
+            is_reliable: true,
+        };
         let at_time = |unix_ms| self.history.revision_at(self.view, self.timeline, unix_ms);
-        let Resolved { revision, is_reliable } = match moment.and_then(|moment| moment.at) {
+        let Resolved {
+            revision,
+            is_reliable,
+        } = match moment.and_then(|moment| moment.at) {
             None => exactly(self.timeline.newest()),
             Some(moment::At::Revision(revision)) => match Revision::new(revision) {
                 Some(revision) if revision > Revision::ZERO => exactly(revision),
-                _ => return Err(Error::TooOld { oldest: self.timeline.oldest()? }),
+                _ => {
+                    return Err(Error::TooOld {
+                        oldest: self.timeline.oldest()?,
+                    });
+                }
             },
             Some(moment::At::UnixMs(unix_ms)) => at_time(unix_ms)?,
             Some(moment::At::AgoMs(ago_ms)) => at_time(self.now_unix_ms.saturating_sub(ago_ms))?,
         };
         let found = stamp(self.timeline.stamp(revision)?);
-        Ok((revision, found.map(|found| pb::Stamp { unreliable: !is_reliable, ..found })))
+        Ok((
+            revision,
+            found.map(|found| pb::Stamp {
+                unreliable: !is_reliable,
+                ..found
+            }),
+        ))
     }
 }
 
@@ -180,7 +222,9 @@ impl HistoryRequest for pb::VersionsRequest {
     fn read(&self, call: &Call<'_>) -> Result<pb::VersionsResponse, Error> {
         let before = Revision::new(self.before_revision).filter(|before| *before > Revision::ZERO);
         let up_to = before.map_or(Revision::MAX, Revision::previous);
-        let page = call.timeline.versions(&self.key, up_to, ROWS.limit(self.limit))?;
+        let page = call
+            .timeline
+            .versions(&self.key, up_to, ROWS.limit(self.limit))?;
         Ok(pb::VersionsResponse {
             header: call.header,
             versions: versions(&page.items, self.keys_only)?,
@@ -199,7 +243,11 @@ impl HistoryRequest for pb::RangeAtRequest {
 
     fn read(&self, call: &Call<'_>) -> Result<pb::RangeAtResponse, Error> {
         let (revision, at) = call.resolve(self.at)?;
-        let page = call.timeline.range(&range(&self.key, &self.range_end), revision, ROWS.limit(self.limit))?;
+        let page = call.timeline.range(
+            &range(&self.key, &self.range_end),
+            revision,
+            ROWS.limit(self.limit),
+        )?;
         Ok(pb::RangeAtResponse {
             header: call.header,
             at,
@@ -220,10 +268,21 @@ impl HistoryRequest for pb::DiffRequest {
         let (first, from) = call.resolve(self.from)?;
         let (second, to) = call.resolve(self.to)?;
         let keys = range(&self.key, &self.range_end);
-        let page = call.timeline.diff(&keys, first, second, ROWS.limit(self.limit))?;
-        let side = |record: &Option<Record>| record.as_ref().map(|record| version(record, self.keys_only)).transpose();
+        let page = call
+            .timeline
+            .diff(&keys, first, second, ROWS.limit(self.limit))?;
+        let side = |record: &Option<Record>| {
+            record
+                .as_ref()
+                .map(|record| version(record, self.keys_only))
+                .transpose()
+        };
         let differences = page.items.iter().map(|d| {
-            Ok(pb::Difference { before: side(&d.before)?, after: side(&d.after)?, deletion: side(&d.deletion)? })
+            Ok(pb::Difference {
+                before: side(&d.before)?,
+                after: side(&d.after)?,
+                deletion: side(&d.deletion)?,
+            })
         });
         Ok(pb::DiffResponse {
             header: call.header,
@@ -246,27 +305,54 @@ impl HistoryRequest for pb::ChangesRequest {
         let timeline = call.timeline;
         let keys = range(&self.key, &self.range_end);
         let limit = ROWS.limit(self.limit);
-        let position =
-            |pb::Position { revision, sub }| ChangeId { revision: Revision::new(revision).unwrap_or_default(), sub };
+        let position = |pb::Position { revision, sub }| ChangeId {
+            revision: Revision::new(revision).unwrap_or_default(),
+            sub,
+        };
         let after_newest = ChangeId::from(timeline.newest().next());
         let (page, end) = if self.newest_first {
             let before = self.start.map_or(after_newest, position);
-            (timeline.changes_before(&keys, before, self.prev_kv, limit)?, timeline.start())
+            (
+                timeline.changes_before(&keys, before, self.prev_kv, limit)?,
+                timeline.start(),
+            )
         } else {
-            (timeline.changes(&keys, position(self.start.unwrap_or_default()), self.prev_kv, limit)?, after_newest)
+            (
+                timeline.changes(
+                    &keys,
+                    position(self.start.unwrap_or_default()),
+                    self.prev_kv,
+                    limit,
+                )?,
+                after_newest,
+            )
         };
         let changes = page.items.iter().map(|change| {
-            let replaced = change.replaced.as_ref().map(|record| version(record, self.keys_only)).transpose()?;
+            let replaced = change
+                .replaced
+                .as_ref()
+                .map(|record| version(record, self.keys_only))
+                .transpose()?;
             let version = Some(version(&change.record, self.keys_only)?);
-            Ok(pb::Change { version, prev_kv: replaced.and_then(|replaced| replaced.kv) })
+            Ok(pb::Change {
+                version,
+                prev_kv: replaced.and_then(|replaced| replaced.kv),
+            })
         });
         let next = page.next.unwrap_or(end);
         Ok(pb::ChangesResponse {
             header: call.header,
             changes: changes.collect::<Result<_, Error>>()?,
-            next: Some(pb::Position { revision: next.revision.get(), sub: next.sub }),
+            next: Some(pb::Position {
+                revision: next.revision.get(),
+                sub: next.sub,
+            }),
             more: page.next.is_some(),
-            oldest: if self.newest_first { stamp(timeline.oldest()?) } else { None },
+            oldest: if self.newest_first {
+                stamp(timeline.oldest()?)
+            } else {
+                None
+            },
         })
     }
 }
@@ -280,7 +366,12 @@ impl HistoryRequest for pb::BrowseRequest {
 
     fn read(&self, call: &Call<'_>) -> Result<pb::BrowseResponse, Error> {
         let (revision, at) = call.resolve(self.at)?;
-        let page = call.timeline.browse(&self.prefix, &self.start_key, revision, ROWS.limit(self.limit))?;
+        let page = call.timeline.browse(
+            &self.prefix,
+            &self.start_key,
+            revision,
+            ROWS.limit(self.limit),
+        )?;
         Ok(pb::BrowseResponse {
             header: call.header,
             at,
@@ -295,11 +386,18 @@ fn range(key: &Bytes, range_end: &Bytes) -> KeyInterval {
 }
 
 fn stamp(stamp: Stamp) -> Option<pb::Stamp> {
-    Some(pb::Stamp { revision: stamp.revision.get(), unix_ms: stamp.unix_ms, unreliable: false })
+    Some(pb::Stamp {
+        revision: stamp.revision.get(),
+        unix_ms: stamp.unix_ms,
+        unreliable: false,
+    })
 }
 
 fn versions(records: &[Record], keys_only: bool) -> Result<Vec<pb::Version>, Error> {
-    records.iter().map(|record| version(record, keys_only)).collect()
+    records
+        .iter()
+        .map(|record| version(record, keys_only))
+        .collect()
 }
 
 fn version(record: &Record, keys_only: bool) -> Result<pb::Version, Error> {
@@ -309,17 +407,35 @@ fn version(record: &Record, keys_only: bool) -> Result<pb::Version, Error> {
         unix_ms: record.time_unix_ms,
         value_bytes: pair.value.len() as u64,
         user: record.user.as_deref().unwrap_or_default().to_owned(),
-        kv: Some(if keys_only { KeyValue { value: Bytes::new(), ..pair } } else { pair }),
+        kv: Some(if keys_only {
+            KeyValue {
+                value: Bytes::new(),
+                ..pair
+            }
+        } else {
+            pair
+        }),
     })
 }
 
 fn tree_entry(entry: TreeEntry) -> pb::TreeEntry {
     match entry {
-        TreeEntry::Key { key, modified } => {
-            pb::TreeEntry { key, keys: 1, mod_revision: modified.get(), ..Default::default() }
-        }
-        TreeEntry::Prefix { prefix, keys, is_exact } => {
-            pb::TreeEntry { key: prefix, is_prefix: true, keys, has_more_keys: !is_exact, mod_revision: 0 }
-        }
+        TreeEntry::Key { key, modified } => pb::TreeEntry {
+            key,
+            keys: 1,
+            mod_revision: modified.get(),
+            ..Default::default()
+        },
+        TreeEntry::Prefix {
+            prefix,
+            keys,
+            is_exact,
+        } => pb::TreeEntry {
+            key: prefix,
+            is_prefix: true,
+            keys,
+            has_more_keys: !is_exact,
+            mod_revision: 0,
+        },
     }
 }

@@ -22,20 +22,39 @@ impl HistoryRequest for pb::SearchRequest {
 
     fn read(&self, call: &Call<'_>) -> Result<pb::SearchResponse, Error> {
         let keys = range(&self.key, &self.range_end);
-        let restricted = call.view.authorize(call.caller, &auth::Request::Watch(&keys)).is_err();
-        let ranges = if restricted { readable(call.view, call.caller, &keys) } else { vec![keys] };
+        let restricted = call
+            .view
+            .authorize(call.caller, &auth::Request::Watch(&keys))
+            .is_err();
+        let ranges = if restricted {
+            readable(call.view, call.caller, &keys)
+        } else {
+            vec![keys]
+        };
         if ranges.is_empty() {
             return Err(Error::Store(EtcdError::PermissionDenied.into()));
         }
         let (revision, at) = call.resolve(self.at)?;
-        let search = Search { text: &self.text, in_values: self.in_values, match_case: self.match_case };
-        let Searched { page, keys } = call.timeline.search(&ranges, revision, search, ROWS.limit(self.limit))?;
+        let search = Search {
+            text: &self.text,
+            in_values: self.in_values,
+            match_case: self.match_case,
+        };
+        let Searched { page, keys } =
+            call.timeline
+                .search(&ranges, revision, search, ROWS.limit(self.limit))?;
         let rest = page.next.clone().map(KeyInterval::from_key);
-        let remaining = ranges.iter().filter_map(|range| intersection(range, rest.as_ref()?));
+        let remaining = ranges
+            .iter()
+            .filter_map(|range| intersection(range, rest.as_ref()?));
         Ok(pb::SearchResponse {
             header: call.header,
             at,
-            matches: page.items.iter().map(|found| to_wire(found, self.text.len())).collect::<Result<_, _>>()?,
+            matches: page
+                .items
+                .iter()
+                .map(|found| to_wire(found, self.text.len()))
+                .collect::<Result<_, _>>()?,
             searched_keys: keys,
             remaining_keys: remaining.map(|range| call.view.count(&range)).sum(),
             next_key: page.next.unwrap_or_default(),
@@ -46,7 +65,9 @@ impl HistoryRequest for pb::SearchRequest {
 
 fn to_wire(found: &Match, text_bytes: usize) -> Result<pb::Match, Error> {
     let value = found.record.pair()?.value;
-    let around = |at: usize| at.saturating_sub(CONTEXT_BYTES)..value.len().min(at + text_bytes + CONTEXT_BYTES);
+    let around = |at: usize| {
+        at.saturating_sub(CONTEXT_BYTES)..value.len().min(at + text_bytes + CONTEXT_BYTES)
+    };
     let excerpt = found.in_value.map_or(0..0, around);
     // The excerpt stands for the value.
     let keys_only = true;
@@ -60,8 +81,14 @@ fn to_wire(found: &Match, text_bytes: usize) -> Result<pb::Match, Error> {
 
 /// Returns the parts of a range that the caller may read, in order and without overlaps.
 fn readable(view: &View, caller: &Caller, range: &KeyInterval) -> Vec<KeyInterval> {
-    let Caller::User(identity) = caller else { return Vec::new() };
-    let roles = view.auth().user(&identity.name).map(auth::User::roles).unwrap_or_default();
+    let Caller::User(identity) = caller else {
+        return Vec::new();
+    };
+    let roles = view
+        .auth()
+        .user(&identity.name)
+        .map(auth::User::roles)
+        .unwrap_or_default();
     let mut granted: Vec<_> = roles
         .iter()
         .flat_map(|role| view.auth().permissions_of_role(role).unwrap_or_default())
@@ -74,7 +101,9 @@ fn readable(view: &View, caller: &Caller, range: &KeyInterval) -> Vec<KeyInterva
     for granted in granted {
         let part = rest.as_ref().and_then(|rest| intersection(rest, &granted));
         // The roles only suggest parts. What decides is the same check as for all other reads.
-        let Some(part) = part.filter(|part| view.authorize(caller, &auth::Request::Watch(part)).is_ok()) else {
+        let Some(part) =
+            part.filter(|part| view.authorize(caller, &auth::Request::Watch(part)).is_ok())
+        else {
             continue;
         };
         rest = end_of(&part).and_then(|end| intersection(range, &KeyInterval::from_key(end)));

@@ -9,12 +9,26 @@ use stentor_proto::introspectionpb::{PrefixUsage, TopRequest, TopResponse};
 use crate::ops::row_limits::{Rows, beginning};
 
 /// Number of prefixes in a response.
-const ROWS: Rows = Rows { default: 20, max: 1_000 };
+const ROWS: Rows = Rows {
+    default: 20,
+    max: 1_000,
+};
 
 /// Returns the requested rows, the total, and the sum of what is left out.
-pub(super) fn response(request: &TopRequest, breakdown: Breakdown, are_members_missing: bool) -> TopResponse {
-    let Breakdown { total, mut rows, mut others, unexplained_bytes } = breakdown;
-    rows.sort_by_cached_key(|row| Reverse((sort_key(row, request.order()), row.stored_bytes.value)));
+pub(super) fn response(
+    request: &TopRequest,
+    breakdown: Breakdown,
+    are_members_missing: bool,
+) -> TopResponse {
+    let Breakdown {
+        total,
+        mut rows,
+        mut others,
+        unexplained_bytes,
+    } = breakdown;
+    rows.sort_by_cached_key(|row| {
+        Reverse((sort_key(row, request.order()), row.stored_bytes.value))
+    });
     let limit = ROWS.limit(request.limit);
     for row in rows.drain(limit.min(rows.len())..) {
         others += &row;

@@ -12,9 +12,9 @@ use stentor_node::{Consistency, Granted, Leases, LocalState, Reads, SMALL_BYTES}
 use stentor_proto::EtcdError;
 use stentor_proto::etcdserverpb::lease_server::Lease;
 use stentor_proto::etcdserverpb::{
-    LeaseGrantRequest, LeaseGrantResponse, LeaseKeepAliveRequest, LeaseKeepAliveResponse, LeaseLeasesRequest,
-    LeaseLeasesResponse, LeaseRevokeRequest, LeaseRevokeResponse, LeaseStatus, LeaseTimeToLiveRequest,
-    LeaseTimeToLiveResponse,
+    LeaseGrantRequest, LeaseGrantResponse, LeaseKeepAliveRequest, LeaseKeepAliveResponse,
+    LeaseLeasesRequest, LeaseLeasesResponse, LeaseRevokeRequest, LeaseRevokeResponse, LeaseStatus,
+    LeaseTimeToLiveRequest, LeaseTimeToLiveResponse,
 };
 use stentor_state::auth::Request as Access;
 use stentor_state::{AlarmKind, Caller};
@@ -60,15 +60,29 @@ impl LeaseService {
 impl Lease for LeaseService {
     async fn lease_grant(&self, request: Request<LeaseGrantRequest>) -> Reply<LeaseGrantResponse> {
         let (caller, LeaseGrantRequest { id, ttl }) = split(request);
-        let Granted { id, ttl_seconds, revision } = self.leases.grant(&caller, id, ttl).await?;
+        let Granted {
+            id,
+            ttl_seconds,
+            revision,
+        } = self.leases.grant(&caller, id, ttl).await?;
         let header = Some(self.local.header(revision));
-        Ok(Response::new(LeaseGrantResponse { header, id: id.get(), ttl: ttl_seconds, error: String::new() }))
+        Ok(Response::new(LeaseGrantResponse {
+            header,
+            id: id.get(),
+            ttl: ttl_seconds,
+            error: String::new(),
+        }))
     }
 
-    async fn lease_revoke(&self, request: Request<LeaseRevokeRequest>) -> Reply<LeaseRevokeResponse> {
+    async fn lease_revoke(
+        &self,
+        request: Request<LeaseRevokeRequest>,
+    ) -> Reply<LeaseRevokeResponse> {
         let caller = caller(request.extensions());
         let revision = self.leases.revoke(&caller, request.into_inner().id).await?;
-        Ok(Response::new(LeaseRevokeResponse { header: Some(self.local.header(revision)) }))
+        Ok(Response::new(LeaseRevokeResponse {
+            header: Some(self.local.header(revision)),
+        }))
     }
 
     type LeaseKeepAliveStream = Replies<LeaseKeepAliveResponse>;
@@ -78,9 +92,19 @@ impl Lease for LeaseService {
         request: Request<Streaming<LeaseKeepAliveRequest>>,
     ) -> Reply<Self::LeaseKeepAliveStream> {
         let caller = caller(request.extensions());
-        let charge = request.extensions().get::<MemoryAccount>().cloned().unwrap_or_default().for_request();
+        let charge = request
+            .extensions()
+            .get::<MemoryAccount>()
+            .cloned()
+            .unwrap_or_default()
+            .for_request();
         let mut renewals = Renewals::new(self.permitted(caller, request.into_inner()), charge);
-        let LeaseService { local, leases, stop, .. } = self.clone();
+        let LeaseService {
+            local,
+            leases,
+            stop,
+            ..
+        } = self.clone();
         let stopped = || Status::from(EtcdError::Stopped);
         let responses = try_stream! {
             while let Some(ids) = stop.run_until_cancelled(renewals.next_batch()).await.ok_or_else(stopped)?? {
@@ -95,7 +119,10 @@ impl Lease for LeaseService {
         Ok(Response::new(Box::pin(responses)))
     }
 
-    async fn lease_time_to_live(&self, request: Request<LeaseTimeToLiveRequest>) -> Reply<LeaseTimeToLiveResponse> {
+    async fn lease_time_to_live(
+        &self,
+        request: Request<LeaseTimeToLiveRequest>,
+    ) -> Reply<LeaseTimeToLiveResponse> {
         let (caller, LeaseTimeToLiveRequest { id, keys }) = split(request);
         let view = self.reads.read(Consistency::Linearizable).await?;
         if keys {
@@ -105,12 +132,18 @@ impl Lease for LeaseService {
         let lease = LeaseId::new(id).and_then(|id| Some((id, view.leases().get(id)?)));
         let remaining = self.leases.time_left(id).await?;
         // An expired lease stays while a CORRUPT alarm blocks its revocation. As in etcd, its TTL is then negative.
-        let is_blocked = view.all_alarms().any(|alarm| alarm.kind == AlarmKind::Corrupt);
+        let is_blocked = view
+            .all_alarms()
+            .any(|alarm| alarm.kind == AlarmKind::Corrupt);
         let response = match (lease, remaining) {
             (Some((lease_id, lease)), Some(remaining)) => LeaseTimeToLiveResponse {
                 header,
                 id,
-                ttl: if is_blocked && remaining.is_zero() { -1 } else { remaining.as_secs() as i64 },
+                ttl: if is_blocked && remaining.is_zero() {
+                    -1
+                } else {
+                    remaining.as_secs() as i64
+                },
                 granted_ttl: lease.ttl_seconds,
                 keys: if keys {
                     let view = view.clone();
@@ -123,19 +156,33 @@ impl Lease for LeaseService {
                     Vec::new()
                 },
             },
-            _ => LeaseTimeToLiveResponse { header, id, ttl: -1, ..Default::default() },
+            _ => LeaseTimeToLiveResponse {
+                header,
+                id,
+                ttl: -1,
+                ..Default::default()
+            },
         };
         Ok(Response::new(response))
     }
 
-    async fn lease_leases(&self, request: Request<LeaseLeasesRequest>) -> Reply<LeaseLeasesResponse> {
+    async fn lease_leases(
+        &self,
+        request: Request<LeaseLeasesRequest>,
+    ) -> Reply<LeaseLeasesResponse> {
         let caller = caller(request.extensions());
         let view = self.reads.read(Consistency::Linearizable).await?;
         let header = Some(self.local.header(view.revision()));
         let list = move || {
             work::add(view.leases().len() as u64 * work::LOOKUP);
-            view.leases().iter().try_for_each(|(id, _)| view.authorize(&caller, &Access::ShowLease(id.get())))?;
-            let mut leases: Vec<_> = view.leases().iter().map(|(id, _)| LeaseStatus { id: id.get() }).collect();
+            view.leases()
+                .iter()
+                .try_for_each(|(id, _)| view.authorize(&caller, &Access::ShowLease(id.get())))?;
+            let mut leases: Vec<_> = view
+                .leases()
+                .iter()
+                .map(|(id, _)| LeaseStatus { id: id.get() })
+                .collect();
             leases.sort_unstable_by_key(|lease| lease.id);
             Ok::<_, EtcdError>(leases)
         };

@@ -32,7 +32,13 @@ pub(super) struct Renewals {
 
 impl Renewals {
     pub(super) fn new(ids: BoxStream<'static, Result<i64, Status>>, charge: Charge) -> Renewals {
-        Renewals { ids, end: None, gathered: Vec::new(), under_way: 0, charge }
+        Renewals {
+            ids,
+            end: None,
+            gathered: Vec::new(),
+            under_way: 0,
+            charge,
+        }
     }
 
     /// Waits for a renewal, and returns the ids of all that have arrived, or `None` at the end. Cancel safe.
@@ -44,7 +50,10 @@ impl Renewals {
         poll_fn(|cx| {
             self.gather(cx);
             if self.gathered.is_empty() {
-                return self.end.clone().map_or(Poll::Pending, |end| Poll::Ready(end.map(|()| None)));
+                return self
+                    .end
+                    .clone()
+                    .map_or(Poll::Pending, |end| Poll::Ready(end.map(|()| None)));
             }
             self.under_way = self.gathered.len();
             Poll::Ready(Ok(Some(std::mem::take(&mut self.gathered))))
@@ -75,6 +84,7 @@ impl Renewals {
                 end => self.end = Some(end.map(drop)),
             }
         }
-        self.charge.set((self.under_way + self.gathered.len()) * RENEWAL_BYTES);
+        self.charge
+            .set((self.under_way + self.gathered.len()) * RENEWAL_BYTES);
     }
 }

@@ -53,7 +53,11 @@ pub(super) fn account(extensions: &Extensions) -> MemoryAccount {
 ///
 /// # Errors
 /// Fails if the header Grpc-Timeout is invalid.
-pub(super) fn request(http: Parts, path: &'static str, body: Body) -> Result<Request<Body>, Status> {
+pub(super) fn request(
+    http: Parts,
+    path: &'static str,
+    body: Body,
+) -> Result<Request<Body>, Status> {
     let mut request = Request::new(body);
     *request.method_mut() = Method::POST;
     *request.uri_mut() = http::Uri::from_static(path);
@@ -63,14 +67,20 @@ pub(super) fn request(http: Parts, path: &'static str, body: Body) -> Result<Req
         metadata.insert(TOKEN, token.clone());
     }
     for (name, value) in &http.headers {
-        if let Some(Ok(name)) = name.as_str().strip_prefix(METADATA).map(HeaderName::try_from) {
+        if let Some(Ok(name)) = name
+            .as_str()
+            .strip_prefix(METADATA)
+            .map(HeaderName::try_from)
+        {
             metadata.insert(name, value.clone());
         }
     }
     if let Some(timeout) = http.headers.get(TIMEOUT) {
         if !is_valid_timeout(timeout.as_bytes()) {
             let text = String::from_utf8_lossy(timeout.as_bytes());
-            return Err(Status::invalid_argument(format!("invalid grpc-timeout: {text}")));
+            return Err(Status::invalid_argument(format!(
+                "invalid grpc-timeout: {text}"
+            )));
         }
         metadata.insert(TIMEOUT, timeout.clone());
     }
@@ -81,6 +91,8 @@ pub(super) fn request(http: Parts, path: &'static str, body: Body) -> Result<Req
 
 /// Checks that a timeout has up to eight digits and a unit, since the services ignore others.
 fn is_valid_timeout(timeout: &[u8]) -> bool {
-    let [digits @ .., b'H' | b'M' | b'S' | b'm' | b'u' | b'n'] = timeout else { return false };
+    let [digits @ .., b'H' | b'M' | b'S' | b'm' | b'u' | b'n'] = timeout else {
+        return false;
+    };
     (1..=8).contains(&digits.len()) && digits.iter().all(u8::is_ascii_digit)
 }

@@ -12,9 +12,14 @@ fn http_status(code: Code) -> (StatusCode, &'static str) {
         Code::Ok => StatusCode::OK,
         // nginx introduced this status for clients that have left.
         Code::Cancelled => {
-            return (StatusCode::from_u16(499).unwrap_or(StatusCode::BAD_REQUEST), "Client Closed Request");
+            return (
+                StatusCode::from_u16(499).unwrap_or(StatusCode::BAD_REQUEST),
+                "Client Closed Request",
+            );
         }
-        Code::InvalidArgument | Code::FailedPrecondition | Code::OutOfRange => StatusCode::BAD_REQUEST,
+        Code::InvalidArgument | Code::FailedPrecondition | Code::OutOfRange => {
+            StatusCode::BAD_REQUEST
+        }
         Code::DeadlineExceeded => StatusCode::GATEWAY_TIMEOUT,
         Code::NotFound => StatusCode::NOT_FOUND,
         Code::AlreadyExists | Code::Aborted => StatusCode::CONFLICT,
@@ -44,7 +49,10 @@ pub(super) fn response(status: &Status) -> Response {
 /// Returns the error of a unary call.
 pub(super) fn json(status: &Status) -> String {
     let message = Value::from(message(status));
-    format!(r#"{{"error":{message}, "code":{}, "message":{message}}}"#, status.code() as i32)
+    format!(
+        r#"{{"error":{message}, "code":{}, "message":{message}}}"#,
+        status.code() as i32
+    )
 }
 
 /// Returns the HTTP response for a stream that failed before its first message.
@@ -64,7 +72,15 @@ pub(super) fn stream_json(status: &Status) -> String {
 }
 
 fn respond(status: &Status, body: String) -> Response {
-    let reason = HeaderValue::try_from(message(status)).ok().filter(|_| status.code() == Code::Unauthenticated);
+    let reason = HeaderValue::try_from(message(status))
+        .ok()
+        .filter(|_| status.code() == Code::Unauthenticated);
     let challenge = reason.map(|reason| [(WWW_AUTHENTICATE, reason)]);
-    (http_status(status.code()).0, [(CONTENT_TYPE, "application/json")], challenge, body).into_response()
+    (
+        http_status(status.code()).0,
+        [(CONTENT_TYPE, "application/json")],
+        challenge,
+        body,
+    )
+        .into_response()
 }

@@ -71,11 +71,23 @@ impl Gateway {
         let mut routes = HashMap::new();
         for row in METHODS {
             for json_path in row.json_paths {
-                let Some(method) = schema::Method::at(row.path) else { panic!("{} is not declared", row.path) };
-                routes.insert(*json_path, Route { grpc_path: row.path, method });
+                let Some(method) = schema::Method::at(row.path) else {
+                    panic!("{} is not declared", row.path)
+                };
+                routes.insert(
+                    *json_path,
+                    Route {
+                        grpc_path: row.path,
+                        method,
+                    },
+                );
             }
         }
-        Gateway { routes, max_message_bytes, find_grpc }
+        Gateway {
+            routes,
+            max_message_bytes,
+            find_grpc,
+        }
     }
 
     /// Returns the services for a request.
@@ -89,7 +101,9 @@ impl Gateway {
     /// Returns the method of a path, with or without escapes.
     fn route(&self, path: &str) -> Option<Route> {
         let path = percent_decode_str(path).decode_utf8().ok()?;
-        let method = path.strip_prefix("/v3/").or_else(|| path.strip_prefix("/v3beta/"))?;
+        let method = path
+            .strip_prefix("/v3/")
+            .or_else(|| path.strip_prefix("/v3beta/"))?;
         self.routes.get(method).copied()
     }
 
@@ -130,7 +144,12 @@ impl Gateway {
 
     /// Makes a call with any number of responses. The headers wait for the first one, so that a refused call gets the
     /// HTTP status of its error.
-    async fn stream(self: Arc<Self>, grpc: Grpc, route: Route, request: Request<Body>) -> Result<Response, Status> {
+    async fn stream(
+        self: Arc<Self>,
+        grpc: Grpc,
+        route: Route,
+        request: Request<Body>,
+    ) -> Result<Response, Status> {
         let mut responses = Responses::of(grpc, request).await?;
         if responses.next_length().await?.is_none() {
             return Ok(Response::default());
@@ -145,7 +164,9 @@ impl Gateway {
 
 /// Handles a request below `/v3/`.
 pub(super) async fn serve(State(gateway): State<Arc<Gateway>>, request: Request<Body>) -> Response {
-    handle(gateway, request).await.unwrap_or_else(|status| error::response(&status))
+    handle(gateway, request)
+        .await
+        .unwrap_or_else(|status| error::response(&status))
 }
 
 async fn handle(gateway: Arc<Gateway>, request: Request<Body>) -> Result<Response, Status> {
@@ -168,7 +189,9 @@ async fn handle(gateway: Arc<Gateway>, request: Request<Body>) -> Result<Respons
         let response = gateway.stream(grpc, route, request).await;
         Ok(response.unwrap_or_else(|status| error::stream_response(&without_code(route, status))))
     } else {
-        unary(grpc, route, request).await.map_err(|status| without_code(route, status))
+        unary(grpc, route, request)
+            .await
+            .map_err(|status| without_code(route, status))
     }
 }
 
@@ -189,7 +212,8 @@ fn message(id: MessageId, json: &[u8]) -> Result<Vec<u8>, Status> {
 pub(super) fn messages(id: MessageId, mut json: &[u8]) -> Result<Vec<u8>, Status> {
     let mut framed = Vec::with_capacity(json.len());
     while !json.trim_ascii().is_empty() {
-        let used = framing::append(&mut framed, |to| from_json::convert(id, json, to)).map_err(malformed_request)?;
+        let used = framing::append(&mut framed, |to| from_json::convert(id, json, to))
+            .map_err(malformed_request)?;
         json = json.get(used..).unwrap_or_default();
     }
     Ok(framed)
@@ -198,7 +222,11 @@ pub(super) fn messages(id: MessageId, mut json: &[u8]) -> Result<Vec<u8>, Status
 /// Converts an HTTP request to a gRPC request.
 async fn grpc_request(route: Route, parts: Parts, body: Body) -> Result<Request<Body>, Status> {
     // The transport has received the body, within its limits.
-    let json = body.collect().await.map_err(|error| Status::from_error(error.into()))?.to_bytes();
+    let json = body
+        .collect()
+        .await
+        .map_err(|error| Status::from_error(error.into()))?
+        .to_bytes();
     let messages = match route.method.client_streams {
         true => messages(route.method.input, &json)?,
         false => message(route.method.input, &json)?,
@@ -209,7 +237,9 @@ async fn grpc_request(route: Route, parts: Parts, body: Body) -> Result<Request<
 /// Makes a call with one response.
 async fn unary(grpc: Grpc, route: Route, request: Request<Body>) -> Result<Response, Status> {
     let mut responses = Responses::of(grpc, request).await?;
-    let Some(length) = responses.begin().await? else { return Err(Status::internal("the service sent no response")) };
+    let Some(length) = responses.begin().await? else {
+        return Err(Status::internal("the service sent no response"));
+    };
     let mut charge = responses.account.for_response();
     let is_whole = length <= PIECE_BYTES || length <= WHOLE_BYTES && responses.account.has_plenty();
     let mut pieces = convert_only_response(route.method.output, responses, length);
@@ -228,9 +258,18 @@ async fn unary(grpc: Grpc, route: Route, request: Request<Body>) -> Result<Respo
 /// Replaces the code of an error by Unknown if etcd's service has no codes. Clients need some codes nevertheless: they
 /// try another member if one is unavailable.
 fn without_code(route: Route, status: Status) -> Status {
-    let is_kept = matches!(status.code(), Code::DeadlineExceeded | Code::Unavailable | Code::Unimplemented);
-    let has_codes = !WITHOUT_CODES.iter().any(|service| route.grpc_path.starts_with(service));
-    if is_kept || has_codes { status } else { Status::unknown(status.message()) }
+    let is_kept = matches!(
+        status.code(),
+        Code::DeadlineExceeded | Code::Unavailable | Code::Unimplemented
+    );
+    let has_codes = !WITHOUT_CODES
+        .iter()
+        .any(|service| route.grpc_path.starts_with(service));
+    if is_kept || has_codes {
+        status
+    } else {
+        Status::unknown(status.message())
+    }
 }
 
 /// Redirects a path with superfluous slashes, or without the last one, as Go's HTTP server does.
@@ -287,7 +326,9 @@ fn convert_only_response(
 
 /// Converts the responses of a stream to lines. Each piece is one chunk in HTTP/1.1, and some clients parse each chunk
 /// as one object.
-fn lines(mut pieces: BoxStream<'static, Result<Piece, Status>>) -> impl Stream<Item = Result<Bytes, Status>> + Send {
+fn lines(
+    mut pieces: BoxStream<'static, Result<Piece, Status>>,
+) -> impl Stream<Item = Result<Bytes, Status>> + Send {
     async_stream::stream! {
         let mut is_within_line = false;
         while let Some(piece) = pieces.next().await {

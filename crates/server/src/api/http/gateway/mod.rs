@@ -34,8 +34,16 @@ pub fn router<G: GrpcService + Clone>(max_message_bytes: usize) -> Router {
     let find_grpc: FindGrpc = |extensions| Some(Arc::new(extensions.get::<G>()?.clone()));
     let gateway = Arc::new(Gateway::new(max_message_bytes, find_grpc));
     let mut router = Router::new();
-    for path in ["/v3", "/v3/", "/v3/{*method}", "/v3beta/", "/v3beta/{*method}"] {
+    for path in [
+        "/v3",
+        "/v3/",
+        "/v3/{*method}",
+        "/v3beta/",
+        "/v3beta/{*method}",
+    ] {
         router = router.route(path, any(methods::serve));
     }
-    router.route("/watch", any(watch::serve)).with_state(gateway)
+    router
+        .route("/watch", any(watch::serve))
+        .with_state(gateway)
 }

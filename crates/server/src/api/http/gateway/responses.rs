@@ -44,7 +44,15 @@ impl Responses {
         let frame = Bytes::new();
         let received = BytesMut::new();
         let charge = account.for_response();
-        Ok(Responses { body: response.into_body(), frame, received, left: 0, has_ended, account, charge })
+        Ok(Responses {
+            body: response.into_body(),
+            frame,
+            received,
+            left: 0,
+            has_ended,
+            account,
+            charge,
+        })
     }
 
     /// Waits until the next response begins. Returns its length in bytes, or `None` at the end of a successful call.
@@ -57,14 +65,20 @@ impl Responses {
                 return Ok(Some(prefix.length));
             }
             if !self.receive().await? {
-                return if self.received.is_empty() { Ok(None) } else { Err(truncated()) };
+                return if self.received.is_empty() {
+                    Ok(None)
+                } else {
+                    Err(truncated())
+                };
             }
         }
     }
 
     /// Like [`Responses::next_length`], and makes that response the current one. The previous one must have been taken.
     pub(super) async fn begin(&mut self) -> Result<Option<usize>, Status> {
-        let Some(length) = self.next_length().await? else { return Ok(None) };
+        let Some(length) = self.next_length().await? else {
+            return Ok(None);
+        };
         self.received.advance(PREFIX_BYTES);
         self.left = length;
         Ok(Some(length))
@@ -74,7 +88,11 @@ impl Responses {
     ///
     /// # Errors
     /// Returns the status of a failed call.
-    pub(super) async fn convert(&mut self, writer: &mut PieceWriter, json: &mut Vec<u8>) -> Result<bool, Status> {
+    pub(super) async fn convert(
+        &mut self,
+        writer: &mut PieceWriter,
+        json: &mut Vec<u8>,
+    ) -> Result<bool, Status> {
         let enough = json.len() + PIECE_BYTES;
         loop {
             let used = writer.push(&self.received, json).map_err(|_| malformed())?;
@@ -95,7 +113,9 @@ impl Responses {
         while self.left > 0 {
             if let Some(length) = to_json::field_length(&self.received).map_err(|_| malformed())? {
                 self.left = self.left.checked_sub(length).ok_or_else(malformed)?;
-                message.merge(self.received.split_to(length).freeze()).map_err(|_| malformed())?;
+                message
+                    .merge(self.received.split_to(length).freeze())
+                    .map_err(|_| malformed())?;
                 return Ok(true);
             }
             self.receive_more().await?;
@@ -105,7 +125,11 @@ impl Responses {
 
     /// Waits for more bytes of a response.
     async fn receive_more(&mut self) -> Result<(), Status> {
-        if self.receive().await? { Ok(()) } else { Err(truncated()) }
+        if self.receive().await? {
+            Ok(())
+        } else {
+            Err(truncated())
+        }
     }
 
     /// Waits for more bytes. Returns false at the end of a successful call.
@@ -120,13 +144,22 @@ impl Responses {
             if self.has_ended {
                 return Ok(false);
             }
-            let Some(frame) = self.body.frame().await else { return Err(truncated()) };
-            match frame.map_err(|error| Status::from_error(error.into()))?.into_data() {
+            let Some(frame) = self.body.frame().await else {
+                return Err(truncated());
+            };
+            match frame
+                .map_err(|error| Status::from_error(error.into()))?
+                .into_data()
+            {
                 Ok(data) => self.frame = data,
                 Err(frame) => self.has_ended = frame.trailers_ref().map_or(Ok(false), checked)?,
             }
         }
-        self.charge.set(self.charge.bytes().max(self.received.len() + self.frame.len()));
+        self.charge.set(
+            self.charge
+                .bytes()
+                .max(self.received.len() + self.frame.len()),
+        );
         let piece = self.frame.split_to(self.frame.len().min(PIECE_BYTES));
         self.received.extend_from_slice(&piece);
         Ok(true)

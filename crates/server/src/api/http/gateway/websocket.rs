@@ -9,8 +9,8 @@ use bytes::Bytes;
 use futures::channel::mpsc;
 use futures::{Sink, SinkExt as _, Stream, StreamExt as _};
 use http::header::{
-    AUTHORIZATION, CONNECTION, HeaderMap, HeaderValue, SEC_WEBSOCKET_ACCEPT, SEC_WEBSOCKET_KEY, SEC_WEBSOCKET_PROTOCOL,
-    UPGRADE,
+    AUTHORIZATION, CONNECTION, HeaderMap, HeaderValue, SEC_WEBSOCKET_ACCEPT, SEC_WEBSOCKET_KEY,
+    SEC_WEBSOCKET_PROTOCOL, UPGRADE,
 };
 use http::request::Parts;
 use http::{Response, StatusCode};
@@ -43,20 +43,38 @@ const CONTROL_HEADER_BYTES: usize = 6;
 
 /// Returns whether a request asks for a WebSocket.
 pub(super) fn is_requested(headers: &HeaderMap) -> bool {
-    headers.get(UPGRADE).is_some_and(|protocol| protocol.as_bytes().eq_ignore_ascii_case(b"websocket"))
+    headers
+        .get(UPGRADE)
+        .is_some_and(|protocol| protocol.as_bytes().eq_ignore_ascii_case(b"websocket"))
 }
 
 /// Accepts a WebSocket, and serves it in a task of the server. `route` is `None` for an unknown path.
-pub(super) fn accept(gateway: Arc<Gateway>, grpc: Grpc, route: Option<Route>, mut request: Parts) -> Response<Body> {
-    let key = request.headers.get(SEC_WEBSOCKET_KEY).map(|key| derive_accept_key(key.as_bytes()));
+pub(super) fn accept(
+    gateway: Arc<Gateway>,
+    grpc: Grpc,
+    route: Option<Route>,
+    mut request: Parts,
+) -> Response<Body> {
+    let key = request
+        .headers
+        .get(SEC_WEBSOCKET_KEY)
+        .map(|key| derive_accept_key(key.as_bytes()));
     let (Some(key), Some(upgrade)) = (key, request.extensions.remove::<OnUpgrade>()) else {
-        return error::response(&Status::invalid_argument("the request can't be upgraded to a websocket"));
+        return error::response(&Status::invalid_argument(
+            "the request can't be upgraded to a websocket",
+        ));
     };
-    let headers = [(UPGRADE, "websocket"), (CONNECTION, "Upgrade"), (SEC_WEBSOCKET_ACCEPT, &key)];
+    let headers = [
+        (UPGRADE, "websocket"),
+        (CONNECTION, "Upgrade"),
+        (SEC_WEBSOCKET_ACCEPT, &key),
+    ];
     let mut response = (StatusCode::SWITCHING_PROTOCOLS, headers).into_response();
     if let Some(token) = token(&request.headers) {
         request.headers.insert(AUTHORIZATION, token);
-        response.headers_mut().insert(SEC_WEBSOCKET_PROTOCOL, BEARER);
+        response
+            .headers_mut()
+            .insert(SEC_WEBSOCKET_PROTOCOL, BEARER);
     }
     let spawner = grpc.clone();
     spawner.spawn(Box::pin(async move {
@@ -77,12 +95,17 @@ pub(super) fn accept(gateway: Arc<Gateway>, grpc: Grpc, route: Option<Route>, mu
                 // The buffer keeps the size of the largest message, and a converted copy may wait for the service.
                 charge.set(charge.bytes().max(bytes * 2));
             });
-            let mut socket = WebSocketStream::from_raw_socket(connection, Role::Server, Some(config)).await;
+            let mut socket =
+                WebSocketStream::from_raw_socket(connection, Role::Server, Some(config)).await;
             let metered = (&mut socket).inspect(|message| match message {
                 // These may arrive between the frames of a message.
                 Ok(Message::Ping(data) | Message::Pong(data)) => {
-                    unfinished
-                        .store(unfinished.load(Relaxed).saturating_sub(CONTROL_HEADER_BYTES + data.len()), Relaxed);
+                    unfinished.store(
+                        unfinished
+                            .load(Relaxed)
+                            .saturating_sub(CONTROL_HEADER_BYTES + data.len()),
+                        Relaxed,
+                    );
                 }
                 _ => unfinished.store(0, Relaxed),
             });
@@ -96,22 +119,33 @@ pub(super) fn accept(gateway: Arc<Gateway>, grpc: Grpc, route: Option<Route>, mu
 
 /// Returns the token that follows [`BEARER`] in the list of subprotocols.
 fn token(headers: &HeaderMap) -> Option<HeaderValue> {
-    let (bearer, token) = headers.get(SEC_WEBSOCKET_PROTOCOL)?.to_str().ok()?.split_once(',')?;
+    let (bearer, token) = headers
+        .get(SEC_WEBSOCKET_PROTOCOL)?
+        .to_str()
+        .ok()?
+        .split_once(',')?;
     let is_bearer = bearer.trim().as_bytes() == BEARER.as_bytes();
-    HeaderValue::try_from(token.trim()).ok().filter(|_| is_bearer)
+    HeaderValue::try_from(token.trim())
+        .ok()
+        .filter(|_| is_bearer)
 }
 
 /// Serves a connection until the call ends or the client leaves.
-async fn serve<S>(gateway: &Arc<Gateway>, grpc: Grpc, route: Option<Route>, request: Parts, socket: S)
-where
+async fn serve<S>(
+    gateway: &Arc<Gateway>,
+    grpc: Grpc,
+    route: Option<Route>,
+    request: Parts,
+    socket: S,
+) where
     S: Stream<Item = Result<Message, Error>> + Sink<Message, Error = Error> + Send,
 {
     let (mut to_client, from_client) = socket.split();
     let last = match route {
         None => Some(error::json(&Status::not_found("Not Found"))),
-        Some(route) if !route.method.client_streams => {
-            Some(error::json(&Status::unimplemented("only streams are available through a websocket: use POST")))
-        }
+        Some(route) if !route.method.client_streams => Some(error::json(&Status::unimplemented(
+            "only streams are available through a websocket: use POST",
+        ))),
         Some(route) => {
             let (requests, body) = mpsc::channel(0);
             tokio::select! {
@@ -154,10 +188,16 @@ async fn respond(
     to_client: &mut (impl Sink<Message, Error = Error> + Unpin),
 ) -> Result<(), Status> {
     let responses = Responses::of(grpc, call::request(request, route.grpc_path, requests)?).await?;
-    let mut pieces = gateway.clone().results(route.method.output, responses, Splitting::Always);
+    let mut pieces = gateway
+        .clone()
+        .results(route.method.output, responses, Splitting::Always);
     let mut kind = Data::Text;
     while let Some(piece) = pieces.next().await {
-        let Piece { json, is_last, charge: _charge } = match piece {
+        let Piece {
+            json,
+            is_last,
+            charge: _charge,
+        } = match piece {
             // An error message can't be sent between the fragments of another message (RFC 6455, section 5.4).
             Err(_) if kind == Data::Continue => break,
             piece => piece?,
@@ -166,7 +206,15 @@ async fn respond(
         while !json.is_empty() {
             let data = json.split_to(json.len().min(FRAME_BYTES));
             let is_final = is_last && json.is_empty();
-            if to_client.send(Message::Frame(Frame::message(data, OpCode::Data(kind), is_final))).await.is_err() {
+            if to_client
+                .send(Message::Frame(Frame::message(
+                    data,
+                    OpCode::Data(kind),
+                    is_final,
+                )))
+                .await
+                .is_err()
+            {
                 return Ok(());
             }
             kind = if is_final { Data::Text } else { Data::Continue };

@@ -38,15 +38,29 @@ struct Metric<'t> {
 fn parse(text: &str) -> BTreeMap<&str, Metric<'_>> {
     let mut metrics: Vec<(&str, Metric<'_>)> = Vec::new();
     for line in text.lines() {
-        if let Some((name, help)) = line.strip_prefix("# HELP ").and_then(|rest| rest.split_once(' ')) {
-            metrics.push((name, Metric { help, ..Metric::default() }));
+        if let Some((name, help)) = line
+            .strip_prefix("# HELP ")
+            .and_then(|rest| rest.split_once(' '))
+        {
+            metrics.push((
+                name,
+                Metric {
+                    help,
+                    ..Metric::default()
+                },
+            ));
             continue;
         }
         let (_, metric) = metrics.last_mut().unwrap();
-        if let Some((_, kind)) = line.strip_prefix("# TYPE ").and_then(|rest| rest.split_once(' ')) {
+        if let Some((_, kind)) = line
+            .strip_prefix("# TYPE ")
+            .and_then(|rest| rest.split_once(' '))
+        {
             metric.kind = kind;
         } else if let Some((_, labels)) = line.split_once('{') {
-            let names = labels.split(',').filter_map(|label| Some(label.split_once('=')?.0));
+            let names = labels
+                .split(',')
+                .filter_map(|label| Some(label.split_once('=')?.0));
             metric.labels.extend(names.filter(|name| *name != "le"));
         }
     }
@@ -57,8 +71,14 @@ fn parse(text: &str) -> BTreeMap<&str, Metric<'_>> {
 fn add_examples(metrics: &Metrics) {
     metrics.node.add_examples();
     metrics.transport.add_examples();
-    metrics.clients.received(stentor_proto::grpc::MethodKind::Unary, None);
-    metrics.prefixes.set(vec![Usage { key: "/".into(), is_prefix: true, ..Usage::default() }]);
+    metrics
+        .clients
+        .received(stentor_proto::grpc::MethodKind::Unary, None);
+    metrics.prefixes.set(vec![Usage {
+        key: "/".into(),
+        is_prefix: true,
+        ..Usage::default()
+    }]);
 }
 
 #[test]
@@ -71,23 +91,44 @@ fn the_reference_is_current() {
 
     // Only the debug output of a registry shows the metrics that have no value.
     let registry = format!("{:?}", metrics.registry);
-    let registered: Vec<_> =
-        registry.split("Descriptor { name: \"").skip(1).filter_map(|s| s.split('"').next()).collect();
-    assert!(registered.contains(&"stentor_version"), "the debug output of the registry has changed");
+    let registered: Vec<_> = registry
+        .split("Descriptor { name: \"")
+        .skip(1)
+        .filter_map(|s| s.split('"').next())
+        .collect();
+    assert!(
+        registered.contains(&"stentor_version"),
+        "the debug output of the registry has changed"
+    );
     for name in registered {
         let is_listed = all.contains_key(name) || all.contains_key(&*format!("{name}_total"));
-        assert!(is_listed, "{name} has no value: give it one in add_examples");
+        assert!(
+            is_listed,
+            "{name} has no value: give it one in add_examples"
+        );
     }
 
     let mut text = INTRODUCTION.to_owned();
     for (heading, prefixes) in SECTIONS {
-        text += &format!("\n## {heading}\n\n| metric | type | labels | meaning |\n|---|---|---|---|\n");
+        text +=
+            &format!("\n## {heading}\n\n| metric | type | labels | meaning |\n|---|---|---|---|\n");
         all.retain(|name, Metric { kind, help, labels }| {
             let is_here = prefixes.iter().any(|prefix| name.starts_with(prefix));
             if is_here {
-                let mark = if at_first.contains_key(name) { "" } else { " \\*" };
-                let labels = labels.iter().map(|label| format!("`{label}`")).collect::<Vec<_>>().join(", ");
-                text += &format!("| `{name}`{mark} | {kind} | {labels} | {} |\n", help.trim_end_matches('.'));
+                let mark = if at_first.contains_key(name) {
+                    ""
+                } else {
+                    " \\*"
+                };
+                let labels = labels
+                    .iter()
+                    .map(|label| format!("`{label}`"))
+                    .collect::<Vec<_>>()
+                    .join(", ");
+                text += &format!(
+                    "| `{name}`{mark} | {kind} | {labels} | {} |\n",
+                    help.trim_end_matches('.')
+                );
             }
             !is_here
         });

@@ -59,12 +59,21 @@ struct FakeStream {
 
 impl Fake {
     fn of(streams: impl IntoIterator<Item = (u64, Vec<WatcherReport>)>) -> Fake {
-        let stream = |(id, watchers)| FakeStream { id, watchers, ..FakeStream::default() };
-        Fake { streams: streams.into_iter().map(stream).collect() }
+        let stream = |(id, watchers)| FakeStream {
+            id,
+            watchers,
+            ..FakeStream::default()
+        };
+        Fake {
+            streams: streams.into_iter().map(stream).collect(),
+        }
     }
 
     fn visited(&self) -> u64 {
-        self.streams.iter().map(|stream| stream.visited.load(Ordering::Relaxed)).sum()
+        self.streams
+            .iter()
+            .map(|stream| stream.visited.load(Ordering::Relaxed))
+            .sum()
     }
 }
 
@@ -72,7 +81,10 @@ impl Streams for Fake {
     type Stream = FakeStream;
 
     fn revisions(&self) -> StoreRevisions {
-        StoreRevisions { revision: revision(REVISION), compacted: Some(revision(7)) }
+        StoreRevisions {
+            revision: revision(REVISION),
+            compacted: Some(revision(7)),
+        }
     }
 
     fn held_bytes(&self) -> u64 {
@@ -94,16 +106,26 @@ impl OpenStream for FakeStream {
             synced: count(WatcherState::Synced),
             unsynced: count(WatcherState::Unsynced),
             victims: count(WatcherState::Victim),
-            cursor: self.watchers.iter().map(|w| w.cursor).min().unwrap_or_default(),
+            cursor: self
+                .watchers
+                .iter()
+                .map(|w| w.cursor)
+                .min()
+                .unwrap_or_default(),
             held_bytes: 0,
             events: self.watchers.iter().map(|w| w.events).sum(),
             bytes: self.watchers.iter().map(|w| w.bytes).sum(),
-            behind_since_unix_ms: self.watchers.iter().filter_map(|w| w.behind_since_unix_ms).min(),
+            behind_since_unix_ms: self
+                .watchers
+                .iter()
+                .filter_map(|w| w.behind_since_unix_ms)
+                .min(),
         }
     }
 
     fn watchers(&self, visit: &mut dyn FnMut(WatcherReport)) {
-        self.visited.fetch_add(self.watchers.len() as u64, Ordering::Relaxed);
+        self.visited
+            .fetch_add(self.watchers.len() as u64, Ordering::Relaxed);
         self.watchers.iter().cloned().for_each(visit);
     }
 }

@@ -35,10 +35,16 @@ impl<S: tracing::Subscriber> tracing_subscriber::Layer<S> for Lines {
                 }
             }
         }
-        if event.metadata().target().starts_with(module_path!().split("::tests").next().unwrap_or_default()) {
+        if event
+            .metadata()
+            .target()
+            .starts_with(module_path!().split("::tests").next().unwrap_or_default())
+        {
             let mut text = Text(String::new());
             event.record(&mut text);
-            self.0.lock().push(format!("{} {}", event.metadata().level(), text.0));
+            self.0
+                .lock()
+                .push(format!("{} {}", event.metadata().level(), text.0));
         }
     }
 }
@@ -52,7 +58,11 @@ impl Changing {
         let mut streams = Fake::of(streams).streams;
         for stream in &mut streams {
             let peer = format!("10.0.0.7:{}", 1_000 + stream.id).parse().ok();
-            let label = StreamLabel { opened_unix_ms: 1, peer, user_agent: "test/1".to_owned() };
+            let label = StreamLabel {
+                opened_unix_ms: 1,
+                peer,
+                user_agent: "test/1".to_owned(),
+            };
             stream.label = Some(label.text());
         }
         *self.0.lock() = streams;
@@ -87,7 +97,8 @@ impl Watched {
     fn start() -> Watched {
         let streams = Arc::<Changing>::default();
         let lines = Lines::default();
-        let log = tracing::subscriber::set_default(tracing_subscriber::registry().with(lines.clone()));
+        let log =
+            tracing::subscriber::set_default(tracing_subscriber::registry().with(lines.clone()));
         let metrics = Metrics::new(MetricsLevel::Basic);
         let environment = Environment {
             wall_unix_ms: Arc::new(|| NOW),
@@ -95,10 +106,21 @@ impl Watched {
             workers: Workers::Tasks,
             ..Environment::system()
         };
-        let sampler = Sampler::new(streams.clone(), Duration::from_secs(10), metrics.clone(), environment);
+        let sampler = Sampler::new(
+            streams.clone(),
+            Duration::from_secs(10),
+            metrics.clone(),
+            environment,
+        );
         let stop = tokio_util::sync::CancellationToken::new();
         tokio::spawn(stop.clone().run_until_cancelled_owned(sampler.run()));
-        Watched { streams, metrics, lines, stop, _log: log }
+        Watched {
+            streams,
+            metrics,
+            lines,
+            stop,
+            _log: log,
+        }
     }
 
     /// Waits until the sampler has taken another sample.
@@ -108,8 +130,11 @@ impl Watched {
 
     fn metric(&self, series: &str) -> String {
         let text = self.metrics.text();
-        let line = text.lines().find_map(|line| line.strip_prefix(series)?.strip_prefix(' '));
-        line.unwrap_or_else(|| panic!("no {series} in {text}")).to_owned()
+        let line = text
+            .lines()
+            .find_map(|line| line.strip_prefix(series)?.strip_prefix(' '));
+        line.unwrap_or_else(|| panic!("no {series} in {text}"))
+            .to_owned()
     }
 }
 
@@ -117,24 +142,37 @@ impl Watched {
 async fn slow_watchers_and_their_recovery_are_logged() {
     let watched = Watched::start();
     for second in 1..=20 {
-        watched.streams.set([stalled(1, 0..1, second), stalled(2, 0..3, 0)]);
+        watched
+            .streams
+            .set([stalled(1, 0..1, second), stalled(2, 0..3, 0)]);
         watched.sample().await;
     }
     assert_eq!(watched.metric("stentor_watch_slow_watchers"), "1");
-    assert_eq!(watched.metric("stentor_watch_slowest_lag_seconds"), "20.001");
+    assert_eq!(
+        watched.metric("stentor_watch_slowest_lag_seconds"),
+        "20.001"
+    );
     assert_eq!(watched.metric("stentor_watch_slowest_lag_revisions"), "1");
     let lines = watched.lines.take();
     assert_eq!(lines.len(), 1, "{lines:?}");
     let fields = "stream=1 remote=\"10.0.0.7:1001\" user_agent=\"test/1\" slow_watchers=1 worst_watch_id=0 \
                   worst_range=\"\\\"k\\\"\" worst_state=\"blocked\" lag_ms=";
-    assert!(lines[0].starts_with(&format!("WARN watchers are slow {fields}")), "{lines:?}");
+    assert!(
+        lines[0].starts_with(&format!("WARN watchers are slow {fields}")),
+        "{lines:?}"
+    );
     for _ in 0..3 {
-        watched.streams.set([stalled(1, 0..1, 0), stalled(2, 0..3, 0)]);
+        watched
+            .streams
+            .set([stalled(1, 0..1, 0), stalled(2, 0..3, 0)]);
         watched.sample().await;
     }
     let lines = watched.lines.take();
     assert_eq!(lines.len(), 1, "{lines:?}");
-    assert!(lines[0].starts_with("INFO slow watchers have caught up stream=1 remote="), "{lines:?}");
+    assert!(
+        lines[0].starts_with("INFO slow watchers have caught up stream=1 remote="),
+        "{lines:?}"
+    );
     assert_eq!(watched.metric("stentor_watch_slow_watchers"), "0");
     watched.stop.cancel();
 }
@@ -143,18 +181,27 @@ async fn slow_watchers_and_their_recovery_are_logged() {
 async fn thousands_of_slow_watchers_cause_few_log_lines() {
     let watched = Watched::start();
     for second in 1..=20 {
-        watched.streams.set((0..1_000).map(|id| stalled(id, 0..2, second)));
+        watched
+            .streams
+            .set((0..1_000).map(|id| stalled(id, 0..2, second)));
         watched.sample().await;
     }
     let lines = watched.lines.take();
     assert_eq!(lines.len(), 11, "{lines:?}");
-    assert_eq!(lines[10], "WARN watchers of more streams are slow streams=990");
+    assert_eq!(
+        lines[10],
+        "WARN watchers of more streams are slow streams=990"
+    );
     assert_eq!(watched.metric("stentor_watch_slow_watchers"), "2000");
     watched.streams.set([]);
     watched.sample().await;
     let lines = watched.lines.take();
     assert_eq!(lines.len(), 11, "{lines:?}");
-    assert!(lines[..10].iter().all(|line| line.starts_with("INFO a stream with slow watchers has ended stream=")));
+    assert!(
+        lines[..10]
+            .iter()
+            .all(|line| line.starts_with("INFO a stream with slow watchers has ended stream="))
+    );
     watched.stop.cancel();
 }
 
@@ -163,8 +210,14 @@ async fn watcher_metrics_exist_under_both_names() {
     let watched = Watched::start();
     let unsynced = WatcherState::Unsynced;
     let victim = WatcherState::Victim;
-    let behind = vec![watcher(1, "k", unsynced, (900, 300)), watcher(2, "k", victim, (1, 4)), synced(3, "k")];
-    watched.streams.set([(1, behind), stalled(2, 0..5, 0), (3, vec![])]);
+    let behind = vec![
+        watcher(1, "k", unsynced, (900, 300)),
+        watcher(2, "k", victim, (1, 4)),
+        synced(3, "k"),
+    ];
+    watched
+        .streams
+        .set([(1, behind), stalled(2, 0..5, 0), (3, vec![])]);
     watched.sample().await;
     for (series, value) in [
         ("stentor_watch_streams", "3"),

@@ -100,19 +100,39 @@ impl Cluster {
             Objects::new("/registry/leases/kube-node-lease/node-", nodes, 400..=400),
             Objects::new("/registry/minions/node-", nodes, 8_000..=12_000),
             Objects::new("/registry/pods/default/pod-", pods, 3_000..=8_000),
-            Objects::new(&prefix, old_events + new_events, 600..=800).with_leases(first_lease, per_lease),
+            Objects::new(&prefix, old_events + new_events, 600..=800)
+                .with_leases(first_lease, per_lease),
         ];
-        let idle = |n| Objects::new(&format!("/registry/type-{n:02}/default/object-"), nodes / 50, 500..=2_000);
+        let idle = |n| {
+            Objects::new(
+                &format!("/registry/type-{n:02}/default/object-"),
+                nodes / 50,
+                500..=2_000,
+            )
+        };
         types.extend((0..IDLE_TYPES).map(idle));
         let nodes = nodes as f64;
         let types = types.into();
         let newest = Arc::default();
-        Cluster { nodes, seconds, types, old_events, new_events, first_lease, per_lease, newest }
+        Cluster {
+            nodes,
+            seconds,
+            types,
+            old_events,
+            new_events,
+            first_lease,
+            per_lease,
+            newest,
+        }
     }
 
     /// Number of keys of a type at the start.
     fn existing(&self, of: usize) -> u64 {
-        if of == EVENTS { self.old_events } else { self.types[of].keys.count() }
+        if of == EVENTS {
+            self.old_events
+        } else {
+            self.types[of].keys.count()
+        }
     }
 
     fn newest(&self) -> i64 {
@@ -128,7 +148,12 @@ impl Cluster {
     fn rates(&self) -> [f64; 4] {
         let nodes = self.nodes;
         let new_pods = self.new_pods();
-        [nodes / LEASE_RENEWAL, nodes / NODE_STATUS, new_pods * WRITES_PER_POD, new_pods * EVENTS_PER_POD]
+        [
+            nodes / LEASE_RENEWAL,
+            nodes / NODE_STATUS,
+            new_pods * WRITES_PER_POD,
+            new_pods * EVENTS_PER_POD,
+        ]
     }
 
     /// Writes objects in this order: index of the type, and of the object. Also returns the number of writes, like the
@@ -136,7 +161,11 @@ impl Cluster {
     fn writes(&self, order: impl IntoIterator<Item = (usize, u64)>) -> (Work, u64) {
         let (order, types): (Arc<[_]>, _) = (order.into_iter().collect(), Arc::clone(&self.types));
         let count = order.len() as u64;
-        let shared = (Arc::clone(&order), Arc::clone(&types), Arc::clone(&self.newest));
+        let shared = (
+            Arc::clone(&order),
+            Arc::clone(&types),
+            Arc::clone(&self.newest),
+        );
         let work = Work::new("KV/Txn", move |turn| {
             let (of, index) = order[turn.number as usize];
             types[of].write(index, turn.start)
@@ -153,55 +182,120 @@ impl Cluster {
     /// Grants the leases of all events. They last an hour.
     fn grants(&self) -> (Work, u64) {
         let first = self.first_lease;
-        let grant = move |turn: Turn| LeaseGrantRequest { id: first + turn.number.cast_signed(), ttl: 3_600 };
-        (Work::new("Lease/LeaseGrant", grant), (self.old_events + self.new_events).div_ceil(self.per_lease))
+        let grant = move |turn: Turn| LeaseGrantRequest {
+            id: first + turn.number.cast_signed(),
+            ttl: 3_600,
+        };
+        (
+            Work::new("Lease/LeaseGrant", grant),
+            (self.old_events + self.new_events).div_ceil(self.per_lease),
+        )
     }
 
     /// Creates all objects that exist at the start.
     fn creation(&self) -> (Work, u64) {
-        self.writes((0..self.types.len()).flat_map(|of| (0..self.existing(of)).map(move |index| (of, index))))
+        self.writes(
+            (0..self.types.len())
+                .flat_map(|of| (0..self.existing(of)).map(move |index| (of, index))),
+        )
     }
 
     /// Updates since the compaction before the last one. The next compaction removes what they have replaced.
     fn past_updates(&self) -> (Work, u64) {
         let [leases, nodes, pods, _] = self.rates();
-        self.writes(interleaved(&[leases, nodes, pods].map(|rate| times(rate, self.seconds.min(COMPACTION)))))
+        self.writes(interleaved(
+            &[leases, nodes, pods].map(|rate| times(rate, self.seconds.min(COMPACTION))),
+        ))
     }
 
     /// Renewals of leases, updates of nodes and pods, and new events.
     fn updates(&self) -> (Work, u64) {
-        let object = |(of, number)| (of, if of == EVENTS { self.old_events + number } else { number });
-        self.writes(interleaved(&self.rates().map(|rate| times(rate, self.seconds))).into_iter().map(object))
+        let object = |(of, number)| {
+            (
+                of,
+                if of == EVENTS {
+                    self.old_events + number
+                } else {
+                    number
+                },
+            )
+        };
+        self.writes(
+            interleaved(&self.rates().map(|rate| times(rate, self.seconds)))
+                .into_iter()
+                .map(object),
+        )
     }
 
     fn gets(&self) -> (Work, u64) {
-        (Work::gets(&self.types[PODS].keys), times(self.new_pods() * READS_PER_POD, self.seconds))
+        (
+            Work::gets(&self.types[PODS].keys),
+            times(self.new_pods() * READS_PER_POD, self.seconds),
+        )
     }
 
     /// Lists, counts, and reads of the current revision.
     fn lists(&self) -> (Work, u64) {
-        let from = |keys: &Keys, first| RangeRequest { key: keys.get(first), ..keys.all() };
+        let from = |keys: &Keys, first| RangeRequest {
+            key: keys.get(first),
+            ..keys.all()
+        };
         let mut counts = Vec::new();
         let mut pages = Vec::new();
         for of in (0..self.types.len()).filter(|of| *of != EVENTS) {
             let keys = &self.types[of].keys;
             let count = self.existing(of);
-            let range = RangeRequest { count_only: true, ..from(keys, 0) };
-            counts.push(Read { range, pinned: false, count: Some(count) });
+            let range = RangeRequest {
+                count_only: true,
+                ..from(keys, 0)
+            };
+            counts.push(Read {
+                range,
+                pinned: false,
+                count: Some(count),
+            });
             for first in (0..count).step_by(PAGE as usize) {
-                let range = RangeRequest { limit: PAGE.cast_signed(), ..from(keys, first) };
-                pages.push(Read { range, pinned: true, count: Some(count - first) });
+                let range = RangeRequest {
+                    limit: PAGE.cast_signed(),
+                    ..from(keys, first)
+                };
+                pages.push(Read {
+                    range,
+                    pinned: true,
+                    count: Some(count - first),
+                });
             }
         }
         pages.sort_by_key(|page| Reverse(page.count));
-        let events = RangeRequest { limit: USER_PAGE, ..from(&self.types[EVENTS].keys, 0) };
+        let events = RangeRequest {
+            limit: USER_PAGE,
+            ..from(&self.types[EVENTS].keys, 0)
+        };
         // There is no such key: the API server reads only the revision in the header.
-        let revision = RangeRequest { key: "/registry/pods".into(), limit: 1, ..Default::default() };
+        let revision = RangeRequest {
+            key: "/registry/pods".into(),
+            limit: 1,
+            ..Default::default()
+        };
         let kinds = [
             (counts.len() as f64 / COUNTS, counts),
             (pages.len() as f64 / CACHE_CHECKS, pages),
-            (self.nodes * EVENT_LISTS, vec![Read { range: events, pinned: false, count: None }]),
-            (1.0 / PROGRESS.as_secs_f64(), vec![Read { range: revision, pinned: false, count: Some(0) }]),
+            (
+                self.nodes * EVENT_LISTS,
+                vec![Read {
+                    range: events,
+                    pinned: false,
+                    count: None,
+                }],
+            ),
+            (
+                1.0 / PROGRESS.as_secs_f64(),
+                vec![Read {
+                    range: revision,
+                    pinned: false,
+                    count: Some(0),
+                }],
+            ),
         ];
         let totals = kinds.each_ref().map(|(rate, _)| times(*rate, self.seconds));
         let read = |(kind, number): (usize, u64)| {
@@ -216,9 +310,19 @@ impl Cluster {
         let newest = Arc::clone(&self.newest);
         let range = move |turn: Turn| {
             let Read { range, pinned, .. } = reads[turn.number as usize].clone();
-            RangeRequest { revision: if pinned { newest.load(Ordering::Relaxed) } else { 0 }, ..range }
+            RangeRequest {
+                revision: if pinned {
+                    newest.load(Ordering::Relaxed)
+                } else {
+                    0
+                },
+                ..range
+            }
         };
-        (Work::ranges(range, move |turn| expected[turn.number as usize].count), count)
+        (
+            Work::ranges(range, move |turn| expected[turn.number as usize].count),
+            count,
+        )
     }
 
     /// Requests progress, compacts the history, and ends the leases of old events, at fixed times.
@@ -228,15 +332,37 @@ impl Cluster {
         let start = Instant::now();
         let compactable = self.newest();
         // No run is longer than the interval between two compactions.
-        let counts = [times(1.0 / PROGRESS.as_secs_f64(), self.seconds), 1, self.old_events / self.per_lease];
+        let counts = [
+            times(1.0 / PROGRESS.as_secs_f64(), self.seconds),
+            1,
+            self.old_events / self.per_lease,
+        ];
         for (kind, number) in interleaved(&counts) {
-            sleep_until(start + Duration::from_secs_f64(self.seconds * (number as f64 + 0.5) / counts[kind] as f64))
-                .await;
+            sleep_until(
+                start
+                    + Duration::from_secs_f64(
+                        self.seconds * (number as f64 + 0.5) / counts[kind] as f64,
+                    ),
+            )
+            .await;
             match kind {
                 0 => streams.request_progress(number as usize)?,
-                1 => compact.send(&CompactionRequest { revision: compactable, physical: false }).await?,
+                1 => {
+                    compact
+                        .send(&CompactionRequest {
+                            revision: compactable,
+                            physical: false,
+                        })
+                        .await?
+                }
                 // The server does the same when a lease expires, but not at a predictable time.
-                _ => revoke.send(&LeaseRevokeRequest { id: self.first_lease + number.cast_signed() }).await?,
+                _ => {
+                    revoke
+                        .send(&LeaseRevokeRequest {
+                            id: self.first_lease + number.cast_signed(),
+                        })
+                        .await?
+                }
             }
         }
         Ok(())
@@ -251,10 +377,15 @@ fn times(rate: f64, seconds: f64) -> u64 {
 /// Distributes requests of several kinds evenly. Returns the kind of each request, and its number within the kind.
 fn interleaved(counts: &[u64]) -> Vec<(usize, u64)> {
     let due = |count: u64, number: u64| (number as f64 + 0.5) / count as f64;
-    let requests = |(kind, &count): (usize, &u64)| (0..count).map(move |number| (due(count, number), kind, number));
+    let requests = |(kind, &count): (usize, &u64)| {
+        (0..count).map(move |number| (due(count, number), kind, number))
+    };
     let mut order: Vec<_> = counts.iter().enumerate().flat_map(requests).collect();
     order.sort_by(|a, b| a.0.total_cmp(&b.0));
-    order.into_iter().map(|(_, kind, number)| (kind, number)).collect()
+    order
+        .into_iter()
+        .map(|(_, kind, number)| (kind, number))
+        .collect()
 }
 
 /// Runs the requests of an API server at their fixed rates, with its watches.
@@ -269,11 +400,20 @@ pub(super) async fn run(target: &Target, size: Size) -> Result<Figures> {
     drop(clients);
 
     // The API server caches each type except events, and watches it on a connection of its own.
-    let cached: Vec<_> = (0..cluster.types.len()).filter(|of| *of != EVENTS).collect();
+    let cached: Vec<_> = (0..cluster.types.len())
+        .filter(|of| *of != EVENTS)
+        .collect();
     let mut streams = Streams::open(target.endpoints(), cached.len(), cached.len()).await?;
     let watch = |number: u64| {
-        let watch = watch_all(&cluster.types[cached[number as usize]].keys, cluster.newest() + 1);
-        WatchCreateRequest { prev_kv: true, progress_notify: true, ..watch }
+        let watch = watch_all(
+            &cluster.types[cached[number as usize]].keys,
+            cluster.newest() + 1,
+        );
+        WatchCreateRequest {
+            prev_kv: true,
+            progress_notify: true,
+            ..watch
+        }
     };
     streams.create(cached.len(), watch).await?;
     streams.time_events();
@@ -284,11 +424,17 @@ pub(super) async fn run(target: &Target, size: Size) -> Result<Figures> {
     let requests = async {
         let [writes, gets, lists] = [0, 1, 2].map(|index| {
             let (clients, work, count) = &loads[index];
-            clients.start(work, Pace::Open(*count as f64 / seconds), Until::Count(*count))
+            clients.start(
+                work,
+                Pace::Open(*count as f64 / seconds),
+                Until::Count(*count),
+            )
         });
         cluster.maintain(&mut streams).await?;
         let done = [writes.await?, gets.await?, lists.await?];
-        streams.expect(done[0].calls.saturating_sub(cluster.new_events)).await?;
+        streams
+            .expect(done[0].calls.saturating_sub(cluster.new_events))
+            .await?;
         Ok(done)
     };
     let (done, used) = target.measure(requests).await?;
@@ -311,7 +457,11 @@ pub(super) async fn run(target: &Target, size: Size) -> Result<Figures> {
     figures.push("sent late p99", Unit::Micros, sum.late.micros(99.0));
     figures.push("nodes", Unit::Count, cluster.nodes);
     figures.exactly("progress requests lost", lost, 0);
-    figures.exactly("events without previous value", seen.events.received - seen.with_prev, 0);
+    figures.exactly(
+        "events without previous value",
+        seen.events.received - seen.with_prev,
+        0,
+    );
     figures.responses(&sum);
     figures.delivery(seen.events);
     Ok(figures)
@@ -323,7 +473,10 @@ mod tests {
 
     #[test]
     fn requests_are_distributed_evenly() {
-        assert_eq!(interleaved(&[4, 2, 1]), [(0, 0), (1, 0), (0, 1), (2, 0), (0, 2), (1, 1), (0, 3)]);
+        assert_eq!(
+            interleaved(&[4, 2, 1]),
+            [(0, 0), (1, 0), (0, 1), (2, 0), (0, 2), (1, 1), (0, 3)]
+        );
     }
 
     #[test]
@@ -332,7 +485,10 @@ mod tests {
         assert_eq!(cluster.existing(PODS), 150_000);
         // 500 lease renewals, 17 node updates, 146 pod updates and 104 events per second.
         assert_eq!(cluster.updates().1, 30_000 + 1_000 + 8_750 + 6_250);
-        assert_eq!((cluster.grants().1, cluster.old_events, cluster.new_events), (14, 7_000, 6_250));
+        assert_eq!(
+            (cluster.grants().1, cluster.old_events, cluster.new_events),
+            (14, 7_000, 6_250)
+        );
         // 56 counts, 14 of 70 pages, 60 lists of events, and 600 reads of the revision.
         assert_eq!(cluster.lists().1, 56 + 14 + 60 + 600);
     }

@@ -13,7 +13,11 @@ use crate::load::scan::UnaryResponse;
 use crate::load::work::{Check, TEXT, value};
 
 /// Bytes for values that don't compress.
-static NOISE: LazyLock<Vec<u8>> = LazyLock::new(|| (0..1 << 19).flat_map(|n| pseudo_random(n).to_le_bytes()).collect());
+static NOISE: LazyLock<Vec<u8>> = LazyLock::new(|| {
+    (0..1 << 19)
+        .flat_map(|n| pseudo_random(n).to_le_bytes())
+        .collect()
+});
 
 /// The objects of a resource type, with the last revision of each one that the API server knows.
 pub(crate) struct Objects {
@@ -31,16 +35,28 @@ impl Objects {
     pub(crate) fn new(prefix: &str, count: u64, sizes: RangeInclusive<usize>) -> Objects {
         let keys = Keys::with_digits(prefix, count, 8);
         let revisions = (0..keys.count()).map(|_| AtomicI64::new(0)).collect();
-        Objects { keys, sizes, content: TEXT.as_bytes(), revisions, leases: None }
+        Objects {
+            keys,
+            sizes,
+            content: TEXT.as_bytes(),
+            revisions,
+            leases: None,
+        }
     }
 
     pub(crate) fn incompressible(self) -> Objects {
-        Objects { content: &NOISE, ..self }
+        Objects {
+            content: &NOISE,
+            ..self
+        }
     }
 
     /// Attaches each object to a lease: the first `share` objects to `first`, the others to the following ids.
     pub(super) fn with_leases(self, first: i64, share: u64) -> Objects {
-        Objects { leases: Some((first, share)), ..self }
+        Objects {
+            leases: Some((first, share)),
+            ..self
+        }
     }
 
     fn revision(&self, index: u64) -> &AtomicI64 {
@@ -52,8 +68,15 @@ impl Objects {
         let random = pseudo_random(index) as usize;
         let size = self.sizes.start() + random % (self.sizes.end() - self.sizes.start() + 1);
         let value = value(self.content, size, random, now);
-        let lease = self.leases.map_or(0, |(first, share)| first + (index / share).cast_signed());
-        PutRequest { key: self.keys.get(index), value, lease, ..Default::default() }
+        let lease = self
+            .leases
+            .map_or(0, |(first, share)| first + (index / share).cast_signed());
+        PutRequest {
+            key: self.keys.get(index),
+            value,
+            lease,
+            ..Default::default()
+        }
     }
 
     /// Returns the transaction that creates an object, or replaces the revision that the API server knows. If there is
@@ -64,19 +87,35 @@ impl Objects {
             result: CompareResult::Equal.into(),
             target: CompareTarget::Mod.into(),
             key: key.clone(),
-            target_union: Some(TargetUnion::ModRevision(self.revision(index).load(Ordering::Relaxed))),
+            target_union: Some(TargetUnion::ModRevision(
+                self.revision(index).load(Ordering::Relaxed),
+            )),
             ..Default::default()
         };
         let put = Request::RequestPut(self.put(index, now));
-        let read = Request::RequestRange(RangeRequest { key, ..Default::default() });
-        let [success, failure] = [put, read].map(|request| vec![RequestOp { request: Some(request) }]);
-        TxnRequest { compare: vec![compare], success, failure }
+        let read = Request::RequestRange(RangeRequest {
+            key,
+            ..Default::default()
+        });
+        let [success, failure] = [put, read].map(|request| {
+            vec![RequestOp {
+                request: Some(request),
+            }]
+        });
+        TxnRequest {
+            compare: vec![compare],
+            success,
+            failure,
+        }
     }
 
     /// Learns an object's revision from the response to [`Objects::write`].
     pub(crate) fn written(&self, index: u64, response: &UnaryResponse) -> Check {
-        let (revision, check) =
-            if response.succeeded { (response.revision, Check::Right) } else { (response.found, Check::Conflict) };
+        let (revision, check) = if response.succeeded {
+            (response.revision, Check::Right)
+        } else {
+            (response.found, Check::Conflict)
+        };
         self.revision(index).store(revision, Ordering::Relaxed);
         check
     }
@@ -92,14 +131,32 @@ mod tests {
         let compared = || pods.write(1, 0).compare[0].target_union.clone();
         assert_eq!(compared(), Some(TargetUnion::ModRevision(0)));
         assert_eq!(
-            pods.written(1, &UnaryResponse { revision: 8, succeeded: true, ..UnaryResponse::default() }),
+            pods.written(
+                1,
+                &UnaryResponse {
+                    revision: 8,
+                    succeeded: true,
+                    ..UnaryResponse::default()
+                }
+            ),
             Check::Right
         );
         assert_eq!(compared(), Some(TargetUnion::ModRevision(8)));
         assert_eq!(
-            pods.written(1, &UnaryResponse { revision: 12, found: 9, ..UnaryResponse::default() }),
+            pods.written(
+                1,
+                &UnaryResponse {
+                    revision: 12,
+                    found: 9,
+                    ..UnaryResponse::default()
+                }
+            ),
             Check::Conflict
         );
-        assert_eq!(compared(), Some(TargetUnion::ModRevision(9)), "the revision of the object, not of the store");
+        assert_eq!(
+            compared(),
+            Some(TargetUnion::ModRevision(9)),
+            "the revision of the object, not of the store"
+        );
     }
 }

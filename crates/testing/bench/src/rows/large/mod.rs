@@ -82,8 +82,15 @@ enum Step {
 fn parse_keys(text: &str) -> Result<u64> {
     let scaled = |suffix, factor| text.strip_suffix(suffix).map(|number| (number, factor));
     let (number, factor) = scaled('k', 1e3).or(scaled('M', 1e6)).unwrap_or((text, 1.0));
-    let keys = (number.parse::<f64>().context("expected a number such as 500k or 4M")? * factor).round() as u64;
-    ensure!((1_000..=MAX_KEYS).contains(&keys), "expected 1k to 99M keys");
+    let keys = (number
+        .parse::<f64>()
+        .context("expected a number such as 500k or 4M")?
+        * factor)
+        .round() as u64;
+    ensure!(
+        (1_000..=MAX_KEYS).contains(&keys),
+        "expected 1k to 99M keys"
+    );
     Ok(keys)
 }
 
@@ -107,16 +114,32 @@ impl Options {
         // The history of two periods, and as much again that RocksDB hasn't reclaimed yet.
         let swaps = 4.0 * self.period().as_secs_f64() * f64::from(self.swap_rate);
         let keys = self.largest() as f64;
-        let beside = if self.includes(Step::Swaps) { keys.max(swaps) } else { keys };
+        let beside = if self.includes(Step::Swaps) {
+            keys.max(swaps)
+        } else {
+            keys
+        };
         (keys + beside) * record + 500e6
     }
 
     fn check(&self) -> Result<()> {
-        ensure!(self.keys.is_sorted_by(|a, b| a < b), "--keys must ascend, since one store grows through all sizes");
-        ensure!(!self.on_follower || self.steps == [Step::Swaps], "only the step `swaps` works with --on-follower");
+        ensure!(
+            self.keys.is_sorted_by(|a, b| a < b),
+            "--keys must ascend, since one store grows through all sizes"
+        );
+        ensure!(
+            !self.on_follower || self.steps == [Step::Swaps],
+            "only the step `swaps` works with --on-follower"
+        );
         if self.subject.endpoint.is_some() {
-            ensure!(self.subject.pid.is_some(), "--endpoint needs --pid, to measure the server's memory");
-            ensure!(self.steps == [Step::Swaps], "only the step `swaps` works on a running server");
+            ensure!(
+                self.subject.pid.is_some(),
+                "--endpoint needs --pid, to measure the server's memory"
+            );
+            ensure!(
+                self.steps == [Step::Swaps],
+                "only the step `swaps` works on a running server"
+            );
             return Ok(());
         }
         let directory = std::env::temp_dir();
@@ -136,13 +159,28 @@ impl Options {
 pub(crate) async fn run(options: &Options, size: Size) -> Result<()> {
     options.check()?;
     let driver = Driver::new(options.subject.clone(), Peer::default(), size)?;
-    let large = Large { options, report: RefCell::default() };
+    let large = Large {
+        options,
+        report: RefCell::default(),
+    };
     let outcome = driver.measure(&large).await;
     let report = large.report.into_inner();
-    report.tables(options).iter().for_each(|table| println!("\n{}", table.aligned()));
-    ensure!(outcome.failures.is_empty(), "{}", outcome.failures.join("; "));
-    let Some(page) = &options.docs else { return Ok(()) };
-    write(page, &with_generated_part(page, &report.summary(options, &driver.run.origin)?)?)
+    report
+        .tables(options)
+        .iter()
+        .for_each(|table| println!("\n{}", table.aligned()));
+    ensure!(
+        outcome.failures.is_empty(),
+        "{}",
+        outcome.failures.join("; ")
+    );
+    let Some(page) = &options.docs else {
+        return Ok(());
+    };
+    write(
+        page,
+        &with_generated_part(page, &report.summary(options, &driver.run.origin)?)?,
+    )
 }
 
 struct Large<'a> {
@@ -157,7 +195,11 @@ impl Benchmark for Large<'_> {
     }
 
     fn setup(&self) -> Setup {
-        if self.options.on_follower { Setup::LargeCluster } else { Setup::Large }
+        if self.options.on_follower {
+            Setup::LargeCluster
+        } else {
+            Setup::Large
+        }
     }
 
     async fn run(&self, target: &mut Target, size: Size) -> Result<Figures> {
@@ -174,7 +216,10 @@ impl Benchmark for Large<'_> {
 async fn measure(store: &mut Store, options: &Options, report: &mut Report) -> Result<()> {
     if options.steps != [Step::Swaps] {
         for &keys in &options.keys {
-            let mut figures = Costs { figures: Figures::default(), keys };
+            let mut figures = Costs {
+                figures: Figures::default(),
+                keys,
+            };
             let steal = Steal::start()?;
             let result = Box::pin(operations::measure(store, options, &mut figures)).await;
             figures.push(STOLEN, Unit::Ratio, steal.share()?);
@@ -203,14 +248,22 @@ struct Costs {
 impl Costs {
     /// Adds a figure, and shows it at once, since a run is long.
     fn push(&mut self, name: &str, unit: Unit, value: f64) {
-        eprintln!("{} keys: {name}: {}", report::short(self.keys), unit.show(value));
+        eprintln!(
+            "{} keys: {name}: {}",
+            report::short(self.keys),
+            unit.show(value)
+        );
         self.figures.push(name, unit, value);
     }
 
     /// Adds a figure that grows with the store, and its share for a million keys.
     fn growing(&mut self, name: &str, unit: Unit, value: f64) {
         self.push(name, unit, value);
-        self.figures.push(format!("{name}{PER_MILLION}"), unit, value * 1e6 / self.keys as f64);
+        self.figures.push(
+            format!("{name}{PER_MILLION}"),
+            unit,
+            value * 1e6 / self.keys as f64,
+        );
     }
 
     fn time(&mut self, name: &str, time: Duration) {

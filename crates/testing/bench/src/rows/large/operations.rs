@@ -11,8 +11,8 @@ use std::time::{Duration, Instant};
 use anyhow::{Context, Result, bail, ensure};
 use stentor_harness::process::{Peer, Server, Signal, free_url};
 use stentor_proto::etcdserverpb::{
-    DeleteRangeRequest, DeleteRangeResponse, MemberAddRequest, MemberAddResponse, MemberPromoteRequest,
-    MemberRemoveRequest, RangeRequest,
+    DeleteRangeRequest, DeleteRangeResponse, MemberAddRequest, MemberAddResponse,
+    MemberPromoteRequest, MemberRemoveRequest, RangeRequest,
 };
 use tokio::time::sleep;
 
@@ -46,14 +46,26 @@ struct Baseline {
 impl Baseline {
     fn time(&self, costs: &mut Costs, operation: &str, time: Duration) {
         costs.time(operation, time);
-        costs.push(&format!("{operation} / copy"), Unit::Ratio, time.div_duration_f64(self.copy));
+        costs.push(
+            &format!("{operation} / copy"),
+            Unit::Ratio,
+            time.div_duration_f64(self.copy),
+        );
     }
 
     fn puts(&self, costs: &mut Costs, operation: &str, puts: &Done) {
         let p99 = puts.latency.micros(99.0);
         costs.push(&format!("{operation}: put p99"), Unit::Micros, p99);
-        costs.push(&format!("{operation}: put p99 / alone"), Unit::Ratio, p99 / self.put_p99);
-        costs.push(&format!("{operation}: slowest put"), Unit::Micros, puts.latency.micros(100.0));
+        costs.push(
+            &format!("{operation}: put p99 / alone"),
+            Unit::Ratio,
+            p99 / self.put_p99,
+        );
+        costs.push(
+            &format!("{operation}: slowest put"),
+            Unit::Micros,
+            puts.latency.micros(100.0),
+        );
     }
 }
 
@@ -61,7 +73,10 @@ impl Baseline {
 async fn put_p99_alone(store: &Store) -> Result<f64> {
     let mut lowest = f64::INFINITY;
     for _ in 0..3 {
-        let phase = puts(store).await?.run(Until::Elapsed(store.size.long_phase(10))).await?;
+        let phase = puts(store)
+            .await?
+            .run(Until::Elapsed(store.size.long_phase(10)))
+            .await?;
         lowest = lowest.min(phase.latency.micros(99.0));
         store.rest().await?;
     }
@@ -76,34 +91,55 @@ pub(super) async fn measure(store: &mut Store, options: &Options, costs: &mut Co
     costs.growing("quota used", Unit::Bytes, store.quota_used().await?);
     costs.growing("memory", Unit::Bytes, store.target.resident()?);
     let before = account::ended_children_cpu(std::process::id())?;
-    let baseline = Baseline { copy: copy(store).await?, put_p99 };
+    let baseline = Baseline {
+        copy: copy(store).await?,
+        put_p99,
+    };
     costs.push("put p99, alone", Unit::Micros, baseline.put_p99);
     costs.time("copy of the data directory", baseline.copy);
     let copying = account::ended_children_cpu(std::process::id())? - before;
-    costs.push("copy: CPU per GB", Unit::Seconds, copying.as_secs_f64() * 1e9 / store.target.on_disk()?);
+    costs.push(
+        "copy: CPU per GB",
+        Unit::Seconds,
+        copying.as_secs_f64() * 1e9 / store.target.on_disk()?,
+    );
     if options.includes(Step::Member) || options.includes(Step::Backup) {
         let revision = store.check_keys().await?;
         forget(store)?;
         let (hash, took) = timed(hash(&store.target, revision)).await?;
         costs.time("hash of all keys", took);
         if options.includes(Step::Member) {
-            Box::pin(add_member(store, &baseline, (revision, hash), costs)).await.context("adding a member")?;
+            Box::pin(add_member(store, &baseline, (revision, hash), costs))
+                .await
+                .context("adding a member")?;
         }
         if options.includes(Step::Backup) {
-            Box::pin(back_up(store, &baseline, (revision, hash), costs)).await.context("backup and restore")?;
+            Box::pin(back_up(store, &baseline, (revision, hash), costs))
+                .await
+                .context("backup and restore")?;
         }
     }
     if options.includes(Step::Restart) {
-        Box::pin(restart(store, costs)).await.context("restarting")?;
+        Box::pin(restart(store, costs))
+            .await
+            .context("restarting")?;
     }
     if options.includes(Step::Delete) {
-        Box::pin(delete(store, &baseline, costs)).await.context("deleting")?;
+        Box::pin(delete(store, &baseline, costs))
+            .await
+            .context("deleting")?;
     }
     Ok(())
 }
 
 async fn puts(store: &Store) -> Result<Writers> {
-    writers(&store.target, 16, &Keys::new("present/", 1_000), Pace::Open(PUTS_PER_SECOND)).await
+    writers(
+        &store.target,
+        16,
+        &Keys::new("present/", 1_000),
+        Pace::Open(PUTS_PER_SECOND),
+    )
+    .await
 }
 
 fn timed<T>(work: impl Future<Output = Result<T>>) -> impl Future<Output = Result<(T, Duration)>> {
@@ -123,7 +159,10 @@ fn forget(store: &Store) -> Result<()> {
 
 async fn check_hash(member: &Target, (revision, wanted): (i64, u32)) -> Result<()> {
     let found = hash(member, revision).await?;
-    ensure!(found == wanted, "the hash at revision {revision} is {found}, but the original's is {wanted}");
+    ensure!(
+        found == wanted,
+        "the hash at revision {revision} is {found}, but the original's is {wanted}"
+    );
     Ok(())
 }
 
@@ -136,8 +175,14 @@ async fn copy(store: &Store) -> Result<Duration> {
     forget(store)?;
     let mut command = Command::new("cp");
     let start = Instant::now();
-    command.args(["-R", "--reflink=never"]).arg(server.data_dir()).arg(copy.path());
-    ensure!(Tool(command.spawn()?).succeeds().await?, "cannot copy the data directory");
+    command
+        .args(["-R", "--reflink=never"])
+        .arg(server.data_dir())
+        .arg(copy.path());
+    ensure!(
+        Tool(command.spawn()?).succeeds().await?,
+        "cannot copy the data directory"
+    );
     account::sync_file_system(copy.path())?;
     let took = start.elapsed();
     server.signal(Signal::CONT)?;
@@ -145,14 +190,32 @@ async fn copy(store: &Store) -> Result<Duration> {
 }
 
 /// Adds a learner, and removes it after comparing its keys.
-async fn add_member(store: &Store, baseline: &Baseline, hash: (i64, u32), costs: &mut Costs) -> Result<()> {
+async fn add_member(
+    store: &Store,
+    baseline: &Baseline,
+    hash: (i64, u32),
+    costs: &mut Costs,
+) -> Result<()> {
     let leader = store.target.server()?;
     let peer = Peer::alone("new", &free_url());
-    let add = MemberAddRequest { peer_ur_ls: vec![peer.url.clone()], is_learner: true };
-    let added: MemberAddResponse = store.target.change_members("Cluster/MemberAdd", add).await?;
+    let add = MemberAddRequest {
+        peer_ur_ls: vec![peer.url.clone()],
+        is_learner: true,
+    };
+    let added: MemberAddResponse = store
+        .target
+        .change_members("Cluster/MemberAdd", add)
+        .await?;
     let id = added.member.context("no member was added")?.id;
-    let cluster = format!("{},{}", leader.peer.as_ref().context("no peer URL")?.cluster, peer.cluster);
-    let mut server = Server::new(&leader.binary, &[LARGE_QUOTA, "--initial-cluster-state=existing"])?;
+    let cluster = format!(
+        "{},{}",
+        leader.peer.as_ref().context("no peer URL")?.cluster,
+        peer.cluster
+    );
+    let mut server = Server::new(
+        &leader.binary,
+        &[LARGE_QUOTA, "--initial-cluster-state=existing"],
+    )?;
     server.peer = Some(Peer { cluster, ..peer });
     forget(store)?;
     let writers = puts(store).await?;
@@ -160,23 +223,41 @@ async fn add_member(store: &Store, baseline: &Baseline, hash: (i64, u32), costs:
     server.spawn()?;
     let member = Target::of_servers(vec![server])?;
     let joined = with_peak(&store.target, timed(store.serving(&member, hash.0, true)));
-    let (puts, ((((), took), of_leader), peak)) = writers.during(with_peak(&member, joined)).await?;
+    let (puts, ((((), took), of_leader), peak)) =
+        writers.during(with_peak(&member, joined)).await?;
     let (steady, later_peak) = with_peak(&member, settled(&member, store.size)).await?;
     baseline.time(costs, "new member", took);
     costs.growing("new member: steady memory", Unit::Bytes, steady);
-    costs.growing("new member: peak above that", Unit::Bytes, (peak.max(later_peak) - steady).max(0.0));
-    costs.push("new member: more memory at the leader", Unit::Bytes, (of_leader - before).max(0.0));
+    costs.growing(
+        "new member: peak above that",
+        Unit::Bytes,
+        (peak.max(later_peak) - steady).max(0.0),
+    );
+    costs.push(
+        "new member: more memory at the leader",
+        Unit::Bytes,
+        (of_leader - before).max(0.0),
+    );
     baseline.puts(costs, "new member", &puts);
     // A learner computes no hashes.
-    store.target.change_members::<()>("Cluster/MemberPromote", MemberPromoteRequest { id }).await?;
+    store
+        .target
+        .change_members::<()>("Cluster/MemberPromote", MemberPromoteRequest { id })
+        .await?;
     store.serving(&member, hash.0, false).await?;
     check_hash(&member, hash).await?;
-    store.target.change_members("Cluster/MemberRemove", MemberRemoveRequest { id }).await
+    store
+        .target
+        .change_members("Cluster/MemberRemove", MemberRemoveRequest { id })
+        .await
 }
 
 /// Receives the beginning of a snapshot.
 async fn first_bytes(store: &Store) -> Result<()> {
-    let (response, mut sender) = Call::connect(store.target.endpoint(), "Maintenance/Snapshot").await?.open().await?;
+    let (response, mut sender) = Call::connect(store.target.endpoint(), "Maintenance/Snapshot")
+        .await?
+        .open()
+        .await?;
     sender.send_data(framed(&()), true)?;
     let mut body = Body::accept(response).await?;
     let mut received = 0;
@@ -189,9 +270,18 @@ async fn first_bytes(store: &Store) -> Result<()> {
 }
 
 /// Saves a snapshot, and replaces the server by one that is restored from it.
-async fn back_up(store: &mut Store, baseline: &Baseline, hash: (i64, u32), costs: &mut Costs) -> Result<()> {
+async fn back_up(
+    store: &mut Store,
+    baseline: &Baseline,
+    hash: (i64, u32),
+    costs: &mut Costs,
+) -> Result<()> {
     forget(store)?;
-    costs.push("backup: first 64 KiB", Unit::Seconds, timed(limited(first_bytes(store))).await?.1.as_secs_f64());
+    costs.push(
+        "backup: first 64 KiB",
+        Unit::Seconds,
+        timed(limited(first_bytes(store))).await?.1.as_secs_f64(),
+    );
     store.rest().await?;
     forget(store)?;
     let directory = tempfile::tempdir()?;
@@ -199,7 +289,9 @@ async fn back_up(store: &mut Store, baseline: &Baseline, hash: (i64, u32), costs
     let writers = puts(store).await?;
     let before = store.target.resident()?;
     let save = ["snapshot", "save", &file];
-    let (puts, (((), took), peak)) = writers.during(with_peak(&store.target, timed(store.ctl(&save)))).await?;
+    let (puts, (((), took), peak)) = writers
+        .during(with_peak(&store.target, timed(store.ctl(&save))))
+        .await?;
     let bytes = std::fs::metadata(&file)?.len() as f64;
     baseline.time(costs, "backup", took);
     costs.growing("backup: file", Unit::Bytes, bytes);
@@ -213,7 +305,8 @@ async fn back_up(store: &mut Store, baseline: &Baseline, hash: (i64, u32), costs
     account::forget(directory.path())?;
     let before = account::ended_children_cpu(std::process::id())?;
     // Without new revisions, the hashes can be compared.
-    let ((), preparing) = timed(store.ctl(&["snapshot", "restore", &file, &data_dir, "--bump-revision=0"])).await?;
+    let ((), preparing) =
+        timed(store.ctl(&["snapshot", "restore", &file, &data_dir, "--bump-revision=0"])).await?;
     let of_tool = account::ended_children_cpu(std::process::id())? - before;
     directory.close()?;
     store.target.first()?.spawn()?;
@@ -224,7 +317,11 @@ async fn back_up(store: &mut Store, baseline: &Baseline, hash: (i64, u32), costs
     };
     let ((loading, peak), used) = store.target.measure(with_peak(&store.target, load)).await?;
     costs.time("restore", preparing + loading);
-    costs.push("restore: CPU per GB", Unit::Seconds, (of_tool + used.server()).as_secs_f64() * 1e9 / bytes);
+    costs.push(
+        "restore: CPU per GB",
+        Unit::Seconds,
+        (of_tool + used.server()).as_secs_f64() * 1e9 / bytes,
+    );
     costs.growing("restore: peak memory", Unit::Bytes, peak);
     check_hash(&store.target, hash).await
 }
@@ -234,11 +331,18 @@ async fn restart(store: &mut Store, costs: &mut Costs) -> Result<()> {
     let order = shuffled(0..store.end);
     let mut slowest = Duration::ZERO;
     let mut revision = 0;
-    for part in order.chunks(order.len() / (4 * KILLS)).take(store.size.or_tiny(KILLS, 1)) {
+    for part in order
+        .chunks(order.len() / (4 * KILLS))
+        .take(store.size.or_tiny(KILLS, 1))
+    {
         store.put(part).await?;
         revision = kill_during_swaps(store).await?;
         store.target.first()?.spawn()?;
-        slowest = slowest.max(timed(store.serving(&store.target, revision, false)).await?.1);
+        slowest = slowest.max(
+            timed(store.serving(&store.target, revision, false))
+                .await?
+                .1,
+        );
     }
     costs.time("restart after kill -9", slowest);
     costs.push("first page", Unit::Seconds, page(store).await?);
@@ -246,8 +350,17 @@ async fn restart(store: &mut Store, costs: &mut Costs) -> Result<()> {
     store.target.kill()?;
     forget(store)?;
     store.target.first()?.spawn()?;
-    costs.time("restart, cold page cache", timed(store.serving(&store.target, revision, false)).await?.1);
-    costs.push("first page, cold page cache", Unit::Seconds, page(store).await?);
+    costs.time(
+        "restart, cold page cache",
+        timed(store.serving(&store.target, revision, false))
+            .await?
+            .1,
+    );
+    costs.push(
+        "first page, cold page cache",
+        Unit::Seconds,
+        page(store).await?,
+    );
     Ok(())
 }
 
@@ -276,9 +389,19 @@ async fn kill_during_swaps(store: &mut Store) -> Result<i64> {
 
 /// Returns the seconds that the first page of a list takes.
 async fn page(store: &Store) -> Result<f64> {
-    let work = Work::range(RangeRequest { limit: PAGE, ..store.objects.keys.all() }, store.end);
+    let work = Work::range(
+        RangeRequest {
+            limit: PAGE,
+            ..store.objects.keys.all()
+        },
+        store.end,
+    );
     let clients = Clients::connect(store.target.endpoints(), 1).await?;
-    Ok(clients.run(&work, Until::Count(1)).await?.elapsed.as_secs_f64())
+    Ok(clients
+        .run(&work, Until::Count(1))
+        .await?
+        .elapsed
+        .as_secs_f64())
 }
 
 /// Deletes the keys before `store.first` with one request, and waits until they are gone.
@@ -286,14 +409,26 @@ async fn page(store: &Store) -> Result<f64> {
 /// Returns false if the request has timed out. The server still applies it then.
 async fn delete_first_keys(store: &Store) -> Result<bool> {
     let keys = &store.objects.keys;
-    let request = DeleteRangeRequest { key: keys.get(0), range_end: keys.get(store.first), prev_kv: false };
+    let request = DeleteRangeRequest {
+        key: keys.get(0),
+        range_end: keys.get(store.first),
+        prev_kv: false,
+    };
     let call = Call::connect(store.target.endpoint(), "KV/DeleteRange").await?;
     match limited(call.send(&request)).await {
         Ok(DeleteRangeResponse { deleted, .. }) => {
-            ensure!(deleted == store.first.cast_signed(), "{deleted} keys were deleted, not {}", store.first);
+            ensure!(
+                deleted == store.first.cast_signed(),
+                "{deleted} keys were deleted, not {}",
+                store.first
+            );
             Ok(true)
         }
-        Err(error) if error.downcast_ref::<Refused>().is_some_and(Refused::is_busy) => {
+        Err(error)
+            if error
+                .downcast_ref::<Refused>()
+                .is_some_and(Refused::is_busy) =>
+        {
             store.serving(&store.target, 0, true).await.context(error)?;
             Ok(false)
         }
@@ -313,7 +448,9 @@ async fn delete(store: &mut Store, baseline: &Baseline, costs: &mut Costs) -> Re
         sleep(store.size.phase()).await;
         Ok(result)
     };
-    let (puts, ((is_acknowledged, took), peak)) = writers.during_stall(with_peak(&store.target, delete)).await?;
+    let (puts, ((is_acknowledged, took), peak)) = writers
+        .during_stall(with_peak(&store.target, delete))
+        .await?;
     let mut slowest = puts.latency.micros(100.0) / 1e6;
     if puts.refused > 0 {
         // Their clients had to wait until the end, which the latencies don't show.
@@ -321,8 +458,16 @@ async fn delete(store: &mut Store, baseline: &Baseline, costs: &mut Costs) -> Re
     }
     costs.time("deleting half", took);
     costs.growing("deleting half: slowest put", Unit::Seconds, slowest);
-    costs.push("deleting half: failed requests", Unit::Count, (puts.refused + u64::from(!is_acknowledged)) as f64);
-    costs.growing("deleting half: more memory", Unit::Bytes, (peak - before).max(0.0));
+    costs.push(
+        "deleting half: failed requests",
+        Unit::Count,
+        (puts.refused + u64::from(!is_acknowledged)) as f64,
+    );
+    costs.growing(
+        "deleting half: more memory",
+        Unit::Bytes,
+        (peak - before).max(0.0),
+    );
 
     store.rest().await?;
     // A compaction keeps what the change at its own revision has replaced, so that must not be the deletion.
@@ -334,6 +479,10 @@ async fn delete(store: &mut Store, baseline: &Baseline, costs: &mut Costs) -> Re
     let (puts, ((), took)) = writers.during(timed(store.ctl(&["defrag"]))).await?;
     costs.time("defragmentation", took);
     baseline.puts(costs, "defragmentation", &puts);
-    costs.growing("data directory afterwards", Unit::Bytes, store.target.on_disk()?);
+    costs.growing(
+        "data directory afterwards",
+        Unit::Bytes,
+        store.target.on_disk()?,
+    );
     store.check_keys().await.map(drop)
 }

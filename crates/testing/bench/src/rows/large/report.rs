@@ -15,14 +15,23 @@ pub(super) const GOALS: &[Goal] = &[
     Goal("backup / copy", AtMost(2.0)),
     Goal("backup: put p99 / alone", AtMost(3.0)),
     Goal("new member / copy", AtMost(3.0)),
-    Goal("new member: peak above that, per million keys", AtMost(75e6)),
+    Goal(
+        "new member: peak above that, per million keys",
+        AtMost(75e6),
+    ),
     Goal("new member: put p99 / alone", AtMost(3.0)),
     Goal("restore: CPU per GB", AtMost(4.0)),
     Goal("restart after kill -9, per million keys", AtMost(0.625)),
     Goal("first page, cold page cache", AtMost(0.4)),
-    Goal("deleting half: slowest put, per million keys", AtMost(0.375)),
+    Goal(
+        "deleting half: slowest put, per million keys",
+        AtMost(0.375),
+    ),
     Goal("deleting half: failed requests", AtMost(0.0)),
-    Goal("deleting half: more memory, per million keys", AtMost(100e6)),
+    Goal(
+        "deleting half: more memory, per million keys",
+        AtMost(100e6),
+    ),
     Goal("compaction: put p99 / alone", AtMost(3.0)),
     Goal("swaps in the worst period / wanted", AtLeast(0.99)),
     Goal("slowest swap", AtMost(1.0)),
@@ -44,7 +53,10 @@ const SUMMARY: &[(&str, &str)] = &[
     ("backup", "Backup"),
     ("restore", "Restore"),
     ("hash of all keys", "Hashing all keys"),
-    ("deleting half: slowest put", "Slowest put while half the keys are deleted"),
+    (
+        "deleting half: slowest put",
+        "Slowest put while half the keys are deleted",
+    ),
     ("compaction", "Compacting them"),
     ("put p99, alone", "Put p99, undisturbed"),
     ("new member: put p99", "Put p99, adding a member"),
@@ -64,17 +76,42 @@ pub(super) struct Report {
 impl Report {
     /// Returns the tables that have figures.
     pub(super) fn tables(&self, options: &Options) -> Vec<Table> {
-        let sizes: Vec<_> = self.sizes.iter().map(|costs| (costs.keys, &costs.figures)).collect();
-        let names: Vec<_> = self.periods.iter().take(1).flat_map(|first| &first.0).map(|f| f.name.as_str()).collect();
+        let sizes: Vec<_> = self
+            .sizes
+            .iter()
+            .map(|costs| (costs.keys, &costs.figures))
+            .collect();
+        let names: Vec<_> = self
+            .periods
+            .iter()
+            .take(1)
+            .flat_map(|first| &first.0)
+            .map(|f| f.name.as_str())
+            .collect();
         let mut periods = Table::new(&names);
-        periods.0.extend(self.periods.iter().map(|period| period.0.iter().map(ToString::to_string).collect()));
+        periods.0.extend(
+            self.periods
+                .iter()
+                .map(|period| period.0.iter().map(ToString::to_string).collect()),
+        );
         let tables = [
-            side_by_side("whole store", &sizes, |name| (!name.ends_with(PER_MILLION)).then_some(name)),
-            side_by_side("per million keys", &sizes, |name| name.strip_suffix(PER_MILLION)),
-            side_by_side("sustained swaps", &[(options.largest(), &self.swaps)], |name| Some(name)),
+            side_by_side("whole store", &sizes, |name| {
+                (!name.ends_with(PER_MILLION)).then_some(name)
+            }),
+            side_by_side("per million keys", &sizes, |name| {
+                name.strip_suffix(PER_MILLION)
+            }),
+            side_by_side(
+                "sustained swaps",
+                &[(options.largest(), &self.swaps)],
+                |name| Some(name),
+            ),
             periods,
         ];
-        tables.into_iter().filter(|table| table.0.len() > 1).collect()
+        tables
+            .into_iter()
+            .filter(|table| table.0.len() > 1)
+            .collect()
     }
 
     /// Returns the generated part of the guide to sizing.
@@ -85,39 +122,76 @@ impl Report {
         for (name, label) in SUMMARY {
             let mut cells = vec![label.to_string()];
             for costs in &self.sizes {
-                let figure = costs.figures.find(name).with_context(|| format!("{name} was not measured"))?;
+                let figure = costs
+                    .figures
+                    .find(name)
+                    .with_context(|| format!("{name} was not measured"))?;
                 cells.push(figure.unit.round(figure.value, None));
             }
             table.0.push(cells);
         }
-        let command =
-            format!("cargo xtask bench large --keys {} --value-bytes {}", keys.join(","), options.value_bytes);
-        Ok(format!("{}\nMeasured with `{command}` on {origin}.\n", table.markdown()))
+        let command = format!(
+            "cargo xtask bench large --keys {} --value-bytes {}",
+            keys.join(","),
+            options.value_bytes
+        );
+        Ok(format!(
+            "{}\nMeasured with `{command}` on {origin}.\n",
+            table.markdown()
+        ))
     }
 }
 
 /// Lists the figures for which `label` returns something, with a column for each size and one for the goal.
 fn side_by_side(title: &str, sizes: &[(u64, &Figures)], label: fn(&str) -> Option<&str>) -> Table {
-    let columns = sizes.iter().map(|(keys, _)| format!("{} keys", short(*keys)));
-    let mut table = Table(vec![[title.to_owned()].into_iter().chain(columns).chain(["goal".to_owned()]).collect()]);
+    let columns = sizes
+        .iter()
+        .map(|(keys, _)| format!("{} keys", short(*keys)));
+    let mut table = Table(vec![
+        [title.to_owned()]
+            .into_iter()
+            .chain(columns)
+            .chain(["goal".to_owned()])
+            .collect(),
+    ]);
     for figure in sizes.iter().take(1).flat_map(|(_, first)| &first.0) {
-        let Some(label) = label(&figure.name) else { continue };
+        let Some(label) = label(&figure.name) else {
+            continue;
+        };
         let goal = GOALS.iter().find(|goal| goal.0 == figure.name);
         let cells = sizes.iter().map(|(_, figures)| {
-            let is_missed = goal.and_then(|goal| goal.is_reached(figures, &Figures::default())) == Some(false);
-            let value = figures.find(&figure.name).map(ToString::to_string).unwrap_or_default();
-            if is_missed { value + " (missed)" } else { value }
+            let is_missed =
+                goal.and_then(|goal| goal.is_reached(figures, &Figures::default())) == Some(false);
+            let value = figures
+                .find(&figure.name)
+                .map(ToString::to_string)
+                .unwrap_or_default();
+            if is_missed {
+                value + " (missed)"
+            } else {
+                value
+            }
         });
         let goal = match goal {
             Some(Goal(_, AtMost(limit))) => format!("at most {}", figure.unit.show(*limit)),
             other => other.map(|goal| goal.1.describe("")).unwrap_or_default(),
         };
-        table.0.push([label.to_owned()].into_iter().chain(cells).chain([goal]).collect());
+        table.0.push(
+            [label.to_owned()]
+                .into_iter()
+                .chain(cells)
+                .chain([goal])
+                .collect(),
+        );
     }
     table
 }
 
 /// Writes a number of keys as `--keys` takes it.
 pub(super) fn short(keys: u64) -> String {
-    if keys >= 1_000_000 { format!("{}M", keys as f64 / 1e6) } else { format!("{}k", keys as f64 / 1e3) }
+    if keys >= 1_000_000 {
+        format!("{}M", keys as f64 / 1e6)
+    } else {
+        format!("{}k", keys as f64 / 1e3)
+    }
 }

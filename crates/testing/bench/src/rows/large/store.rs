@@ -11,8 +11,8 @@ use anyhow::{Context, Result, ensure};
 use stentor_harness::process::Server;
 use stentor_proto::etcdserverpb::request_op::Request;
 use stentor_proto::etcdserverpb::{
-    CompactionRequest, HashKvRequest, HashKvResponse, RangeRequest, RequestOp, StatusRequest, StatusResponse,
-    TxnRequest,
+    CompactionRequest, HashKvRequest, HashKvResponse, RangeRequest, RequestOp, StatusRequest,
+    StatusResponse, TxnRequest,
 };
 use tokio::time::{sleep, timeout};
 
@@ -46,13 +46,33 @@ pub(super) struct Store {
 impl Store {
     pub(super) fn new(target: Target, options: &Options, size: Size) -> Result<Store> {
         let binary = options.subject.server.clone().unwrap_or_default();
-        let ctl = options.ctl.clone().unwrap_or_else(|| binary.with_file_name("stentorctl"));
-        ensure!(options.steps == [Step::Swaps] || ctl.is_file(), "there is no {}: pass --ctl", ctl.display());
+        let ctl = options
+            .ctl
+            .clone()
+            .unwrap_or_else(|| binary.with_file_name("stentorctl"));
+        ensure!(
+            options.steps == [Step::Swaps] || ctl.is_file(),
+            "there is no {}: pass --ctl",
+            ctl.display()
+        );
         let bytes = options.value_bytes as usize;
         // The extra key is never written. It serves as the end of the last range.
-        let objects = Objects::new("/registry/objects/large/", options.largest() + 1, bytes..=bytes).incompressible();
+        let objects = Objects::new(
+            "/registry/objects/large/",
+            options.largest() + 1,
+            bytes..=bytes,
+        )
+        .incompressible();
         let puts_per_load = (LOAD_BYTES / options.value_bytes).clamp(1, 100) as usize;
-        Ok(Store { target, objects: Arc::new(objects), first: 0, end: 0, size, ctl, puts_per_load })
+        Ok(Store {
+            target,
+            objects: Arc::new(objects),
+            first: 0,
+            end: 0,
+            size,
+            ctl,
+            puts_per_load,
+        })
     }
 
     /// Writes the missing objects in random order until there are `keys`, and waits for the server's background work.
@@ -79,18 +99,28 @@ impl Store {
             first..total.min(first + each)
         };
         let request = move |turn: Turn| {
-            let put = |index: &u64| RequestOp { request: Some(Request::RequestPut(objects.put(*index, turn.start))) };
+            let put = |index: &u64| RequestOp {
+                request: Some(Request::RequestPut(objects.put(*index, turn.start))),
+            };
             TxnRequest {
-                success: indexes[of_turn(turn, indexes.len())].iter().map(put).collect(),
+                success: indexes[of_turn(turn, indexes.len())]
+                    .iter()
+                    .map(put)
+                    .collect(),
                 ..Default::default()
             }
         };
         let (indexes, objects) = written;
         let work = Work::new("KV/Txn", request).checked(move |turn, response| {
-            indexes[of_turn(turn, indexes.len())].iter().all(|index| objects.written(*index, response) == Check::Right)
+            indexes[of_turn(turn, indexes.len())]
+                .iter()
+                .all(|index| objects.written(*index, response) == Check::Right)
         });
         let clients = Clients::connect_with(self.target.endpoints(), 64, 4, Protocol::Grpc).await?;
-        clients.run(&work, Until::Count(turns as u64)).await.map(drop)
+        clients
+            .run(&work, Until::Count(turns as u64))
+            .await
+            .map(drop)
     }
 
     /// Returns compare-and-swaps of random objects. `succeeded` gets the turn and the revision of each one.
@@ -98,14 +128,15 @@ impl Store {
         let objects = Arc::clone(&self.objects);
         let written = Arc::clone(&self.objects);
         let end = self.end;
-        Work::new("KV/Txn", move |turn| objects.write(pseudo_random(turn.number) % end, turn.start)).checked(
-            move |turn, response| {
-                if response.succeeded {
-                    succeeded(turn, response.revision);
-                }
-                written.written(pseudo_random(turn.number) % end, response)
-            },
-        )
+        Work::new("KV/Txn", move |turn| {
+            objects.write(pseudo_random(turn.number) % end, turn.start)
+        })
+        .checked(move |turn, response| {
+            if response.succeeded {
+                succeeded(turn, response.revision);
+            }
+            written.written(pseudo_random(turn.number) % end, response)
+        })
     }
 
     /// Waits until the server has finished its background work.
@@ -115,20 +146,36 @@ impl Store {
 
     /// Counts the objects at `member`.
     async fn count(&self, member: &Target, serializable: bool) -> Result<UnaryResponse> {
-        let count = RangeRequest { count_only: true, serializable, ..self.objects.keys.all() };
-        Call::connect(member.endpoint(), "KV/Range").await?.scan(framed(&count)).await
+        let count = RangeRequest {
+            count_only: true,
+            serializable,
+            ..self.objects.keys.all()
+        };
+        Call::connect(member.endpoint(), "KV/Range")
+            .await?
+            .scan(framed(&count))
+            .await
     }
 
     /// Checks the number of objects, and returns the current revision.
     pub(super) async fn check_keys(&self) -> Result<i64> {
         let response = self.count(&self.target, false).await?;
         let wanted = self.end - self.first;
-        ensure!(response.count == wanted, "the store has {} keys, not {wanted}", response.count);
+        ensure!(
+            response.count == wanted,
+            "the store has {} keys, not {wanted}",
+            response.count
+        );
         Ok(response.revision)
     }
 
     /// Waits until `member` serves a read with all objects and at least this revision.
-    pub(super) async fn serving(&self, member: &Target, revision: i64, serializable: bool) -> Result<()> {
+    pub(super) async fn serving(
+        &self,
+        member: &Target,
+        revision: i64,
+        serializable: bool,
+    ) -> Result<()> {
         let serves = async {
             loop {
                 member.resident().context("the server has ended")?;
@@ -137,7 +184,10 @@ impl Store {
                         return Ok(());
                     }
                     // Only a serializable read may be behind.
-                    ensure!(serializable, "writes up to revision {revision} were acknowledged, but read {response:?}");
+                    ensure!(
+                        serializable,
+                        "writes up to revision {revision} were acknowledged, but read {response:?}"
+                    );
                 }
                 sleep(POLL_INTERVAL).await;
             }
@@ -154,26 +204,45 @@ impl Store {
     /// Compacts the history, and waits until the server has removed it.
     pub(super) async fn compact(&self, revision: i64) -> Result<()> {
         let call = Call::connect(self.target.endpoint(), "KV/Compact").await?;
-        limited(call.send(&CompactionRequest { revision, physical: true })).await
+        limited(call.send(&CompactionRequest {
+            revision,
+            physical: true,
+        }))
+        .await
     }
 
     /// Returns the bytes that count towards the quota.
     pub(super) async fn quota_used(&self) -> Result<f64> {
         let call = Call::connect(self.target.endpoint(), "Maintenance/Status").await?;
-        Ok(call.send::<StatusResponse>(&StatusRequest::default()).await?.db_size as f64)
+        Ok(call
+            .send::<StatusResponse>(&StatusRequest::default())
+            .await?
+            .db_size as f64)
     }
 
     /// Runs stentorctl with its default timeouts. Cancelling kills it.
     pub(super) async fn ctl(&self, arguments: &[&str]) -> Result<()> {
         let mut errors: File = tempfile::tempfile()?;
         let mut command = Command::new(&self.ctl);
-        command.arg(format!("--endpoints={}", self.target.endpoint().address)).args(arguments);
-        let mut tool = Tool(command.stdin(Stdio::null()).stdout(Stdio::null()).stderr(errors.try_clone()?).spawn()?);
+        command
+            .arg(format!("--endpoints={}", self.target.endpoint().address))
+            .args(arguments);
+        let mut tool = Tool(
+            command
+                .stdin(Stdio::null())
+                .stdout(Stdio::null())
+                .stderr(errors.try_clone()?)
+                .spawn()?,
+        );
         let is_success = tool.succeeds().await?;
         let mut text = String::new();
         errors.rewind()?;
         errors.read_to_string(&mut text)?;
-        ensure!(is_success, "stentorctl {} has failed: {text}", arguments.join(" "));
+        ensure!(
+            is_success,
+            "stentorctl {} has failed: {text}",
+            arguments.join(" ")
+        );
         Ok(())
     }
 }
@@ -207,11 +276,19 @@ impl Drop for Tool {
 /// Returns the hash of a member's history up to a revision.
 pub(super) async fn hash(member: &Target, revision: i64) -> Result<u32> {
     let call = Call::connect(member.endpoint(), "Maintenance/HashKV").await?;
-    Ok(limited(call.send::<HashKvResponse>(&HashKvRequest { revision })).await?.hash)
+    Ok(
+        limited(call.send::<HashKvResponse>(&HashKvRequest { revision }))
+            .await?
+            .hash,
+    )
 }
 
 /// Fails if `work` takes longer than [`LIMIT`].
 pub(super) fn limited<T>(work: impl Future<Output = Result<T>>) -> impl Future<Output = Result<T>> {
     let work = Box::pin(work);
-    async move { timeout(LIMIT, work).await.with_context(|| format!("not finished after {LIMIT:?}"))? }
+    async move {
+        timeout(LIMIT, work)
+            .await
+            .with_context(|| format!("not finished after {LIMIT:?}"))?
+    }
 }

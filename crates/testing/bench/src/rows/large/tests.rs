@@ -20,18 +20,44 @@ fn options(line: &str) -> Result<Options> {
 #[cfg_attr(not(target_os = "linux"), ignore = "reads /proc")]
 fn every_step_runs_and_measures_its_goals() {
     let options = options("--server a --keys 1k,2k --swap-rate 300 --swap-seconds 1").unwrap();
-    let subject = Subject { server: Some(programs::stentor().into()), ..Subject::default() };
+    let subject = Subject {
+        server: Some(programs::stentor().into()),
+        ..Subject::default()
+    };
     let driver = Driver::new(subject.clone(), Peer::default(), Size::Tiny).unwrap();
-    let options = Options { subject, ctl: Some(programs::stentorctl().into()), ..options };
-    let large = Large { options: &options, report: RefCell::default() };
-    assert_eq!(block_on(async { Ok(driver.measure(&large).await) }).unwrap().failures, [""; 0]);
+    let options = Options {
+        subject,
+        ctl: Some(programs::stentorctl().into()),
+        ..options
+    };
+    let large = Large {
+        options: &options,
+        report: RefCell::default(),
+    };
+    assert_eq!(
+        block_on(async { Ok(driver.measure(&large).await) })
+            .unwrap()
+            .failures,
+        [""; 0]
+    );
     let report = large.report.into_inner();
     for goal in report::GOALS {
-        let value = report.sizes[1].figures.get(goal.0).or(report.swaps.get(goal.0));
+        let value = report.sizes[1]
+            .figures
+            .get(goal.0)
+            .or(report.swaps.get(goal.0));
         assert!(value.is_some_and(f64::is_finite), "{}: {value:?}", goal.0);
     }
-    assert_eq!((report.tables(&options).len(), report.periods.len()), (4, 4));
-    assert!(report.summary(&options, &Origin::default()).unwrap().starts_with("| Keys | 1k | 2k |"));
+    assert_eq!(
+        (report.tables(&options).len(), report.periods.len()),
+        (4, 4)
+    );
+    assert!(
+        report
+            .summary(&options, &Origin::default())
+            .unwrap()
+            .starts_with("| Keys | 1k | 2k |")
+    );
 }
 
 #[test]
@@ -41,7 +67,9 @@ fn swaps_run_on_a_running_server() {
         let target = Target::start(programs::stentor(), Setup::Single, programs::stentor()).await?;
         let address = target.endpoint().address;
         let pid = target.server()?.pid().unwrap();
-        let line = format!("swaps --endpoint {address} --pid {pid} --keys 1k --swap-rate 100 --swap-seconds 1");
+        let line = format!(
+            "swaps --endpoint {address} --pid {pid} --keys 1k --swap-rate 100 --swap-seconds 1"
+        );
         run(&options(&line)?, Size::Tiny).await
     };
     block_on(test).unwrap();

@@ -85,7 +85,12 @@ impl Shape {
     /// Returns this shape, or at the tiny size one that only shows whether an operation works.
     pub(super) fn at(self, size: Size) -> Shape {
         match size {
-            Size::Tiny => Shape { distance: self.distance, read_rate: self.read_rate, time: Duration::ZERO, ..USUAL },
+            Size::Tiny => Shape {
+                distance: self.distance,
+                read_rate: self.read_rate,
+                time: Duration::ZERO,
+                ..USUAL
+            },
             Size::Quick | Size::Full => self,
         }
     }
@@ -97,23 +102,63 @@ pub(crate) const ROUND_TRIP: Duration = Duration::from_millis(20);
 /// A name, and the usual shape with this dimension raised by a factor.
 type Dimension = (&'static str, fn(u16) -> Shape);
 
-const CALLS: Dimension = ("calls", |factor| Shape { calls: USUAL.calls * usize::from(factor), ..USUAL });
-const CONNECTIONS: Dimension =
-    ("connections", |factor| Shape { connections: USUAL.connections * usize::from(factor), ..USUAL });
-const VALUES: Dimension = ("values", |factor| Shape { value_bytes: USUAL.value_bytes * usize::from(factor), ..USUAL });
-const HISTORY: Dimension = ("history", |factor| Shape { versions: factor.into(), ..USUAL });
-const DISTANCE: Dimension =
-    ("distance", |factor| Shape { distance: Some(Duration::from_micros(100) * u32::from(factor)), ..USUAL });
-const SLOWNESS: Dimension = ("slowness", |factor| Shape { read_rate: Some(100_000_000 / u32::from(factor)), ..USUAL });
+const CALLS: Dimension = ("calls", |factor| Shape {
+    calls: USUAL.calls * usize::from(factor),
+    ..USUAL
+});
+const CONNECTIONS: Dimension = ("connections", |factor| Shape {
+    connections: USUAL.connections * usize::from(factor),
+    ..USUAL
+});
+const VALUES: Dimension = ("values", |factor| Shape {
+    value_bytes: USUAL.value_bytes * usize::from(factor),
+    ..USUAL
+});
+const HISTORY: Dimension = ("history", |factor| Shape {
+    versions: factor.into(),
+    ..USUAL
+});
+const DISTANCE: Dimension = ("distance", |factor| Shape {
+    distance: Some(Duration::from_micros(100) * u32::from(factor)),
+    ..USUAL
+});
+const SLOWNESS: Dimension = ("slowness", |factor| Shape {
+    read_rate: Some(100_000_000 / u32::from(factor)),
+    ..USUAL
+});
 
 /// The ordinary operations, each with the dimensions that can affect it.
 const GRID: [(&str, Operation, &[Dimension]); 8] = [
-    ("get", Operation::Get, &[CALLS, CONNECTIONS, VALUES, HISTORY, DISTANCE, SLOWNESS]),
-    ("list", Operation::List, &[CALLS, CONNECTIONS, VALUES, HISTORY, DISTANCE, SLOWNESS]),
-    ("put", Operation::Put, &[CALLS, CONNECTIONS, VALUES, DISTANCE]),
-    ("txn", Operation::Txn, &[CALLS, CONNECTIONS, VALUES, HISTORY, DISTANCE]),
-    ("resume", Operation::Resume, &[CALLS, CONNECTIONS, VALUES, HISTORY, SLOWNESS]),
-    ("renew", Operation::Renew { ttl_seconds: 600 }, &[CALLS, CONNECTIONS, DISTANCE]),
+    (
+        "get",
+        Operation::Get,
+        &[CALLS, CONNECTIONS, VALUES, HISTORY, DISTANCE, SLOWNESS],
+    ),
+    (
+        "list",
+        Operation::List,
+        &[CALLS, CONNECTIONS, VALUES, HISTORY, DISTANCE, SLOWNESS],
+    ),
+    (
+        "put",
+        Operation::Put,
+        &[CALLS, CONNECTIONS, VALUES, DISTANCE],
+    ),
+    (
+        "txn",
+        Operation::Txn,
+        &[CALLS, CONNECTIONS, VALUES, HISTORY, DISTANCE],
+    ),
+    (
+        "resume",
+        Operation::Resume,
+        &[CALLS, CONNECTIONS, VALUES, HISTORY, SLOWNESS],
+    ),
+    (
+        "renew",
+        Operation::Renew { ttl_seconds: 600 },
+        &[CALLS, CONNECTIONS, DISTANCE],
+    ),
     ("lock", Operation::Lock, &[CALLS, CONNECTIONS, DISTANCE]),
     ("login", Operation::Login, &[CALLS, CONNECTIONS, DISTANCE]),
 ];
@@ -121,8 +166,19 @@ const GRID: [(&str, Operation, &[Dimension]); 8] = [
 /// A stream of renewals has this many leases for each of [`Shape::calls`].
 pub(super) const LEASES_PER_CALL: usize = 25;
 
-const ONCE: Shape = Shape { calls: 1, keys: 1, time: Duration::ZERO, ..USUAL };
-const APART: Shape = Shape { calls: 1, connections: 200, keys: 10, distance: Some(ROUND_TRIP), ..USUAL };
+const ONCE: Shape = Shape {
+    calls: 1,
+    keys: 1,
+    time: Duration::ZERO,
+    ..USUAL
+};
+const APART: Shape = Shape {
+    calls: 1,
+    connections: 200,
+    keys: 10,
+    distance: Some(ROUND_TRIP),
+    ..USUAL
+};
 
 /// Loads that are large in several dimensions, and that a limit of the server has once failed or delayed.
 #[rustfmt::skip]
@@ -139,8 +195,17 @@ const BURSTS: [(&str, Operation, Shape); 8] = [
     ("old-password", Operation::LoginBesideOldPasswords, Shape { connections: 10, ..ONCE }),
 ];
 
-const LARGE: Shape = Shape { keys: 150_000, value_bytes: 3_000, time: Duration::from_secs(4), ..USUAL };
-const ONE_CLIENT: Shape = Shape { calls: 1, connections: 1, ..LARGE };
+const LARGE: Shape = Shape {
+    keys: 150_000,
+    value_bytes: 3_000,
+    time: Duration::from_secs(4),
+    ..USUAL
+};
+const ONE_CLIENT: Shape = Shape {
+    calls: 1,
+    connections: 1,
+    ..LARGE
+};
 
 /// Ordinary work on stores that exceed the caches.
 const UNCACHED: [(&str, Access, Shape); 7] = [
@@ -149,17 +214,46 @@ const UNCACHED: [(&str, Access, Shape); 7] = [
     ("gets", Access::Gets, Shape { calls: 16, ..LARGE }),
     ("replay", Access::Replay, ONE_CLIENT),
     ("hash", Access::Hash, ONE_CLIENT),
-    ("megabytes", Access::Gets, Shape { keys: 450, value_bytes: 1_000_000, ..LARGE }),
-    ("swaps", Access::Swaps, Shape { keys: 300_000, value_bytes: 2 << 10, time: Duration::from_secs(15), ..USUAL }),
+    (
+        "megabytes",
+        Access::Gets,
+        Shape {
+            keys: 450,
+            value_bytes: 1_000_000,
+            ..LARGE
+        },
+    ),
+    (
+        "swaps",
+        Access::Swaps,
+        Shape {
+            keys: 300_000,
+            value_bytes: 2 << 10,
+            time: Duration::from_secs(15),
+            ..USUAL
+        },
+    ),
 ];
 
-const ONE_WRITER: Shape = Shape { connections: 1, keys: 100, time: Duration::from_secs(5), ..ONCE };
+const ONE_WRITER: Shape = Shape {
+    connections: 1,
+    keys: 100,
+    time: Duration::from_secs(5),
+    ..ONCE
+};
 
 /// A writer that has no part in the backlog of watchers, with their number. In a cluster, they are on a follower.
 const BYSTANDERS: [(&str, usize, Shape); 4] = [
     ("alone", 0, ONE_WRITER),
     ("txn", 300, ONE_WRITER),
-    ("follower", 300, Shape { distance: Some(Duration::ZERO), ..ONE_WRITER }),
+    (
+        "follower",
+        300,
+        Shape {
+            distance: Some(Duration::ZERO),
+            ..ONE_WRITER
+        },
+    ),
     ("crowd", 10_000, ONE_WRITER),
 ];
 
@@ -171,18 +265,33 @@ pub(super) struct Cell {
 
 impl Cell {
     pub(super) fn all() -> Vec<Cell> {
-        let burst = |(name, operation, shape)| Cell { name: format!("burst/{name}"), operation, shape };
+        let burst = |(name, operation, shape)| Cell {
+            name: format!("burst/{name}"),
+            operation,
+            shape,
+        };
         let mut cells = Vec::from(BURSTS.map(burst));
         for (name, access, shape) in UNCACHED {
-            cells.push(Cell { name: format!("uncached/{name}"), operation: Operation::Scattered(access), shape });
+            cells.push(Cell {
+                name: format!("uncached/{name}"),
+                operation: Operation::Scattered(access),
+                shape,
+            });
         }
         for (name, watchers, shape) in BYSTANDERS {
-            cells.push(Cell { name: format!("bystander/{name}"), operation: Operation::Bystander { watchers }, shape });
+            cells.push(Cell {
+                name: format!("bystander/{name}"),
+                operation: Operation::Bystander { watchers },
+                shape,
+            });
         }
         for (name, operation, dimensions) in GRID {
             for (dimension, raise) in dimensions {
-                let cell =
-                    |factor| Cell { name: format!("{name}/{dimension}/{factor}"), operation, shape: raise(factor) };
+                let cell = |factor| Cell {
+                    name: format!("{name}/{dimension}/{factor}"),
+                    operation,
+                    shape: raise(factor),
+                };
                 cells.extend([30, 1_000].map(cell));
             }
         }
@@ -191,6 +300,8 @@ impl Cell {
 
     /// Returns whether the name has all parts of a pattern, such as `get`, `calls/30` or `get/1000`.
     pub(super) fn matches(&self, pattern: &str) -> bool {
-        pattern.split('/').all(|wanted| self.name.split('/').any(|part| part == wanted))
+        pattern
+            .split('/')
+            .all(|wanted| self.name.split('/').any(|part| part == wanted))
     }
 }

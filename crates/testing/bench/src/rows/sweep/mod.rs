@@ -39,8 +39,15 @@ impl Benchmark for Cell {
     }
 
     async fn run(&self, target: &mut Target, size: Size) -> Result<Figures> {
-        let tally = timeout(TIMEOUT * 2, scene::measure(target, self.operation, self.shape.at(size))).await;
-        let tally = tally.map_err(anyhow::Error::from).flatten().context("cannot prepare the cell");
+        let tally = timeout(
+            TIMEOUT * 2,
+            scene::measure(target, self.operation, self.shape.at(size)),
+        )
+        .await;
+        let tally = tally
+            .map_err(anyhow::Error::from)
+            .flatten()
+            .context("cannot prepare the cell");
         let tally = tally.unwrap_or_else(Tally::of_failure);
         let mut figures = Figures::default();
         for (name, time) in [(TIME, tally.time), (CPU, tally.cpu)] {
@@ -60,12 +67,20 @@ pub(crate) async fn run(driver: &mut Driver, patterns: &[String]) -> Result<()> 
         let mut outcome = driver.measure(&cell).await;
         // A second run must not hide the errors of the first.
         if !server_has_errors(&outcome) && slowdown(&outcome) > SUSPECT_RATIO {
-            println!("\n{} took {:.2} times as long as on the peer, and is repeated", cell.name, slowdown(&outcome));
+            println!(
+                "\n{} took {:.2} times as long as on the peer, and is repeated",
+                cell.name,
+                slowdown(&outcome)
+            );
             outcome = driver.measure(&cell).await;
         }
         for (side, figures) in [("server", &outcome.server), ("peer", &outcome.peer)] {
-            let error = figures.find(FAILED).and_then(|failed| failed.first_error.as_ref());
-            outcome.remarks.extend(error.map(|error| format!("{side}: {error}")));
+            let error = figures
+                .find(FAILED)
+                .and_then(|failed| failed.first_error.as_ref());
+            outcome
+                .remarks
+                .extend(error.map(|error| format!("{side}: {error}")));
         }
         driver.record(outcome)?;
     }
@@ -73,18 +88,41 @@ pub(crate) async fn run(driver: &mut Driver, patterns: &[String]) -> Result<()> 
     sort_worst_first(outcomes);
     println!("\nWorst first:\n\n{}", summary(outcomes).aligned());
     for outcome in outcomes.iter() {
-        outcome.failures.iter().chain(&outcome.remarks).for_each(|note| println!("  {}, {note}", outcome.row));
+        outcome
+            .failures
+            .iter()
+            .chain(&outcome.remarks)
+            .for_each(|note| println!("  {}, {note}", outcome.row));
     }
-    let failed: Vec<_> = outcomes.iter().filter(|outcome| fails_alone(outcome)).map(|outcome| &*outcome.row).collect();
-    ensure!(failed.is_empty(), "only the server has errors in these cells: {}", failed.join(" "));
+    let failed: Vec<_> = outcomes
+        .iter()
+        .filter(|outcome| fails_alone(outcome))
+        .map(|outcome| &*outcome.row)
+        .collect();
+    ensure!(
+        failed.is_empty(),
+        "only the server has errors in these cells: {}",
+        failed.join(" ")
+    );
     Ok(())
 }
 
 /// Prints all cells.
 pub(crate) fn list() {
-    println!("\nCells of the sweep. A name such as get/calls/30 raises one dimension of an operation by a factor.\n");
+    println!(
+        "\nCells of the sweep. A name such as get/calls/30 raises one dimension of an operation by a factor.\n"
+    );
     for Cell { name, shape, .. } in Cell::all() {
-        let Shape { connections, calls, keys, value_bytes, versions, distance, read_rate, .. } = shape;
+        let Shape {
+            connections,
+            calls,
+            keys,
+            value_bytes,
+            versions,
+            distance,
+            read_rate,
+            ..
+        } = shape;
         print!("{name:<24}connections: {connections}, calls on each: {calls}, ");
         print!("keys: {keys} of {value_bytes} B, versions: {versions}");
         distance.inspect(|distance| print!(", round trip between three members: {distance:?}"));
@@ -97,15 +135,34 @@ pub(crate) fn list() {
 pub(super) async fn row(target: &Target, size: Size, names: &[&str]) -> Result<Figures> {
     let mut figures = Figures::default();
     for name in names {
-        let cell = Cell::all().into_iter().find(|cell| cell.name == *name).context("there is no such cell")?;
+        let cell = Cell::all()
+            .into_iter()
+            .find(|cell| cell.name == *name)
+            .context("there is no such cell")?;
         let shape = cell.shape.at(size);
         let rate = format!("operations per second, {name}");
-        let tally = scene::measure(target, cell.operation, Shape { rate: target.offered(&rate), ..shape }).await?;
-        figures.push(rate, Unit::PerSecond, f64::from(tally.succeeded) / tally.elapsed.as_secs_f64());
+        let tally = scene::measure(
+            target,
+            cell.operation,
+            Shape {
+                rate: target.offered(&rate),
+                ..shape
+            },
+        )
+        .await?;
+        figures.push(
+            rate,
+            Unit::PerSecond,
+            f64::from(tally.succeeded) / tally.elapsed.as_secs_f64(),
+        );
         tally.first_error.map_or(Ok(()), Err)?;
         for (figure, time) in [("server CPU", tally.cpu), ("mean latency", tally.time)] {
             let time = time.context("no operation has finished")?;
-            figures.push(format!("{figure}, {name}"), Unit::Micros, time.as_secs_f64() * 1e6);
+            figures.push(
+                format!("{figure}, {name}"),
+                Unit::Micros,
+                time.as_secs_f64() * 1e6,
+            );
         }
     }
     figures.push("server RSS", Unit::Bytes, target.resident()?);
@@ -117,20 +174,29 @@ fn select(patterns: &[String]) -> Result<Vec<Cell>> {
     let mut cells = Cell::all();
     for pattern in patterns {
         let is_known = cells.iter().any(|cell| cell.matches(pattern));
-        ensure!(is_known, "no cell matches {pattern}: the command `list` shows them");
+        ensure!(
+            is_known,
+            "no cell matches {pattern}: the command `list` shows them"
+        );
     }
-    cells.retain(|cell| patterns.is_empty() || patterns.iter().any(|pattern| cell.matches(pattern)));
+    cells
+        .retain(|cell| patterns.is_empty() || patterns.iter().any(|pattern| cell.matches(pattern)));
     Ok(cells)
 }
 
 /// Returns how many times as long an operation takes as on the peer, or 0 if that is unknown.
 fn slowdown(outcome: &Outcome) -> f64 {
-    outcome.server.compared_with(&outcome.peer, TIME).unwrap_or(0.0)
+    outcome
+        .server
+        .compared_with(&outcome.peer, TIME)
+        .unwrap_or(0.0)
 }
 
 /// Returns whether an operation has failed in any round.
 fn has_errors(figures: &Figures) -> bool {
-    figures.find(FAILED).is_some_and(|failed| failed.spread.map_or(failed.value, |[_, highest]| highest) > 0.0)
+    figures
+        .find(FAILED)
+        .is_some_and(|failed| failed.spread.map_or(failed.value, |[_, highest]| highest) > 0.0)
 }
 
 fn server_has_errors(outcome: &Outcome) -> bool {
@@ -144,16 +210,36 @@ fn fails_alone(outcome: &Outcome) -> bool {
 
 fn sort_worst_first(outcomes: &mut [Outcome]) {
     let errors = |outcome: &Outcome| (fails_alone(outcome), server_has_errors(outcome));
-    outcomes.sort_by(|a, b| errors(b).cmp(&errors(a)).then(slowdown(b).total_cmp(&slowdown(a))));
+    outcomes.sort_by(|a, b| {
+        errors(b)
+            .cmp(&errors(a))
+            .then(slowdown(b).total_cmp(&slowdown(a)))
+    });
 }
 
 fn summary(outcomes: &[Outcome]) -> Table {
-    let mut table = Table::new(&["cell", "server", "peer", "ratio", "CPU ratio", "errors", "peer's errors"]);
+    let mut table = Table::new(&[
+        "cell",
+        "server",
+        "peer",
+        "ratio",
+        "CPU ratio",
+        "errors",
+        "peer's errors",
+    ]);
     for outcome in outcomes {
         let [_, server, peer, ratio] = report::cells(outcome, TIME);
         let [.., cpu_ratio] = report::cells(outcome, CPU);
         let [_, errors, peer_errors, _] = report::cells(outcome, FAILED);
-        table.0.push(vec![outcome.row.clone(), server, peer, ratio, cpu_ratio, errors, peer_errors]);
+        table.0.push(vec![
+            outcome.row.clone(),
+            server,
+            peer,
+            ratio,
+            cpu_ratio,
+            errors,
+            peer_errors,
+        ]);
     }
     table
 }
@@ -175,7 +261,13 @@ mod tests {
         cells.dedup_by_key(|cell| cell.operation);
         for cell in cells {
             let stentor = programs::stentor();
-            let run = async { cell.run(&mut Target::start(stentor, cell.setup(), stentor).await?, Size::Tiny).await };
+            let run = async {
+                cell.run(
+                    &mut Target::start(stentor, cell.setup(), stentor).await?,
+                    Size::Tiny,
+                )
+                .await
+            };
             let figures = block_on(run).expect(&cell.name);
             let clients = match cell.operation {
                 Operation::Renew { .. } => 2.0,
@@ -183,16 +275,31 @@ mod tests {
                 _ => 4.0,
             };
             let counts = [SUCCEEDED, FAILED].map(|name| figures.get(name));
-            assert_eq!(counts, [Some(clients), Some(0.0)], "{}: {figures:?}", cell.name);
+            assert_eq!(
+                counts,
+                [Some(clients), Some(0.0)],
+                "{}: {figures:?}",
+                cell.name
+            );
         }
     }
 
     #[test]
     #[cfg_attr(not(target_os = "linux"), ignore = "reads /proc")]
     fn refused_calls_are_counted() {
-        let client = |is_refused: bool| async move |_| if is_refused { anyhow::bail!("refused") } else { Ok(()) };
-        let tally =
-            block_on(async { Ok(tally::repeat(Duration::ZERO, None, [true, false, true].map(client)).await) }).unwrap();
+        let client = |is_refused: bool| {
+            async move |_| {
+                if is_refused {
+                    anyhow::bail!("refused")
+                } else {
+                    Ok(())
+                }
+            }
+        };
+        let tally = block_on(async {
+            Ok(tally::repeat(Duration::ZERO, None, [true, false, true].map(client)).await)
+        })
+        .unwrap();
         assert_eq!((tally.succeeded, tally.failed), (1, 2));
     }
 
@@ -200,7 +307,15 @@ mod tests {
     fn cells_are_selected_by_parts_of_their_names() {
         let cells = select(&["lock/30".into(), "herd".into()]).unwrap();
         let names: Vec<_> = cells.iter().map(|cell| &cell.name).collect();
-        assert_eq!(names, ["burst/herd", "lock/calls/30", "lock/connections/30", "lock/distance/30"]);
+        assert_eq!(
+            names,
+            [
+                "burst/herd",
+                "lock/calls/30",
+                "lock/connections/30",
+                "lock/distance/30"
+            ]
+        );
         assert!(select(&["lock/values".into()]).is_err());
     }
 
@@ -225,6 +340,9 @@ mod tests {
             ..Outcome::default()
         });
         sort_worst_first(&mut outcomes);
-        assert_eq!(outcomes.map(|outcome| outcome.row), ["fails", "both fail", "slow", "fast"]);
+        assert_eq!(
+            outcomes.map(|outcome| outcome.row),
+            ["fails", "both fail", "slow", "fast"]
+        );
     }
 }

@@ -33,20 +33,39 @@ const CALL_TIMEOUT: Duration = Duration::from_secs(5);
 pub(super) async fn measure(target: &Target, operation: Operation, shape: Shape) -> Result<Tally> {
     let keys = Keys::new("sweep/", shape.keys);
     if !matches!(operation, Operation::Scattered(_)) {
-        let writers = Clients::connect(target.endpoints(), if shape.versions > 1 { 256 } else { 32 }).await?;
-        writers.run(&Work::puts(&keys, shape.value_bytes), Until::Count(shape.keys * shape.versions)).await?;
+        let writers = Clients::connect(
+            target.endpoints(),
+            if shape.versions > 1 { 256 } else { 32 },
+        )
+        .await?;
+        writers
+            .run(
+                &Work::puts(&keys, shape.value_bytes),
+                Until::Count(shape.keys * shape.versions),
+            )
+            .await?;
     }
     let proxy;
     let connections = if let Some(rate) = shape.read_rate {
         proxy = Proxy::start(&target.endpoint().address.to_string())?;
         proxy.set(Mode::Throttled(rate));
-        let slow = Endpoint { address: proxy.endpoint().parse()?, ..target.endpoint().clone() };
+        let slow = Endpoint {
+            address: proxy.endpoint().parse()?,
+            ..target.endpoint().clone()
+        };
         // With large windows, the kernel would take whole responses, and the server wouldn't notice a slow reader.
         Connection::open_many(&[slow], shape.connections, Protocol::GrpcWithSmallWindows).await?
     } else {
         Connection::open_many(target.endpoints(), shape.connections, Protocol::Grpc).await?
     };
-    Scene { target, shape, keys, connections }.run(operation).await
+    Scene {
+        target,
+        shape,
+        keys,
+        connections,
+    }
+    .run(operation)
+    .await
 }
 
 /// Servers that have their keys, and the connections of the clients.
@@ -65,22 +84,35 @@ impl Scene<'_> {
             Operation::List => self.call(Work::range(keys.all(), keys.count())).await,
             Operation::Put => self.call(Work::puts(&keys, self.shape.value_bytes)).await,
             Operation::PutIgnoringValue => {
-                let put = move |number| PutRequest { key: keys.get(number), ignore_value: true, ..Default::default() };
-                self.call(Work::new("KV/Put", move |turn| put(turn.number))).await
+                let put = move |number| PutRequest {
+                    key: keys.get(number),
+                    ignore_value: true,
+                    ..Default::default()
+                };
+                self.call(Work::new("KV/Put", move |turn| put(turn.number)))
+                    .await
             }
             Operation::Txn => {
-                self.put_if_present(|keys, number| RangeRequest { key: keys.get(number), ..Default::default() }).await
+                self.put_if_present(|keys, number| RangeRequest {
+                    key: keys.get(number),
+                    ..Default::default()
+                })
+                .await
             }
             Operation::TxnOverPrefix => self.put_if_present(|keys, _| keys.all()).await,
             Operation::Resume => self.resume().await,
             Operation::Renew { ttl_seconds } => {
-                let count = self.grant(self.shape.calls * LEASES_PER_CALL, ttl_seconds).await?;
+                let count = self
+                    .grant(self.shape.calls * LEASES_PER_CALL, ttl_seconds)
+                    .await?;
                 let client = |connection| async move |_| steps::renew(&connection, count).await;
-                self.repeat(self.connections.iter().cloned().map(client)).await
+                self.repeat(self.connections.iter().cloned().map(client))
+                    .await
             }
             Operation::Lock => {
                 self.grant(self.clients().count(), 600).await?;
-                let client = |(connection, lease)| async move |_| steps::lock(&connection, lease).await;
+                let client =
+                    |(connection, lease)| async move |_| steps::lock(&connection, lease).await;
                 self.repeat(self.clients().zip(1..).map(client)).await
             }
             Operation::Login => self.log_in_beside(0).await?,
@@ -94,7 +126,11 @@ impl Scene<'_> {
 
     /// Returns the connection of each client.
     pub(super) fn clients(&self) -> impl Iterator<Item = Connection> {
-        self.connections.iter().cycle().take(self.shape.connections * self.shape.calls).cloned()
+        self.connections
+            .iter()
+            .cycle()
+            .take(self.shape.connections * self.shape.calls)
+            .cloned()
     }
 
     /// [Repeats](repeat) the turns of clients, and measures the CPU time of the servers.
@@ -102,8 +138,15 @@ impl Scene<'_> {
         &self,
         clients: impl IntoIterator<Item = C>,
     ) -> Tally {
-        match self.target.measure(async { Ok(repeat(self.shape.time, self.shape.rate, clients).await) }).await {
-            Ok((tally, used)) => Tally { cpu: used.server().checked_div(tally.succeeded), ..tally },
+        match self
+            .target
+            .measure(async { Ok(repeat(self.shape.time, self.shape.rate, clients).await) })
+            .await
+        {
+            Ok((tally, used)) => Tally {
+                cpu: used.server().checked_div(tally.succeeded),
+                ..tally
+            },
             Err(error) => Tally::of_failure(error),
         }
     }
@@ -112,8 +155,14 @@ impl Scene<'_> {
         let client = |connection: Connection| {
             let work = work.clone();
             async move |turn| {
-                let response = connection.method(work.method)?.scan((work.request)(turn)).await?;
-                ensure!((work.check)(turn, &response) == Check::Right, "a wrong response: {response:?}");
+                let response = connection
+                    .method(work.method)?
+                    .scan((work.request)(turn))
+                    .await?;
+                ensure!(
+                    (work.check)(turn, &response) == Check::Right,
+                    "a wrong response: {response:?}"
+                );
                 Ok(())
             }
         };
@@ -127,11 +176,24 @@ impl Scene<'_> {
         let work = Work::new("KV/Txn", move |turn| {
             let RangeRequest { key, range_end, .. } = guard(&keys, turn.number);
             let target_union = Some(TargetUnion::Version(0));
-            let exist =
-                Compare { key, range_end, result: CompareResult::Greater.into(), target_union, ..Default::default() };
-            steps::guarded(exist, [Request::RequestPut(put(keys.get(turn.number), value_bytes, turn))])
+            let exist = Compare {
+                key,
+                range_end,
+                result: CompareResult::Greater.into(),
+                target_union,
+                ..Default::default()
+            };
+            steps::guarded(
+                exist,
+                [Request::RequestPut(put(
+                    keys.get(turn.number),
+                    value_bytes,
+                    turn,
+                ))],
+            )
         });
-        self.call(work.checked(|_, response| response.succeeded)).await
+        self.call(work.checked(|_, response| response.succeeded))
+            .await
     }
 
     /// Replays the whole history of a tenth of the keys.
@@ -139,24 +201,43 @@ impl Scene<'_> {
         let watched = self.shape.keys / 10;
         let events = watched * self.shape.versions;
         let client = |connection| {
-            let create = WatchCreateRequest { range_end: self.keys.get(watched), ..watch_all(&self.keys, 1) };
-            async move |_| Watcher::open(&connection, create.clone()).await?.expect(events).await
+            let create = WatchCreateRequest {
+                range_end: self.keys.get(watched),
+                ..watch_all(&self.keys, 1)
+            };
+            async move |_| {
+                Watcher::open(&connection, create.clone())
+                    .await?
+                    .expect(events)
+                    .await
+            }
         };
         self.repeat(self.clients().map(client)).await
     }
 
     /// Grants leases with ids from 1, and returns the last id.
     async fn grant(&self, count: usize, ttl: i64) -> Result<i64> {
-        let grants =
-            Work::new("Lease/LeaseGrant", move |turn| LeaseGrantRequest { id: turn.number.cast_signed() + 1, ttl });
-        Clients::connect(self.target.endpoints(), 256).await?.run(&grants, Until::Count(count as u64)).await?;
+        let grants = Work::new("Lease/LeaseGrant", move |turn| LeaseGrantRequest {
+            id: turn.number.cast_signed() + 1,
+            ttl,
+        });
+        Clients::connect(self.target.endpoints(), 256)
+            .await?
+            .run(&grants, Until::Count(count as u64))
+            .await?;
         Ok(count.try_into()?)
     }
 
     /// Logs in, while some programs at the same address retry an old password once a second.
     async fn log_in_beside(&self, outdated_programs: usize) -> Result<Tally> {
-        let login = |password: &str| AuthenticateRequest { name: "root".into(), password: password.into() };
-        Administrator::create(self.target.endpoint()).await?.enable("root").await?;
+        let login = |password: &str| AuthenticateRequest {
+            name: "root".into(),
+            password: password.into(),
+        };
+        Administrator::create(self.target.endpoint())
+            .await?
+            .enable("root")
+            .await?;
         let mut programs = JoinSet::new();
         for _ in 0..outdated_programs {
             let endpoint = self.target.endpoint().clone();
@@ -169,14 +250,19 @@ impl Scene<'_> {
             });
             sleep(Duration::from_millis(200)).await;
         }
-        Ok(self.call(Work::new("Auth/Authenticate", move |_| login(PASSWORD))).await)
+        Ok(self
+            .call(Work::new("Auth/Authenticate", move |_| login(PASSWORD)))
+            .await)
     }
 
     /// Writes unwatched keys, while 16 clients put a key that has `watchers` on one stream of the last member.
     async fn write_beside(&self, watchers: usize) -> Result<Tally> {
         let fill = Work::fill(&self.keys);
         let first = fill.request.clone();
-        let work = Work { request: Arc::new(move |turn| first(Turn { number: 0, ..turn })), ..fill };
+        let work = Work {
+            request: Arc::new(move |turn| first(Turn { number: 0, ..turn })),
+            ..fill
+        };
         if watchers == 0 {
             return Ok(self.call(work).await);
         }
@@ -194,15 +280,32 @@ impl Scene<'_> {
         let mut clients = Vec::new();
         for connection in self.clients() {
             let mut watcher = Watcher::open(&connection, watch_key("changed".into())).await?;
-            let get = framed(&RangeRequest { key: self.keys.get(0), ..Default::default() });
+            let get = framed(&RangeRequest {
+                key: self.keys.get(0),
+                ..Default::default()
+            });
             clients.push(async move |_| {
                 watcher.expect(1).await?;
-                ensure!(connection.method("KV/Range")?.scan(get.clone()).await?.pairs == 1, "the key is missing");
+                ensure!(
+                    connection
+                        .method("KV/Range")?
+                        .scan(get.clone())
+                        .await?
+                        .pairs
+                        == 1,
+                    "the key is missing"
+                );
                 Ok(())
             });
         }
-        let change = PutRequest { key: "changed".into(), ..Default::default() };
-        Call::connect(self.target.endpoint(), "KV/Put").await?.send::<()>(&change).await?;
+        let change = PutRequest {
+            key: "changed".into(),
+            ..Default::default()
+        };
+        Call::connect(self.target.endpoint(), "KV/Put")
+            .await?
+            .send::<()>(&change)
+            .await?;
         Ok(self.repeat(clients).await)
     }
 
@@ -220,7 +323,10 @@ impl Scene<'_> {
 
     async fn keep_getting(&self) -> Result<Infallible> {
         let call = Call::connect(self.target.endpoint(), "KV/Range").await?;
-        let get = framed(&RangeRequest { key: self.keys.get(0), ..Default::default() });
+        let get = framed(&RangeRequest {
+            key: self.keys.get(0),
+            ..Default::default()
+        });
         loop {
             timeout(CALL_TIMEOUT, call.scan(get.clone()))
                 .await

@@ -9,8 +9,8 @@ use stentor_proto::etcdserverpb::range_request::{SortOrder, SortTarget};
 use stentor_proto::etcdserverpb::request_op::Request;
 use stentor_proto::etcdserverpb::watch_request::RequestUnion;
 use stentor_proto::etcdserverpb::{
-    Compare, DeleteRangeRequest, LeaseKeepAliveRequest, LeaseKeepAliveResponse, PutRequest, RangeRequest,
-    RangeResponse, RequestOp, TxnRequest, WatchCreateRequest, WatchRequest,
+    Compare, DeleteRangeRequest, LeaseKeepAliveRequest, LeaseKeepAliveResponse, PutRequest,
+    RangeRequest, RangeResponse, RequestOp, TxnRequest, WatchCreateRequest, WatchRequest,
 };
 
 use crate::load::connection::{Body, Connection, framed};
@@ -28,12 +28,24 @@ pub(super) struct Watcher {
 
 impl Watcher {
     /// Creates a watcher, and waits for the first response.
-    pub(super) async fn open(connection: &Connection, create: WatchCreateRequest) -> Result<Watcher> {
+    pub(super) async fn open(
+        connection: &Connection,
+        create: WatchCreateRequest,
+    ) -> Result<Watcher> {
         let (response, mut requests) = connection.method("Watch/Watch")?.open().await?;
-        requests
-            .send_data(framed(&WatchRequest { request_union: Some(RequestUnion::CreateRequest(create)) }), false)?;
+        requests.send_data(
+            framed(&WatchRequest {
+                request_union: Some(RequestUnion::CreateRequest(create)),
+            }),
+            false,
+        )?;
         let body = Body::accept(response).await?;
-        let mut watcher = Watcher { _requests: requests, body, frames: Frames::default(), events: 0 };
+        let mut watcher = Watcher {
+            _requests: requests,
+            body,
+            frames: Frames::default(),
+            events: 0,
+        };
         watcher.read().await?;
         Ok(watcher)
     }
@@ -62,7 +74,9 @@ impl Watcher {
 /// Renews the leases from 1 to `count` on one stream, with a frame for each as in Go's client.
 pub(super) async fn renew(connection: &Connection, count: i64) -> Result<()> {
     let (response, mut requests) = connection.method("Lease/LeaseKeepAlive")?.open().await?;
-    (1..=count).try_for_each(|id| requests.send_data(framed(&LeaseKeepAliveRequest { id }), id == count))?;
+    (1..=count).try_for_each(|id| {
+        requests.send_data(framed(&LeaseKeepAliveRequest { id }), id == count)
+    })?;
     let mut body = Body::accept(response).await?;
     let mut frames = Frames::default();
     let mut renewed = 0;
@@ -75,7 +89,10 @@ pub(super) async fn renew(connection: &Connection, count: i64) -> Result<()> {
             Ok(())
         })?;
     }
-    ensure!(renewed == count, "only {renewed} of {count} renewals were acknowledged");
+    ensure!(
+        renewed == count,
+        "only {renewed} of {count} renewals were acknowledged"
+    );
     Ok(())
 }
 
@@ -85,7 +102,13 @@ pub(super) async fn lock(connection: &Connection, lease: i64) -> Result<()> {
     let key = queue.get(lease.cast_unsigned());
     let locked = acquire(connection, &queue, key.clone(), lease).await;
     // Also after a failure, which would otherwise fail all who wait behind this key.
-    let unlocked = connection.method("KV/DeleteRange")?.send(&DeleteRangeRequest { key, ..Default::default() }).await;
+    let unlocked = connection
+        .method("KV/DeleteRange")?
+        .send(&DeleteRangeRequest {
+            key,
+            ..Default::default()
+        })
+        .await;
     locked.and(unlocked)
 }
 
@@ -102,27 +125,57 @@ async fn acquire(connection: &Connection, queue: &Keys, key: Bytes, lease: i64) 
         target_union: Some(TargetUnion::CreateRevision(0)),
         ..Default::default()
     };
-    let put = Request::RequestPut(PutRequest { key, lease, ..Default::default() });
-    let enter = guarded(is_new, [put, Request::RequestRange(first(SortOrder::Ascend))]);
+    let put = Request::RequestPut(PutRequest {
+        key,
+        lease,
+        ..Default::default()
+    });
+    let enter = guarded(
+        is_new,
+        [put, Request::RequestRange(first(SortOrder::Ascend))],
+    );
     let entered = connection.method("KV/Txn")?.scan(framed(&enter)).await?;
-    ensure!(entered.succeeded, "the key of an unlocked mutex still exists");
+    ensure!(
+        entered.succeeded,
+        "the key of an unlocked mutex still exists"
+    );
     if entered.found == entered.revision {
         return Ok(());
     }
-    let predecessor = RangeRequest { max_create_revision: entered.revision - 1, ..first(SortOrder::Descend) };
+    let predecessor = RangeRequest {
+        max_create_revision: entered.revision - 1,
+        ..first(SortOrder::Descend)
+    };
     loop {
-        let RangeResponse { header, mut kvs, .. } = connection.method("KV/Range")?.send(&predecessor).await?;
+        let RangeResponse {
+            header, mut kvs, ..
+        } = connection.method("KV/Range")?.send(&predecessor).await?;
         let Some(pair) = kvs.pop() else { return Ok(()) };
         let start_revision = header.context("a response without a header")?.revision + 1;
-        Watcher::open(connection, WatchCreateRequest { start_revision, ..watch_key(pair.key) })
-            .await?
-            .expect(1)
-            .await?;
+        Watcher::open(
+            connection,
+            WatchCreateRequest {
+                start_revision,
+                ..watch_key(pair.key)
+            },
+        )
+        .await?
+        .expect(1)
+        .await?;
     }
 }
 
 /// Returns a transaction that makes requests if a compare holds.
 pub(super) fn guarded(compare: Compare, requests: impl IntoIterator<Item = Request>) -> TxnRequest {
-    let success = requests.into_iter().map(|request| RequestOp { request: Some(request) }).collect();
-    TxnRequest { compare: vec![compare], success, failure: Vec::new() }
+    let success = requests
+        .into_iter()
+        .map(|request| RequestOp {
+            request: Some(request),
+        })
+        .collect();
+    TxnRequest {
+        compare: vec![compare],
+        success,
+        failure: Vec::new(),
+    }
 }

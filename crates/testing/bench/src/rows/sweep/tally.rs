@@ -29,7 +29,11 @@ pub(super) struct Tally {
 
 impl Tally {
     pub(super) fn of_failure(error: anyhow::Error) -> Tally {
-        Tally { failed: 1, first_error: Some(error), ..Tally::default() }
+        Tally {
+            failed: 1,
+            first_error: Some(error),
+            ..Tally::default()
+        }
     }
 
     pub(super) fn fail(&mut self, error: anyhow::Error) {
@@ -40,7 +44,11 @@ impl Tally {
 
 /// Lets each client take one turn, and further ones until `time` is over or it fails. With a `rate`, no turn starts before
 /// it is due, and that wait isn't counted.
-pub(super) async fn repeat<C>(time: Duration, rate: Option<f64>, clients: impl IntoIterator<Item = C>) -> Tally
+pub(super) async fn repeat<C>(
+    time: Duration,
+    rate: Option<f64>,
+    clients: impl IntoIterator<Item = C>,
+) -> Tally
 where
     C: AsyncFnMut(Turn) -> Result<()> + 'static,
 {
@@ -55,25 +63,39 @@ where
             let mut idle = Duration::ZERO;
             for turns in 1.. {
                 let number = next.replace(next.get() + 1);
-                let due = rate.map_or(start, |rate| start + Duration::from_secs_f64(number as f64 / rate));
+                let due = rate.map_or(start, |rate| {
+                    start + Duration::from_secs_f64(number as f64 / rate)
+                });
                 let ready = Instant::now();
                 if due > ready {
                     sleep_until(due.into()).await;
                     idle += ready.elapsed();
                 }
-                let turn = Turn { number, start: now() };
-                match timeout(DEADLINE, client(turn)).await.context("no response in time").flatten() {
+                let turn = Turn {
+                    number,
+                    start: now(),
+                };
+                match timeout(DEADLINE, client(turn))
+                    .await
+                    .context("no response in time")
+                    .flatten()
+                {
                     Ok(()) => tally.borrow_mut().succeeded += 1,
                     Err(error) => return tally.borrow_mut().fail(error),
                 }
                 if start.elapsed() >= time {
                     let mut tally = tally.borrow_mut();
-                    tally.time = tally.time.max(Some(start.elapsed().saturating_sub(idle) / turns));
+                    tally.time = tally
+                        .time
+                        .max(Some(start.elapsed().saturating_sub(idle) / turns));
                     return;
                 }
             }
         });
     }
     tasks.join_all().await;
-    Tally { elapsed: start.elapsed(), ..tally.take() }
+    Tally {
+        elapsed: start.elapsed(),
+        ..tally.take()
+    }
 }

@@ -52,8 +52,14 @@ pub(super) struct Data {
 impl Data {
     pub(super) fn new(megabytes: u64, values: Values) -> Data {
         let mut random = Random::new(0);
-        let noise = (0..1 << 20).flat_map(|_| random.next().to_le_bytes()).collect();
-        Data { keys: megabytes * 1_000_000 / MEAN_VALUE_BYTES, values, noise }
+        let noise = (0..1 << 20)
+            .flat_map(|_| random.next().to_le_bytes())
+            .collect();
+        Data {
+            keys: megabytes * 1_000_000 / MEAN_VALUE_BYTES,
+            values,
+            noise,
+        }
     }
 
     /// Returns so many consecutive keys, at a random place.
@@ -67,9 +73,12 @@ impl Data {
             Values::Incompressible => 1,
             Values::Compressible => 4,
         };
-        let bytes = random.between(MEAN_VALUE_BYTES / 4, MEAN_VALUE_BYTES * 7 / 4) as usize / repeats;
+        let bytes =
+            random.between(MEAN_VALUE_BYTES / 4, MEAN_VALUE_BYTES * 7 / 4) as usize / repeats;
         let first = random.below((self.noise.len() - bytes) as u64) as usize;
-        [beginning, &self.noise[first..first + bytes].repeat(repeats)].concat().into()
+        [beginning, &self.noise[first..first + bytes].repeat(repeats)]
+            .concat()
+            .into()
     }
 
     /// Creates all keys.
@@ -77,14 +86,21 @@ impl Data {
         let mut random = Random::new(0);
         for first in (0..self.keys).step_by(BATCH_KEYS as usize) {
             let numbers = first..self.keys.min(first + BATCH_KEYS);
-            let writes = numbers.map(|number| (key(number), Some(self.value(&[], &mut random)))).collect();
+            let writes = numbers
+                .map(|number| (key(number), Some(self.value(&[], &mut random))))
+                .collect();
             perform(client.calls(), &ClientRequest::unconditional_txn(writes)).await?;
         }
         Ok(())
     }
 
     /// Calls random members at a constant rate, however slowly they respond. Never returns.
-    pub(super) async fn overwrite(self: Arc<Self>, shared: Arc<Shared>, samples: Arc<Samples>, mut random: Random) {
+    pub(super) async fn overwrite(
+        self: Arc<Self>,
+        shared: Arc<Shared>,
+        samples: Arc<Samples>,
+        mut random: Random,
+    ) {
         let mut ticks = interval(CALL_INTERVAL);
         ticks.set_missed_tick_behavior(MissedTickBehavior::Skip);
         let mut calls = FuturesUnordered::new();
@@ -98,9 +114,16 @@ impl Data {
 
     async fn call(&self, shared: &Shared, mut random: Random) -> (Call, Duration) {
         let client = shared.client(&mut random);
-        let call = if random.one_in(3) { Call::Read } else { Call::Write };
+        let call = if random.one_in(3) {
+            Call::Read
+        } else {
+            Call::Write
+        };
         let request = |number: Bytes| match call {
-            Call::Read => ClientRequest::Read { keys: self.range(KEYS_PER_CALL, &mut random), serializable: false },
+            Call::Read => ClientRequest::Read {
+                keys: self.range(KEYS_PER_CALL, &mut random),
+                serializable: false,
+            },
             Call::Write => self.write(&number, &mut random),
         };
         let begun = Instant::now();
@@ -114,9 +137,17 @@ impl Data {
         if random.one_in(CALLS_PER_DELETION) {
             return ClientRequest::Delete(Keys::Prefix(SHORT_LIVED.to_owned()));
         }
-        let keys: BTreeSet<_> = (0..KEYS_PER_CALL).map(|_| key(random.below(self.keys))).collect();
-        let mut writes: Vec<_> = keys.into_iter().map(|key| (key, Some(self.value(number, random)))).collect();
-        writes.push((format!("{SHORT_LIVED}{:016x}", random.next()), Some(number.clone())));
+        let keys: BTreeSet<_> = (0..KEYS_PER_CALL)
+            .map(|_| key(random.below(self.keys)))
+            .collect();
+        let mut writes: Vec<_> = keys
+            .into_iter()
+            .map(|key| (key, Some(self.value(number, random))))
+            .collect();
+        writes.push((
+            format!("{SHORT_LIVED}{:016x}", random.next()),
+            Some(number.clone()),
+        ));
         ClientRequest::unconditional_txn(writes)
     }
 }
@@ -130,11 +161,20 @@ fn key(number: u64) -> String {
 pub(super) async fn read_all(client: &Client, revision: i64) -> Result<Pairs> {
     let (key, range_end) = Keys::All.range();
     let limit = BATCH_KEYS as i64;
-    let mut request = RangeRequest { key, range_end, revision, limit, serializable: true, ..RangeRequest::default() };
+    let mut request = RangeRequest {
+        key,
+        range_end,
+        revision,
+        limit,
+        serializable: true,
+        ..RangeRequest::default()
+    };
     let mut all = Pairs::new();
     loop {
         let response = client.kv.clone().range(request.clone()).await?.into_inner();
-        let Some(last) = response.kvs.last() else { return Ok(all) };
+        let Some(last) = response.kvs.last() else {
+            return Ok(all);
+        };
         request.key = [&last.key[..], b"\0"].concat().into();
         let mut page = pairs(&response.kvs)?;
         digest::pairs(&mut page);

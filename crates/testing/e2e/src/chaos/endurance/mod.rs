@@ -57,20 +57,37 @@ enum Length {
 /// The fault of a round.
 type Plan = (Fault, Targets, Length);
 
-const AS_USUAL: Targets = Targets { leader: LEADER, other: FOLLOWER };
-const RESTARTED_FOLLOWS: Targets = Targets { leader: LEADER, other: RESTARTED };
-const RESTARTED_LEADS: Targets = Targets { leader: RESTARTED, other: FOLLOWER };
+const AS_USUAL: Targets = Targets {
+    leader: LEADER,
+    other: FOLLOWER,
+};
+const RESTARTED_FOLLOWS: Targets = Targets {
+    leader: LEADER,
+    other: RESTARTED,
+};
+const RESTARTED_LEADS: Targets = Targets {
+    leader: RESTARTED,
+    other: FOLLOWER,
+};
 
 /// The quarters that are compared have the same faults.
 const COMPARED: [Plan; 3] = [
-    (Fault::Kill(FaultTarget::Leader), RESTARTED_LEADS, Length::Long),
+    (
+        Fault::Kill(FaultTarget::Leader),
+        RESTARTED_LEADS,
+        Length::Long,
+    ),
     (Fault::Isolate(FaultTarget::Leader), AS_USUAL, Length::Brief),
     (Fault::Pause(FaultTarget::Other), AS_USUAL, Length::Long),
 ];
 
 const QUARTERS: [[Plan; 3]; 4] = [
     [
-        (Fault::Kill(FaultTarget::Other), RESTARTED_FOLLOWS, Length::Brief),
+        (
+            Fault::Kill(FaultTarget::Other),
+            RESTARTED_FOLLOWS,
+            Length::Brief,
+        ),
         (Fault::OneWay(SLOW_LINK), AS_USUAL, Length::Long),
         (Fault::DisconnectAll, AS_USUAL, Length::Brief),
     ],
@@ -140,9 +157,15 @@ impl Options {
 
     fn load(&self) -> Settings {
         // Waiting for the last lease must not take up most of a short round.
-        let renewed_ttl = Settings::default().renewed_ttl.min(self.round().as_secs() as i64 / 6);
+        let renewed_ttl = Settings::default()
+            .renewed_ttl
+            .min(self.round().as_secs() as i64 / 6);
         // These pauses leave nearly half of two cores idle.
-        Settings { compaction: Compaction::ByClock(self.retention()), renewed_ttl, max_pause_ms: 150 }
+        Settings {
+            compaction: Compaction::ByClock(self.retention()),
+            renewed_ttl,
+            max_pause_ms: 150,
+        }
     }
 
     fn token_ttl(&self) -> Duration {
@@ -156,12 +179,21 @@ impl Options {
     /// Returns the flags that depend on the duration. In two hours, those for tokens and flushes have their defaults.
     fn flags(&self) -> [String; 5] {
         [
-            format!("--auto-compaction-retention={}s", self.retention().as_secs()),
+            format!(
+                "--auto-compaction-retention={}s",
+                self.retention().as_secs()
+            ),
             format!("--snapshot-interval={}s", self.backup_interval().as_secs()),
             format!("--auth-token-ttl={}", self.token_ttl().as_secs()),
-            format!("--snapshot-count={}", 10_000 * u64::from(self.minutes) / 120),
+            format!(
+                "--snapshot-count={}",
+                10_000 * u64::from(self.minutes) / 120
+            ),
             // A long fault must outlast these entries.
-            format!("--snapshot-catchup-entries={}", 1_250 * u64::from(self.minutes) / 120),
+            format!(
+                "--snapshot-catchup-entries={}",
+                1_250 * u64::from(self.minutes) / 120
+            ),
         ]
     }
 }
@@ -184,7 +216,11 @@ pub async fn run(options: &Options) -> Result<()> {
         failures: Vec::new(),
     };
     let ended = unless_interrupted(run.run()).await;
-    let Run { report, mut failures, .. } = run;
+    let Run {
+        report,
+        mut failures,
+        ..
+    } = run;
     failures.extend(ended.err());
     print!("{report}");
     if !failures.is_empty() {
@@ -192,24 +228,44 @@ pub async fn run(options: &Options) -> Result<()> {
         println!("data: {}", directory.keep().display());
     }
     for (member, server) in testbed.members.iter().zip(&testbed.processes.servers) {
-        let copied = fs::copy(server.log_file(), options.output.join(format!("{}.log", member.name)));
+        let copied = fs::copy(
+            server.log_file(),
+            options.output.join(format!("{}.log", member.name)),
+        );
         failures.extend(copied.context("cannot copy a log").err());
     }
     failures.extend(samples.judge().err());
     failures.extend(samples.plot().err());
     println!("samples, plot and logs: {}", options.output.display());
-    let failures: Vec<_> = failures.iter().map(|failure| format!("{failure:#}")).collect();
-    ensure!(failures.is_empty(), "seed {}:\n{}", options.seed, failures.join("\n"));
+    let failures: Vec<_> = failures
+        .iter()
+        .map(|failure| format!("{failure:#}"))
+        .collect();
+    ensure!(
+        failures.is_empty(),
+        "seed {}:\n{}",
+        options.seed,
+        failures.join("\n")
+    );
     Ok(())
 }
 
 fn new_testbed(options: &Options, directory: &Path) -> Result<Testbed> {
     let server = options.server.clone();
-    let cluster = super::Options { server, seconds: 0, seed: options.seed, own_mounts: false, postgres: None };
+    let cluster = super::Options {
+        server,
+        seconds: 0,
+        seed: options.seed,
+        own_mounts: false,
+        postgres: None,
+    };
     let mut testbed = Testbed::new(&cluster, &SETUP, directory)?;
     for server in &mut testbed.processes.servers {
         server.flags.extend(options.flags());
-        server.flags.push(format!("--snapshot-dir={}", directory.join("backups").display()));
+        server.flags.push(format!(
+            "--snapshot-dir={}",
+            directory.join("backups").display()
+        ));
     }
     Ok(testbed)
 }
@@ -228,7 +284,10 @@ impl Run<'_> {
     async fn run(&mut self) -> Result<()> {
         self.testbed.start().await?;
         let clients = self.clients();
-        self.data.fill(&clients[LEADER]).await.context("cannot fill the store")?;
+        self.data
+            .fill(&clients[LEADER])
+            .await
+            .context("cannot fill the store")?;
         auth::set_up(clients[LEADER].channel.clone()).await;
         let mut logins = JoinSet::new();
         for client in clients {
@@ -244,12 +303,24 @@ impl Run<'_> {
         for (number, plan) in (0..ROUNDS).zip(QUARTERS.into_iter().flatten()) {
             let name = format!("round {} of {ROUNDS} ({})", number + 1, plan.0.name());
             println!("{:5.1} min: {name}", begun.elapsed().as_secs_f64() / 60.0);
-            self.samples.enter_quarter(1 + number as usize / COMPARED.len());
+            self.samples
+                .enter_quarter(1 + number as usize / COMPARED.len());
             // This member never restarts, which would make it forget tokens too.
             let endpoint = self.testbed.members[LEADER].endpoint.clone();
-            expiry.spawn(users::check_token_expires(endpoint, self.options.token_ttl()));
-            let ended = timeout(round + 5 * TIMEOUT, self.round(log, plan, begun + round * (number + 1))).await;
-            log = match ended.context("it hangs").and_then(|ended| ended).context(name) {
+            expiry.spawn(users::check_token_expires(
+                endpoint,
+                self.options.token_ttl(),
+            ));
+            let ended = timeout(
+                round + 5 * TIMEOUT,
+                self.round(log, plan, begun + round * (number + 1)),
+            )
+            .await;
+            log = match ended
+                .context("it hangs")
+                .and_then(|ended| ended)
+                .context(name)
+            {
                 Ok(log) => log,
                 Err(failure) => {
                     println!("FAILED: {failure:#}");
@@ -265,11 +336,17 @@ impl Run<'_> {
             expired?;
             self.report.add("expired tokens", 1);
         }
-        timeout(10 * TIMEOUT, self.check_members(&log)).await.context("the final checks hang")?
+        timeout(10 * TIMEOUT, self.check_members(&log))
+            .await
+            .context("the final checks hang")?
     }
 
     fn clients(&self) -> Vec<Client> {
-        self.testbed.members.iter().map(|member| member.client.clone()).collect()
+        self.testbed
+            .members
+            .iter()
+            .map(|member| member.client.clone())
+            .collect()
     }
 
     /// Returns a log that begins with the current content of the store.
@@ -277,23 +354,50 @@ impl Run<'_> {
         self.testbed.wait_until_healthy().await?;
         let client = &self.testbed.members[LEADER].client;
         let revision = client.revision().await?;
-        let pairs = data::read_all(client, revision).await.context("cannot read the store")?;
+        let pairs = data::read_all(client, revision)
+            .await
+            .context("cannot read the store")?;
         // Until all members have that revision, a watch could start before it.
         self.testbed.wait_until_healthy().await?;
         Ok(Log::with_pairs(revision, pairs))
     }
 
     /// Runs the load with one fault until `end`, and checks it. Returns the log with which the next round begins.
-    async fn round(&mut self, log: Log, (fault, targets, length): Plan, end: Instant) -> Result<Log> {
+    async fn round(
+        &mut self,
+        log: Log,
+        (fault, targets, length): Plan,
+        end: Instant,
+    ) -> Result<Log> {
         self.samples.set_processes(self.testbed);
-        let mut load = load::start_with(&[], &self.clients(), log, self.options.load(), self.rng.random());
+        let mut load = load::start_with(
+            &[],
+            &self.clients(),
+            log,
+            self.options.load(),
+            self.rng.random(),
+        );
         let mut random = Random::new(self.rng.random());
-        let endpoints: Vec<_> = self.testbed.members.iter().map(|member| member.endpoint.clone()).collect();
+        let endpoints: Vec<_> = self
+            .testbed
+            .members
+            .iter()
+            .map(|member| member.endpoint.clone())
+            .collect();
         for _ in 0..users::VISITORS {
-            load.watchers.spawn(users::visit(load.shared.clone(), endpoints.clone(), self.data.clone(), random.fork()));
+            load.watchers.spawn(users::visit(
+                load.shared.clone(),
+                endpoints.clone(),
+                self.data.clone(),
+                random.fork(),
+            ));
         }
         let mut writer = JoinSet::new();
-        writer.spawn(self.data.clone().overwrite(load.shared.clone(), self.samples.clone(), random.fork()));
+        writer.spawn(self.data.clone().overwrite(
+            load.shared.clone(),
+            self.samples.clone(),
+            random.fork(),
+        ));
 
         self.make_leader(targets.leader).await?;
         sleep(self.options.round() / 20).await;
@@ -305,7 +409,11 @@ impl Run<'_> {
         self.samples.set_processes(self.testbed);
         let repaired = Instant::now();
         self.testbed.wait_until_healthy().await?;
-        println!("{:11}all members respond {:.1?} after the fault", "", repaired.elapsed());
+        println!(
+            "{:11}all members respond {:.1?} after the fault",
+            "",
+            repaired.elapsed()
+        );
         self.make_leader(LEADER).await?;
         sleep_until(end).await;
 
@@ -319,10 +427,15 @@ impl Run<'_> {
         let mut report = std::mem::take(&mut self.report);
         // Sampling continues meanwhile.
         let check = spawn_blocking(move || {
-            ending::load_effects(&shared).into_iter().for_each(|(name, count)| report.add(name, count as usize));
+            ending::load_effects(&shared)
+                .into_iter()
+                .for_each(|(name, count)| report.add(name, count as usize));
             let checked = ending::check_observations(&shared, &mut report);
             let log = &shared.lock().log;
-            (report, checked.map(|()| Log::with_pairs(log.revision, log.pairs().clone())))
+            (
+                report,
+                checked.map(|()| Log::with_pairs(log.revision, log.pairs().clone())),
+            )
         });
         let (report, log) = check.await?;
         self.report = report;
@@ -336,11 +449,24 @@ impl Run<'_> {
             if leader == member {
                 return Ok(());
             }
-            ensure!(Instant::now() < deadline, "m{member} hasn't taken over from m{leader} within {TIMEOUT:?}");
-            if let Some(header) = self.testbed.processes.status(member).await.ok().and_then(|status| status.header) {
+            ensure!(
+                Instant::now() < deadline,
+                "m{member} hasn't taken over from m{leader} within {TIMEOUT:?}"
+            );
+            if let Some(header) = self
+                .testbed
+                .processes
+                .status(member)
+                .await
+                .ok()
+                .and_then(|status| status.header)
+            {
                 let mut maintenance = self.testbed.members[leader].client.maintenance.clone();
                 // The next iteration shows whether it has worked.
-                let _ = in_time(maintenance.move_leader(MoveLeaderRequest { target_id: header.member_id })).await;
+                let _ = in_time(maintenance.move_leader(MoveLeaderRequest {
+                    target_id: header.member_id,
+                }))
+                .await;
             }
             sleep(POLL_INTERVAL).await;
         }
@@ -349,24 +475,55 @@ impl Run<'_> {
     /// Checks what the members contain and have logged in the end.
     async fn check_members(&mut self, log: &Log) -> Result<()> {
         for (name, message) in LOGGED {
-            self.report.add(name, self.testbed.logged(message)? as usize);
+            self.report
+                .add(name, self.testbed.logged(message)? as usize);
         }
-        self.report.add("warnings in the logs", self.testbed.logged(r#""level":"warn""#)? as usize);
-        self.report.add("errors in the logs", self.testbed.logged(r#""level":"error""#)? as usize);
+        self.report.add(
+            "warnings in the logs",
+            self.testbed.logged(r#""level":"warn""#)? as usize,
+        );
+        self.report.add(
+            "errors in the logs",
+            self.testbed.logged(r#""level":"error""#)? as usize,
+        );
         let mut hashes = Vec::new();
-        for (member, server) in self.testbed.members.iter().zip(&self.testbed.processes.servers) {
+        for (member, server) in self
+            .testbed
+            .members
+            .iter()
+            .zip(&self.testbed.processes.servers)
+        {
             let name = &member.name;
-            let backup =
-                Metrics::fetch(&server.address()).await?.get("stentor_snapshot_last_success_timestamp_seconds");
+            let backup = Metrics::fetch(&server.address())
+                .await?
+                .get("stentor_snapshot_last_success_timestamp_seconds");
             let age = SystemTime::UNIX_EPOCH.elapsed()?.as_secs_f64() - backup.unwrap_or_default();
-            ensure!(age < 2.0 * self.options.backup_interval().as_secs_f64(), "{name} has no backup for {age:.0} s");
-            let pairs = data::read_all(&member.client, log.revision).await.context(name.clone())?;
-            log.check_pairs(log.revision, &pairs).map_err(Error::msg).context(name.clone())?;
-            let hash = member.client.maintenance.clone().hash_kv(HashKvRequest::default()).await?;
+            ensure!(
+                age < 2.0 * self.options.backup_interval().as_secs_f64(),
+                "{name} has no backup for {age:.0} s"
+            );
+            let pairs = data::read_all(&member.client, log.revision)
+                .await
+                .context(name.clone())?;
+            log.check_pairs(log.revision, &pairs)
+                .map_err(Error::msg)
+                .context(name.clone())?;
+            let hash = member
+                .client
+                .maintenance
+                .clone()
+                .hash_kv(HashKvRequest::default())
+                .await?;
             hashes.push(hash.into_inner().hash);
         }
-        ensure!(hashes.windows(2).all(|pair| pair[0] == pair[1]), "HashKV differs: {hashes:?}");
-        ensure!(self.testbed.logged("internal error")? == 0, "a member has violated an invariant: see the logs");
+        ensure!(
+            hashes.windows(2).all(|pair| pair[0] == pair[1]),
+            "HashKV differs: {hashes:?}"
+        );
+        ensure!(
+            self.testbed.logged("internal error")? == 0,
+            "a member has violated an invariant: see the logs"
+        );
         LOGGED.iter().try_for_each(|(name, _)| {
             ensure!(self.report.count(name) > 0, "never reached: {name}");
             Ok(())

@@ -36,7 +36,13 @@ const METRICS: [(&str, &str, f64); 9] = [
 
 /// Columns that must level off, for each member and for the load.
 const LEVEL_OF_MEMBERS: [&str; 5] = ["memory_MB", "files_MB", "descriptors", "tasks", "threads"];
-const LEVEL_OF_LOAD: [&str; 5] = ["responses", "write_p50_ms", "write_p99_ms", "read_p50_ms", "read_p99_ms"];
+const LEVEL_OF_LOAD: [&str; 5] = [
+    "responses",
+    "write_p50_ms",
+    "write_p99_ms",
+    "read_p50_ms",
+    "read_p99_ms",
+];
 
 /// A kind of call whose latency is sampled.
 #[derive(Clone, Copy)]
@@ -72,13 +78,25 @@ struct State {
 impl Samples {
     /// Creates the files in `directory`.
     pub(super) fn create(directory: &Path, testbed: &Testbed) -> Result<Samples> {
-        Command::new("gnuplot").arg("--version").output().context("cannot start gnuplot")?;
-        fs::create_dir_all(directory).with_context(|| format!("cannot create {}", directory.display()))?;
-        fs::write(directory.join("endurance.gnuplot"), include_str!("endurance.gnuplot"))?;
+        Command::new("gnuplot")
+            .arg("--version")
+            .output()
+            .context("cannot start gnuplot")?;
+        fs::create_dir_all(directory)
+            .with_context(|| format!("cannot create {}", directory.display()))?;
+        fs::write(
+            directory.join("endurance.gnuplot"),
+            include_str!("endurance.gnuplot"),
+        )?;
         Ok(Samples {
             directory: directory.to_owned(),
             file: File::create(directory.join("samples.csv"))?,
-            members: testbed.processes.servers.iter().map(|server| (server.address(), server.data_dir())).collect(),
+            members: testbed
+                .processes
+                .servers
+                .iter()
+                .map(|server| (server.address(), server.data_dir()))
+                .collect(),
             state: Mutex::default(),
         })
     }
@@ -104,12 +122,31 @@ impl Samples {
         ticks.set_missed_tick_behavior(MissedTickBehavior::Skip);
         loop {
             ticks.tick().await;
-            let mut values = vec![("minutes".to_owned(), Some(begun.elapsed().as_secs_f64() / 60.0))];
-            values.extend(self.of_load().into_iter().map(|(name, value)| (name.to_owned(), value)));
-            values.extend(join_all((0..MEMBERS).map(|member| self.of_member(member))).await.into_iter().flatten());
+            let mut values = vec![(
+                "minutes".to_owned(),
+                Some(begun.elapsed().as_secs_f64() / 60.0),
+            )];
+            values.extend(
+                self.of_load()
+                    .into_iter()
+                    .map(|(name, value)| (name.to_owned(), value)),
+            );
+            values.extend(
+                join_all((0..MEMBERS).map(|member| self.of_member(member)))
+                    .await
+                    .into_iter()
+                    .flatten(),
+            );
             let mut state = self.state.lock();
-            let sample = Sample { quarter: state.quarter, values };
-            let header = if state.samples.is_empty() { sample.header() } else { String::new() };
+            let sample = Sample {
+                quarter: state.quarter,
+                values,
+            };
+            let header = if state.samples.is_empty() {
+                sample.header()
+            } else {
+                String::new()
+            };
             if let Err(error) = writeln!(&self.file, "{header}{}", sample.row()) {
                 // The verdict doesn't need the file.
                 eprintln!("cannot write a sample: {error}");
@@ -122,15 +159,25 @@ impl Samples {
         let [mut writes, mut reads] = std::mem::take(&mut self.state.lock().latencies);
         writes.sort_unstable();
         reads.sort_unstable();
-        let percentile = |all: &[Duration], percent: usize| all.get(all.len() * percent / 100).map(millis);
-        let responses = writes.iter().chain(&reads).filter(|latency| **latency < RESPONSE_TIMEOUT).count();
+        let percentile =
+            |all: &[Duration], percent: usize| all.get(all.len() * percent / 100).map(millis);
+        let responses = writes
+            .iter()
+            .chain(&reads)
+            .filter(|latency| **latency < RESPONSE_TIMEOUT)
+            .count();
         [
             ("responses", Some(responses as f64)),
             ("write_p50_ms", percentile(&writes, 50)),
             ("write_p99_ms", percentile(&writes, 99)),
             ("read_p50_ms", percentile(&reads, 50)),
             ("read_p99_ms", percentile(&reads, 99)),
-            ("tool_memory_MB", process_status(std::process::id(), "VmRSS:").ok().map(|kib| (kib << 10) as f64 / MB)),
+            (
+                "tool_memory_MB",
+                process_status(std::process::id(), "VmRSS:")
+                    .ok()
+                    .map(|kib| (kib << 10) as f64 / MB),
+            ),
             ("tool_cpu_s", own_cpu_seconds()),
         ]
     }
@@ -142,11 +189,19 @@ impl Samples {
         let process = self.state.lock().processes[member];
         let threads = process.and_then(|process| process_status(process, "Threads:").ok());
         let values = [
-            ("files_MB", disk::usage(directory).ok().map(|bytes| bytes as f64 / MB)),
+            (
+                "files_MB",
+                disk::usage(directory).ok().map(|bytes| bytes as f64 / MB),
+            ),
             ("threads", threads.map(|threads| threads as f64)),
         ];
-        let scraped = METRICS.map(|(name, metric, unit)| (name, metrics.get(metric).map(|value| value / unit)));
-        values.into_iter().chain(scraped).map(|(name, value)| (format!("m{member}_{name}"), value)).collect()
+        let scraped = METRICS
+            .map(|(name, metric, unit)| (name, metrics.get(metric).map(|value| value / unit)));
+        values
+            .into_iter()
+            .chain(scraped)
+            .map(|(name, value)| (format!("m{member}_{name}"), value))
+            .collect()
     }
 
     /// Prints the results.
@@ -156,15 +211,22 @@ impl Samples {
     pub(super) fn judge(&self) -> Result<()> {
         let samples = &self.state.lock().samples;
         let column = |name: &str, quarters: &[usize]| -> Vec<f64> {
-            let chosen = samples.iter().filter(|sample| quarters.contains(&sample.quarter));
+            let chosen = samples
+                .iter()
+                .filter(|sample| quarters.contains(&sample.quarter));
             chosen.filter_map(|sample| sample.get(name)).collect()
         };
-        let of_members = LEVEL_OF_MEMBERS.iter().flat_map(|name| (0..MEMBERS).map(move |n| format!("m{n}_{name}")));
+        let of_members = LEVEL_OF_MEMBERS
+            .iter()
+            .flat_map(|name| (0..MEMBERS).map(move |n| format!("m{n}_{name}")));
         let mut unsteady = Vec::new();
         println!("\n{:16}{:>12}{:>12}", "quarter", "second", "last");
         for name in of_members.chain(LEVEL_OF_LOAD.map(String::from)) {
             let [second, last] = [2, 4].map(|quarter| typical(column(&name, &[quarter])));
-            println!("{name:16}{second:12.1}{last:12.1}{:+8.1} %", (last / second - 1.0) * 100.0);
+            println!(
+                "{name:16}{second:12.1}{last:12.1}{:+8.1} %",
+                (last / second - 1.0) * 100.0
+            );
             if !is_level(second, last) {
                 unsteady.push(name);
             }
@@ -172,27 +234,52 @@ impl Samples {
 
         println!("\nafter the first quarter, typically and at most:");
         for member in 0..MEMBERS {
-            let [files, data] = ["files_MB", "data_MB"].map(|name| column(&format!("m{member}_{name}"), &[2, 3, 4]));
+            let [files, data] = ["files_MB", "data_MB"]
+                .map(|name| column(&format!("m{member}_{name}"), &[2, 3, 4]));
             let most = files.iter().copied().fold(f64::NAN, f64::max);
             let (files, data) = (typical(files), typical(data));
-            println!("m{member}: files are {:.2} and {:.2} times the {data:.0} MB in use", files / data, most / data);
+            println!(
+                "m{member}: files are {:.2} and {:.2} times the {data:.0} MB in use",
+                files / data,
+                most / data
+            );
         }
 
-        let seconds = 60.0 * column("minutes", &[1, 2, 3, 4]).last().copied().unwrap_or_default();
+        let seconds = 60.0
+            * column("minutes", &[1, 2, 3, 4])
+                .last()
+                .copied()
+                .unwrap_or_default();
         println!("\nCPU time in {seconds:.0} s:");
-        for name in (0..MEMBERS).map(|member| format!("m{member}")).chain(["tool".to_owned()]) {
+        for name in (0..MEMBERS)
+            .map(|member| format!("m{member}"))
+            .chain(["tool".to_owned()])
+        {
             let counter = column(&format!("{name}_cpu_s"), &[1, 2, 3, 4]);
             // A restart resets the counter.
-            let used = counter.windows(2).map(|pair| if pair[1] < pair[0] { pair[1] } else { pair[1] - pair[0] });
+            let used = counter.windows(2).map(|pair| {
+                if pair[1] < pair[0] {
+                    pair[1]
+                } else {
+                    pair[1] - pair[0]
+                }
+            });
             println!("{name}: {:.0} s", used.sum::<f64>());
         }
-        ensure!(unsteady.is_empty(), "not level, or without samples: {}", unsteady.join(", "));
+        ensure!(
+            unsteady.is_empty(),
+            "not level, or without samples: {}",
+            unsteady.join(", ")
+        );
         Ok(())
     }
 
     /// Writes endurance.svg.
     pub(super) fn plot(&self) -> Result<()> {
-        let status = Command::new("gnuplot").arg("endurance.gnuplot").current_dir(&self.directory).status()?;
+        let status = Command::new("gnuplot")
+            .arg("endurance.gnuplot")
+            .current_dir(&self.directory)
+            .status()?;
         ensure!(status.success(), "gnuplot has ended with {status}");
         Ok(())
     }
@@ -209,7 +296,11 @@ impl Sample {
     }
 
     fn row(&self) -> String {
-        let values: Vec<_> = self.values.iter().map(|(_, value)| format!("{:.2}", value.unwrap_or(f64::NAN))).collect();
+        let values: Vec<_> = self
+            .values
+            .iter()
+            .map(|(_, value)| format!("{:.2}", value.unwrap_or(f64::NAN)))
+            .collect();
         format!("{},{}", self.quarter, values.join(","))
     }
 }
@@ -222,7 +313,9 @@ fn own_cpu_seconds() -> Option<f64> {
     let stat = fs::read_to_string("/proc/self/stat").ok()?;
     // The user and system times, in hundredths of a second.
     let times = stat.rsplit_once(')')?.1.split_whitespace().skip(11).take(2);
-    times.map(|ticks| Some(ticks.parse::<f64>().ok()? / 100.0)).sum()
+    times
+        .map(|ticks| Some(ticks.parse::<f64>().ok()? / 100.0))
+        .sum()
 }
 
 /// Returns the mean of the middle half, or NaN without values. Unlike the mean, it leaves out the time of faults.
@@ -244,7 +337,10 @@ mod tests {
     #[test]
     fn growth_and_missing_samples_are_detected() {
         let is_level = |last: &[f64]| is_level(100.0, typical(last.to_vec()));
-        assert!(is_level(&[105.0, 2_000.0, 0.0, 110.0]), "a fault doesn't count");
+        assert!(
+            is_level(&[105.0, 2_000.0, 0.0, 110.0]),
+            "a fault doesn't count"
+        );
         assert!(!is_level(&[100.0, 110.0, 120.0, 130.0]));
         assert!(!is_level(&[]));
     }

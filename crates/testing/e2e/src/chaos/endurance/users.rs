@@ -25,7 +25,10 @@ const TOKEN_CHECK_INTERVAL: Duration = Duration::from_millis(500);
 /// Logs a client in as root whenever its member doesn't know its token, for example after a restart. Never returns.
 pub(super) async fn stay_logged_in(client: Client) {
     loop {
-        if in_time(client.revision()).await.is_err_and(|error| needs_login(&error)) {
+        if in_time(client.revision())
+            .await
+            .is_err_and(|error| needs_login(&error))
+        {
             // The next iteration shows whether it has worked.
             let _ = in_time(client.log_in("root")).await;
         }
@@ -34,7 +37,9 @@ pub(super) async fn stay_logged_in(client: Client) {
 }
 
 fn needs_login(error: &Status) -> bool {
-    [EtcdError::UserEmpty, EtcdError::InvalidAuthToken].iter().any(|known| error.message() == known.text())
+    [EtcdError::UserEmpty, EtcdError::InvalidAuthToken]
+        .iter()
+        .any(|known| error.message() == known.text())
 }
 
 /// Checks that a member refuses a token that wasn't used for longer than `ttl`.
@@ -51,7 +56,10 @@ pub(super) async fn check_token_expires(endpoint: String, ttl: Duration) -> Resu
         match in_time(client.revision()).await {
             Ok(_) => bail!("a token is still valid after {ttl:?} without use"),
             Err(error) if needs_login(&error) => return Ok(()),
-            Err(error) => ensure!(Instant::now() < deadline, "cannot try an expired token: {error}"),
+            Err(error) => ensure!(
+                Instant::now() < deadline,
+                "cannot try an expired token: {error}"
+            ),
         }
         sleep(POLL_INTERVAL).await;
     }
@@ -73,13 +81,28 @@ pub(super) async fn visit(
             let past = random.between(state.log.base as u64, state.log.revision as u64) as i64 + 1;
             let start_revision = if random.one_in(10) { past } else { 0 };
             let prev_kv = random.one_in(2);
-            let create = WatchCreateRequest { key, range_end, start_revision, prev_kv, ..Default::default() };
-            watches::add(&mut state, WatchCreateRequest { progress_notify: true, ..create })
+            let create = WatchCreateRequest {
+                key,
+                range_end,
+                start_revision,
+                prev_kv,
+                ..Default::default()
+            };
+            watches::add(
+                &mut state,
+                WatchCreateRequest {
+                    progress_notify: true,
+                    ..create
+                },
+            )
         };
         loop {
             let client = Client::lazy(random.pick(&endpoints).context("no members")?)?;
             if in_time(client.log_in("alice")).await.is_ok() {
-                if !watches::follow(&shared, &client, at, leave, false).await.context("a visitor")? {
+                if !watches::follow(&shared, &client, at, leave, false)
+                    .await
+                    .context("a visitor")?
+                {
                     break;
                 }
                 count(&shared.reached.resumed);

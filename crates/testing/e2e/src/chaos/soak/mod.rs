@@ -57,10 +57,16 @@ struct Periods {
     attack: Duration,
 }
 
-const LONG: Periods =
-    Periods { baseline: Duration::from_secs(8), rest: Duration::from_secs(2), attack: Duration::from_secs(5) };
-const BRIEF: Periods =
-    Periods { baseline: Duration::from_secs(2), rest: Duration::from_millis(500), attack: Duration::from_secs(2) };
+const LONG: Periods = Periods {
+    baseline: Duration::from_secs(8),
+    rest: Duration::from_secs(2),
+    attack: Duration::from_secs(5),
+};
+const BRIEF: Periods = Periods {
+    baseline: Duration::from_secs(2),
+    rest: Duration::from_millis(500),
+    attack: Duration::from_secs(2),
+};
 
 /// Time for the last operations of a period to complete.
 const RESPONSE_TIME: Duration = Duration::from_millis(500);
@@ -95,10 +101,20 @@ pub async fn run(options: &Options, only: Option<&str>, max_slowdown: u32) -> Re
 
 /// Returns the selected attacks that are possible in this environment.
 fn selected_attacks(options: &Options, only: Option<&str>) -> Result<Vec<&'static Attack>> {
-    let all = || ATTACKS.iter().filter(|attack| attack.scope != Scope::Endpoints);
-    let mut selected: Vec<_> = all().filter(|attack| only.is_none_or(|only| only == attack.name)).collect();
+    let all = || {
+        ATTACKS
+            .iter()
+            .filter(|attack| attack.scope != Scope::Endpoints)
+    };
+    let mut selected: Vec<_> = all()
+        .filter(|attack| only.is_none_or(|only| only == attack.name))
+        .collect();
     let names: Vec<_> = all().map(|attack| attack.name).collect();
-    ensure!(!selected.is_empty(), "unknown attack; available attacks: {}", names.join(", "));
+    ensure!(
+        !selected.is_empty(),
+        "unknown attack; available attacks: {}",
+        names.join(", ")
+    );
     selected.retain(|attack| options.own_mounts || attack.scope != Scope::Disks);
     Ok(selected)
 }
@@ -107,24 +123,39 @@ fn selected_attacks(options: &Options, only: Option<&str>) -> Result<Vec<&'stati
 fn allow_open_files() -> Result<()> {
     let needed = (MEMBERS as u64 + 1) * 2 * OPEN_FILES;
     let maximum = getrlimit(Resource::Nofile).maximum;
-    ensure!(maximum.is_none_or(|maximum| maximum >= needed), "raise the hard limit of open files to {needed}");
-    setrlimit(Resource::Nofile, Rlimit { current: Some(needed), maximum })?;
+    ensure!(
+        maximum.is_none_or(|maximum| maximum >= needed),
+        "raise the hard limit of open files to {needed}"
+    );
+    setrlimit(
+        Resource::Nofile,
+        Rlimit {
+            current: Some(needed),
+            maximum,
+        },
+    )?;
     Ok(())
 }
 
-async fn run_attacks(options: &Options, attacks: &[&'static Attack], max_slowdown: u32) -> Result<()> {
+async fn run_attacks(
+    options: &Options,
+    attacks: &[&'static Attack],
+    max_slowdown: u32,
+) -> Result<()> {
     let mut rng = StdRng::seed_from_u64(options.seed);
     let until = Instant::now() + Duration::from_secs(options.seconds);
     let periods = if options.is_short() { BRIEF } else { LONG };
     let mut left = Vec::new();
     let mut made = 0;
     let mut violations = Vec::new();
-    let is_over =
-        |made, violations: &[String]| made >= attacks.len() && (!violations.is_empty() || Instant::now() >= until);
+    let is_over = |made, violations: &[String]| {
+        made >= attacks.len() && (!violations.is_empty() || Instant::now() >= until)
+    };
     while !is_over(made, &violations) {
         let directory = tempfile::tempdir().context("cannot create a directory")?;
         let mut testbed = Testbed::new(options, &SETUP, directory.path())?;
-        let mut attacked = AttackedCluster::start(options, &mut testbed, periods, rng.random()).await?;
+        let mut attacked =
+            AttackedCluster::start(options, &mut testbed, periods, rng.random()).await?;
         let mut names = Vec::new();
         let violations_before = violations.len();
         let mut has_recovered = true;
@@ -138,7 +169,12 @@ async fn run_attacks(options: &Options, attacks: &[&'static Attack], max_slowdow
             println!("{outcome}");
             made += 1;
             names.push(attack.name);
-            violations.extend(outcome.violations.iter().map(|violation| format!("{}: {violation}", attack.name)));
+            violations.extend(
+                outcome
+                    .violations
+                    .iter()
+                    .map(|violation| format!("{}: {violation}", attack.name)),
+            );
             has_recovered = outcome.recovery.is_some();
         }
         let relay_log = attacked.relay.log();
@@ -156,7 +192,12 @@ async fn run_attacks(options: &Options, attacks: &[&'static Attack], max_slowdow
             println!("data and logs: {}", directory.keep().display());
         }
     }
-    ensure!(violations.is_empty(), "seed {}, violated guarantees:\n{}", options.seed, violations.join("\n"));
+    ensure!(
+        violations.is_empty(),
+        "seed {}, violated guarantees:\n{}",
+        options.seed,
+        violations.join("\n")
+    );
     Ok(())
 }
 
@@ -196,35 +237,68 @@ impl AttackedCluster<'_> {
         seed: u64,
     ) -> Result<AttackedCluster<'a>> {
         testbed.start().await?;
-        let clients: Vec<Client> = testbed.members.iter().map(|member| member.client.clone()).collect();
-        let base = cluster::fill(&clients[0]).await.context("cannot fill the store")?;
+        let clients: Vec<Client> = testbed
+            .members
+            .iter()
+            .map(|member| member.client.clone())
+            .collect();
+        let base = cluster::fill(&clients[0])
+            .await
+            .context("cannot fill the store")?;
         // Wait until every member has applied these writes, so that no watch starts before them.
         testbed.wait_until_healthy().await?;
-        let endpoints: Vec<_> = testbed.members.iter().map(|member| member.endpoint.clone()).collect();
+        let endpoints: Vec<_> = testbed
+            .members
+            .iter()
+            .map(|member| member.endpoint.clone())
+            .collect();
         let mut relay = Server::new(&options.server, &[])?;
         relay.source = Some(endpoints.join(","));
         let relay_tls = SETUP.apply(&mut relay);
         relay.restart()?;
         let load = load::start(&clients, Log::after(base), seed);
-        let steady =
-            [SteadyClient::start(&load.shared, &endpoints)?, SteadyClient::start(&load.shared, &[relay.endpoint()])?];
+        let steady = [
+            SteadyClient::start(&load.shared, &endpoints)?,
+            SteadyClient::start(&load.shared, &[relay.endpoint()])?,
+        ];
         let begun = Instant::now();
         sleep(periods.baseline + RESPONSE_TIME).await;
-        let p99 = steady.each_ref().map(|steady| steady.latencies(begun, periods.baseline).p99(Duration::ZERO));
-        let [Some(direct), Some(relayed)] = p99 else { bail!("a client gets no responses: {p99:?}") };
+        let p99 = steady.each_ref().map(|steady| {
+            steady
+                .latencies(begun, periods.baseline)
+                .p99(Duration::ZERO)
+        });
+        let [Some(direct), Some(relayed)] = p99 else {
+            bail!("a client gets no responses: {p99:?}")
+        };
         println!("baseline p99 {direct:.1?}, through the relay {relayed:.1?}");
-        Ok(AttackedCluster { testbed, relay, relay_tls, load, steady, periods, baseline: [direct, relayed] })
+        Ok(AttackedCluster {
+            testbed,
+            relay,
+            relay_tls,
+            load,
+            steady,
+            periods,
+            baseline: [direct, relayed],
+        })
     }
 
     /// Runs an attack, and checks all guarantees.
     async fn run_attack(&mut self, attack: &'static Attack, max_slowdown: u32) -> Result<Outcome> {
-        let mut limits = self.current_baseline().await.map(|baseline| baseline * max_slowdown);
+        let mut limits = self
+            .current_baseline()
+            .await
+            .map(|baseline| baseline * max_slowdown);
         if attack.scope == Scope::Disks {
             limits[1] += full_disk::MAX_RELAY_LATENCY;
         }
         let targets = self.targets(attack.scope).await?;
         let (lasts, pause, max_recovery) = match attack.scope {
-            Scope::Disks => (full_disk::DURATION, full_disk::PAUSE, full_disk::MAX_RECOVERY),
+            Scope::Disks => (
+                full_disk::DURATION,
+                full_disk::PAUSE,
+                full_disk::MAX_RECOVERY,
+            ),
             _ => (self.periods.attack, Duration::ZERO, MAX_RECOVERY),
         };
         let begun = Instant::now();
@@ -242,7 +316,11 @@ impl AttackedCluster<'_> {
             }
         }
         let lasted = begun.elapsed();
-        let bytes = attacker.end().await.map_err(|error| violations.push(format!("{error:#}"))).unwrap_or(0);
+        let bytes = attacker
+            .end()
+            .await
+            .map_err(|error| violations.push(format!("{error:#}")))
+            .unwrap_or(0);
         let recovery = self.recover(max_recovery).await;
         let logs = self.log_sizes()?;
         if let Err(error) = self.load.check().await {
@@ -251,11 +329,20 @@ impl AttackedCluster<'_> {
         if recovery.is_ok() {
             sleep(RESPONSE_TIME).await;
         }
-        let p99 = self.steady.each_ref().map(|steady| steady.latencies(begun, lasted).p99(pause));
-        for ((place, p99), limit) in ["at the members", "through the relay"].into_iter().zip(p99).zip(limits) {
+        let p99 = self
+            .steady
+            .each_ref()
+            .map(|steady| steady.latencies(begun, lasted).p99(pause));
+        for ((place, p99), limit) in ["at the members", "through the relay"]
+            .into_iter()
+            .zip(p99)
+            .zip(limits)
+        {
             if p99.is_none_or(|p99| p99 > limit) {
-                violations
-                    .push(format!("the p99 {place} is {}, but at most {limit:.0?} is allowed", DisplayLatency(p99)));
+                violations.push(format!(
+                    "the p99 {place} is {}, but at most {limit:.0?} is allowed",
+                    DisplayLatency(p99)
+                ));
             }
         }
         if memory > MAX_MEMORY {
@@ -265,13 +352,29 @@ impl AttackedCluster<'_> {
                 MAX_MEMORY >> 20
             ));
         }
-        let grown = logs.iter().zip(&logs_before).map(|(after, before)| after - before).max().unwrap_or_default();
+        let grown = logs
+            .iter()
+            .zip(&logs_before)
+            .map(|(after, before)| after - before)
+            .max()
+            .unwrap_or_default();
         let rate = grown * 1000 / lasted.as_millis().max(1000) as u64;
         if rate > MAX_LOG_RATE {
-            violations.push(format!("a server logs {rate} bytes per second, but at most {MAX_LOG_RATE} are allowed"));
+            violations.push(format!(
+                "a server logs {rate} bytes per second, but at most {MAX_LOG_RATE} are allowed"
+            ));
         }
-        let recovery = recovery.map_err(|error| violations.push(format!("{error:#}"))).ok();
-        Ok(Outcome { attack: attack.name, bytes, p99, memory, recovery, violations })
+        let recovery = recovery
+            .map_err(|error| violations.push(format!("{error:#}")))
+            .ok();
+        Ok(Outcome {
+            attack: attack.name,
+            bytes,
+            p99,
+            memory,
+            recovery,
+            violations,
+        })
     }
 
     /// Returns the p99 latencies with which those of an attack are compared, if it starts now.
@@ -279,7 +382,10 @@ impl AttackedCluster<'_> {
         let begun = Instant::now();
         sleep(self.periods.rest + RESPONSE_TIME).await;
         std::array::from_fn(|n| {
-            let now = self.steady[n].latencies(begun, self.periods.rest).p99(Duration::ZERO).unwrap_or_default();
+            let now = self.steady[n]
+                .latencies(begun, self.periods.rest)
+                .p99(Duration::ZERO)
+                .unwrap_or_default();
             self.baseline[n].max(now).max(MIN_BASELINE_P99)
         })
     }
@@ -289,7 +395,9 @@ impl AttackedCluster<'_> {
         let follower = (leader + 1) % MEMBERS;
         let members = match scope {
             Scope::Disks => {
-                let disks = [leader, follower].into_iter().map(|member| self.testbed.members[member].disk().cloned());
+                let disks = [leader, follower]
+                    .into_iter()
+                    .map(|member| self.testbed.members[member].disk().cloned());
                 return Ok(Targets::Disks(disks.collect::<Result<_>>()?));
             }
             Scope::Endpoints | Scope::Cluster => 0..MEMBERS,
@@ -299,9 +407,17 @@ impl AttackedCluster<'_> {
         let mut victims = vec![victim(&self.relay, self.relay_tls.as_deref())?];
         for number in members {
             let member = &self.testbed.members[number];
-            let mut victim = victim(&self.testbed.processes[number], member.tls_endpoint.as_deref())?;
-            victim.ports.insert(Port::Peer, port_of(&member.peer_endpoint)?);
-            victim.peer = Some(self.peer(if number == leader { follower } else { leader }, number).await?);
+            let mut victim = victim(
+                &self.testbed.processes[number],
+                member.tls_endpoint.as_deref(),
+            )?;
+            victim
+                .ports
+                .insert(Port::Peer, port_of(&member.peer_endpoint)?);
+            victim.peer = Some(
+                self.peer(if number == leader { follower } else { leader }, number)
+                    .await?,
+            );
             victims.push(victim);
         }
         Ok(Targets::Servers(victims))
@@ -309,10 +425,30 @@ impl AttackedCluster<'_> {
 
     /// Returns the identity with which one member sends Raft messages to another.
     async fn peer(&self, from: usize, to: usize) -> Result<Peer> {
-        let from = self.testbed.processes.status(from).await?.header.context("no header")?;
-        let to = self.testbed.processes.status(to).await?.header.context("no header")?;
-        let sender = Sender { cluster_id: to.cluster_id, member_id: from.member_id, to: to.member_id, lineage: None };
-        Ok(Peer { sender, term: to.raft_term })
+        let from = self
+            .testbed
+            .processes
+            .status(from)
+            .await?
+            .header
+            .context("no header")?;
+        let to = self
+            .testbed
+            .processes
+            .status(to)
+            .await?
+            .header
+            .context("no header")?;
+        let sender = Sender {
+            cluster_id: to.cluster_id,
+            member_id: from.member_id,
+            to: to.member_id,
+            lineage: None,
+        };
+        Ok(Peer {
+            sender,
+            term: to.raft_term,
+        })
     }
 
     fn servers(&self) -> impl Iterator<Item = &Server> {
@@ -321,12 +457,17 @@ impl AttackedCluster<'_> {
 
     /// Returns the highest memory usage of any server, in bytes.
     fn memory(&self) -> Result<u64> {
-        let each = self.servers().map(testbed::memory).collect::<Result<Vec<_>>>()?;
+        let each = self
+            .servers()
+            .map(testbed::memory)
+            .collect::<Result<Vec<_>>>()?;
         Ok(each.into_iter().max().unwrap_or_default())
     }
 
     fn log_sizes(&self) -> Result<Vec<u64>> {
-        self.servers().map(|server| Ok(server.log_file().metadata()?.len())).collect()
+        self.servers()
+            .map(|server| Ok(server.log_file().metadata()?.len()))
+            .collect()
     }
 
     /// Waits until every server accepts writes on new connections and all watchers have received them. Returns the time
@@ -334,7 +475,12 @@ impl AttackedCluster<'_> {
     async fn recover(&mut self, limit: Duration) -> Result<Duration> {
         let begun = Instant::now();
         let mut missing = String::new();
-        match timeout(limit, recover(self.testbed, &mut self.relay, &self.load, &mut missing)).await {
+        match timeout(
+            limit,
+            recover(self.testbed, &mut self.relay, &self.load, &mut missing),
+        )
+        .await
+        {
             Ok(recovered) => recovered.map(|()| begun.elapsed()),
             Err(_) => bail!("{missing} {limit:?} after the end of the attack"),
         }
@@ -350,7 +496,10 @@ impl AttackedCluster<'_> {
         for steady in self.steady {
             steady.stop().await?;
         }
-        ensure!(self.relay.logged("internal error") == 0, "the relay has violated an invariant: see its log");
+        ensure!(
+            self.relay.logged("internal error") == 0,
+            "the relay has violated an invariant: see its log"
+        );
         ending::check(self.testbed, self.load, Report::default()).await
     }
 }
@@ -358,18 +507,34 @@ impl AttackedCluster<'_> {
 /// Describes a server's ports for clients.
 fn victim(server: &Server, tls_url: Option<&str>) -> Result<Victim> {
     let tls = port_of(tls_url.context("no port for TLS")?)?;
-    Ok(Victim { ports: [(Port::Client, server.port), (Port::Tls, tls)].into(), ..Victim::default() })
+    Ok(Victim {
+        ports: [(Port::Client, server.port), (Port::Tls, tls)].into(),
+        ..Victim::default()
+    })
 }
 
 /// Waits until all servers work normally. Meanwhile `missing` describes the remaining problem.
-async fn recover(testbed: &mut Testbed, relay: &mut Server, load: &Load, missing: &mut String) -> Result<()> {
-    let names = testbed.members.iter().map(|member| member.name.as_str()).chain(["the relay"]);
+async fn recover(
+    testbed: &mut Testbed,
+    relay: &mut Server,
+    load: &Load,
+    missing: &mut String,
+) -> Result<()> {
+    let names = testbed
+        .members
+        .iter()
+        .map(|member| member.name.as_str())
+        .chain(["the relay"]);
     for (name, server) in names.zip(testbed.processes.servers.iter_mut().chain([relay])) {
         *missing = format!("{name} accepts no writes");
         loop {
             let ended = server.exit_status()?;
             ensure!(ended.is_none(), "{name} has ended unexpectedly: {ended:?}");
-            match load.shared.put(&Client::lazy(&server.endpoint())?, "/c").await {
+            match load
+                .shared
+                .put(&Client::lazy(&server.endpoint())?, "/c")
+                .await
+            {
                 Ok(()) => break,
                 Err(error) => *missing = format!("{name} accepts no writes ({})", error.message()),
             }
@@ -378,7 +543,12 @@ async fn recover(testbed: &mut Testbed, relay: &mut Server, load: &Load, missing
     }
     let newest = load.shared.lock().history.known;
     *missing = "watchers lag".to_owned();
-    while load.shared.next.iter().any(|next| next.load(std::sync::atomic::Ordering::SeqCst) <= newest) {
+    while load
+        .shared
+        .next
+        .iter()
+        .any(|next| next.load(std::sync::atomic::Ordering::SeqCst) <= newest)
+    {
         sleep(POLL_INTERVAL).await;
     }
     Ok(())
@@ -398,15 +568,28 @@ impl fmt::Display for DisplayLatency {
 
 impl fmt::Display for Outcome {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let Outcome { attack, bytes, p99, memory, recovery, violations } = self;
+        let Outcome {
+            attack,
+            bytes,
+            p99,
+            memory,
+            recovery,
+            violations,
+        } = self;
         let [direct, relayed] = p99.map(|p99| DisplayLatency(p99).to_string());
         write!(f, "{attack:<24} moved {:>8} KiB, ", bytes >> 10)?;
-        write!(f, "p99 {direct:>9} (relay {relayed:>9}), {:>5} MiB, ", memory >> 20)?;
+        write!(
+            f,
+            "p99 {direct:>9} (relay {relayed:>9}), {:>5} MiB, ",
+            memory >> 20
+        )?;
         match recovery {
             Some(recovery) => write!(f, "recovered after {recovery:.1?}")?,
             None => f.write_str("NOT RECOVERED")?,
         }
-        violations.iter().try_for_each(|violation| write!(f, "\n    VIOLATED: {violation}"))
+        violations
+            .iter()
+            .try_for_each(|violation| write!(f, "\n    VIOLATED: {violation}"))
     }
 }
 
@@ -415,18 +598,37 @@ mod tests {
     use super::*;
 
     fn options(own_mounts: bool) -> Options {
-        Options { server: "/none".into(), seconds: 1, seed: 1, own_mounts, postgres: None }
+        Options {
+            server: "/none".into(),
+            seconds: 1,
+            seed: 1,
+            own_mounts,
+            postgres: None,
+        }
     }
 
     #[test]
     fn attacks_can_be_selected() {
         let names = |only, own_mounts| -> Result<Vec<_>> {
-            Ok(selected_attacks(&options(own_mounts), only)?.iter().map(|attack| attack.name).collect())
+            Ok(selected_attacks(&options(own_mounts), only)?
+                .iter()
+                .map(|attack| attack.name)
+                .collect())
         };
         let all = names(None, true).unwrap().len();
-        assert_eq!(all, ATTACKS.iter().filter(|attack| attack.scope != Scope::Endpoints).count());
+        assert_eq!(
+            all,
+            ATTACKS
+                .iter()
+                .filter(|attack| attack.scope != Scope::Endpoints)
+                .count()
+        );
         assert_eq!(names(Some("full-disk"), true).unwrap(), ["full-disk"]);
-        assert_eq!(names(None, false).unwrap().len(), all - 1, "a disk can't be filled without mounts");
+        assert_eq!(
+            names(None, false).unwrap().len(),
+            all - 1,
+            "a disk can't be filled without mounts"
+        );
         let unknown = names(Some("full"), true).unwrap_err().to_string();
         assert!(unknown.contains("full-disk"), "{unknown}");
     }

@@ -48,12 +48,21 @@ pub(super) struct Latencies {
 impl SteadyClient {
     /// Starts the client on its own connections to these endpoints.
     pub(super) fn start(shared: &Arc<Shared>, endpoints: &[String]) -> Result<SteadyClient> {
-        let mut steady = SteadyClient { samples: Arc::default(), is_over: Arc::default(), tasks: JoinSet::new() };
+        let mut steady = SteadyClient {
+            samples: Arc::default(),
+            is_over: Arc::default(),
+            tasks: JoinSet::new(),
+        };
         for number in 0..TASKS {
-            let clients = endpoints.iter().map(|endpoint| Client::lazy(endpoint)).collect::<Result<_>>()?;
+            let clients = endpoints
+                .iter()
+                .map(|endpoint| Client::lazy(endpoint))
+                .collect::<Result<_>>()?;
             let samples = steady.samples.clone();
             let is_over = steady.is_over.clone();
-            steady.tasks.spawn(work(shared.clone(), clients, number, samples, is_over));
+            steady
+                .tasks
+                .spawn(work(shared.clone(), clients, number, samples, is_over));
         }
         Ok(steady)
     }
@@ -62,7 +71,10 @@ impl SteadyClient {
     pub(super) fn latencies(&self, begin: Instant, duration: Duration) -> Latencies {
         let samples = self.samples.lock();
         let due = begin..begin + duration;
-        let completed = samples.iter().filter(|sample| due.contains(&sample.due)).map(|sample| sample.latency);
+        let completed = samples
+            .iter()
+            .filter(|sample| due.contains(&sample.due))
+            .map(|sample| sample.latency);
         Latencies::new(completed.collect(), duration)
     }
 
@@ -85,14 +97,25 @@ async fn work(
 ) {
     let key = KEYS[number % KEYS.len()].to_owned();
     let request = |value| match number % 2 {
-        0 => ClientRequest::Put { key: key.clone(), value, lease: 0 },
-        _ => ClientRequest::Read { keys: Keys::One(key.clone()), serializable: false },
+        0 => ClientRequest::Put {
+            key: key.clone(),
+            value,
+            lease: 0,
+        },
+        _ => ClientRequest::Read {
+            keys: Keys::One(key.clone()),
+            serializable: false,
+        },
     };
     let mut member = number;
     let mut due = Instant::now();
     while !is_over.load(Ordering::Relaxed) {
         sleep_until(due).await;
-        while shared.operate(&clients[member % clients.len()], "steady", request).await.is_err() {
+        while shared
+            .operate(&clients[member % clients.len()], "steady", request)
+            .await
+            .is_err()
+        {
             if is_over.load(Ordering::Relaxed) {
                 return;
             }
@@ -102,7 +125,10 @@ async fn work(
         let completed = Instant::now();
         let mut samples = samples.lock();
         while due < completed {
-            samples.push(Sample { due, latency: completed - due });
+            samples.push(Sample {
+                due,
+                latency: completed - due,
+            });
             due += INTERVAL;
         }
     }
@@ -122,7 +148,9 @@ impl Latencies {
     pub(super) fn p99(&self, pause: Duration) -> Option<Duration> {
         let all = self.completed.len() + self.pending;
         let kept = all.saturating_sub(operations_in(pause));
-        self.completed.get((kept * 99).div_ceil(100).checked_sub(1)?).copied()
+        self.completed
+            .get((kept * 99).div_ceil(100).checked_sub(1)?)
+            .copied()
     }
 }
 
@@ -146,7 +174,11 @@ mod tests {
 
     #[test]
     fn p99_counts_slow_and_missing_responses() {
-        let p99 = |fast, slow| latencies(fast, slow).p99(Duration::ZERO).map(|latency| latency.as_millis());
+        let p99 = |fast, slow| {
+            latencies(fast, slow)
+                .p99(Duration::ZERO)
+                .map(|latency| latency.as_millis())
+        };
         assert_eq!(operations_in(DURATION), 1600);
         assert_eq!(p99(1600, 0), Some(1));
         assert_eq!(p99(1584, 16), Some(1), "1 % of the operations may be slow");
@@ -156,7 +188,11 @@ mod tests {
 
     #[test]
     fn p99_excludes_one_pause() {
-        let p99 = |slow| latencies(1600 - slow, slow).p99(Duration::from_secs(1)).map(|latency| latency.as_millis());
+        let p99 = |slow| {
+            latencies(1600 - slow, slow)
+                .p99(Duration::from_secs(1))
+                .map(|latency| latency.as_millis())
+        };
         assert_eq!(p99(160), Some(1));
         assert_eq!(p99(200), Some(1000));
     }

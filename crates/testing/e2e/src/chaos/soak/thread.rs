@@ -52,12 +52,20 @@ fn run(attack: &Attack, targets: Targets, stopped: oneshot::Receiver<()>) -> Res
         Targets::Disks(disks) => return full_disk::run(&disks).map(|()| 0),
     };
     // Dropping the runtime at the end of this function cancels all tasks and closes all connections.
-    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
+    let runtime = tokio::runtime::Builder::new_current_thread()
+        .enable_all()
+        .build()?;
     runtime.block_on(async {
-        let attackers: Vec<_> = victims.iter().map(|victim| Attacker::start(attack, victim)).collect();
+        let attackers: Vec<_> = victims
+            .iter()
+            .map(|victim| Attacker::start(attack, victim))
+            .collect();
         let _ = stopped.await;
         attackers.iter().try_for_each(Attacker::check_refusals)?;
-        ensure!(attackers.iter().any(Attacker::has_begun), "no call of the attack has arrived");
+        ensure!(
+            attackers.iter().any(Attacker::has_begun),
+            "no call of the attack has arrived"
+        );
         Ok(attackers.iter().map(Attacker::bytes).sum())
     })
 }

@@ -4,8 +4,9 @@ use rand::Rng;
 use stentor_proto::authpb::{Permission, UserAddOptions};
 use stentor_proto::etcdserverpb::{
     AuthRoleAddRequest, AuthRoleDeleteRequest, AuthRoleGetRequest, AuthRoleGrantPermissionRequest,
-    AuthRoleRevokePermissionRequest, AuthUserAddRequest, AuthUserChangePasswordRequest, AuthUserDeleteRequest,
-    AuthUserGetRequest, AuthUserGrantRoleRequest, AuthUserRevokeRoleRequest, AuthenticateRequest,
+    AuthRoleRevokePermissionRequest, AuthUserAddRequest, AuthUserChangePasswordRequest,
+    AuthUserDeleteRequest, AuthUserGetRequest, AuthUserGrantRoleRequest, AuthUserRevokeRoleRequest,
+    AuthenticateRequest,
 };
 
 use super::Generator;
@@ -45,7 +46,11 @@ impl Generator {
         }
         match self.rng.random_range(0..100) {
             0..20 => {
-                let by = if self.chance(75) { self.world.accounts.administrator() } else { self.anyone() };
+                let by = if self.chance(75) {
+                    self.world.accounts.administrator()
+                } else {
+                    self.anyone()
+                };
                 let user = self.world.accounts.user(by).map(str::to_owned);
                 let request = match user {
                     Some(user) if self.chance(20) => self.about(user),
@@ -58,7 +63,11 @@ impl Generator {
             _ => {
                 let request = self.request();
                 let by_administrator = matches!(request, Request::Expire(_)) || self.chance(15);
-                let by = if by_administrator { self.world.accounts.administrator() } else { self.anyone() };
+                let by = if by_administrator {
+                    self.world.accounts.administrator()
+                } else {
+                    self.anyone()
+                };
                 (by, request)
             }
         }
@@ -81,11 +90,18 @@ impl Generator {
         } else if exists && is_administrator || self.chance(50) {
             AuthRequest::Enable
         } else if exists {
-            AuthRequest::UserGrantRole(AuthUserGrantRoleRequest { user: ROOT.into(), role: ROOT.into() })
+            AuthRequest::UserGrantRole(AuthUserGrantRoleRequest {
+                user: ROOT.into(),
+                role: ROOT.into(),
+            })
         } else {
             let name = ROOT.into();
             let password = PASSWORDS[0].into();
-            AuthRequest::UserAdd(AuthUserAddRequest { name, password, ..AuthUserAddRequest::default() })
+            AuthRequest::UserAdd(AuthUserAddRequest {
+                name,
+                password,
+                ..AuthUserAddRequest::default()
+            })
         }
     }
 
@@ -102,27 +118,45 @@ impl Generator {
             37..40 => {
                 let name = self.user();
                 let password = self.password();
-                let change = AuthUserChangePasswordRequest { name, password, ..Default::default() };
+                let change = AuthUserChangePasswordRequest {
+                    name,
+                    password,
+                    ..Default::default()
+                };
                 AuthRequest::UserChangePassword(change)
             }
-            40..54 => AuthRequest::UserGrantRole(AuthUserGrantRoleRequest { user: self.user(), role: self.role() }),
+            40..54 => AuthRequest::UserGrantRole(AuthUserGrantRoleRequest {
+                user: self.user(),
+                role: self.role(),
+            }),
             54..60 => {
                 let name = self.user();
                 let roles = self.world.accounts.roles_of(&name);
-                let role = if self.chance(70) { self.one_of(roles) } else { self.role() };
+                let role = if self.chance(70) {
+                    self.one_of(roles)
+                } else {
+                    self.role()
+                };
                 AuthRequest::UserRevokeRole(AuthUserRevokeRoleRequest { name, role })
             }
-            60..67 => AuthRequest::RoleAdd(AuthRoleAddRequest { name: self.new_role() }),
+            60..67 => AuthRequest::RoleAdd(AuthRoleAddRequest {
+                name: self.new_role(),
+            }),
             67..71 => AuthRequest::RoleGet(AuthRoleGetRequest { role: self.role() }),
             71..73 => AuthRequest::RoleList,
             73..75 => AuthRequest::RoleDelete(AuthRoleDeleteRequest { role: self.role() }),
             75..94 => {
                 let name = self.role();
-                let mut perm = if self.chance(3) { None } else { Some(self.permission()) };
+                let mut perm = if self.chance(3) {
+                    None
+                } else {
+                    Some(self.permission())
+                };
                 let existing = self.world.accounts.permissions(&name);
                 // Known difference `permission-twice`.
                 if let Some(perm) = &mut perm
-                    && let Some(same_key) = existing.iter().find(|existing| existing.key == perm.key)
+                    && let Some(same_key) =
+                        existing.iter().find(|existing| existing.key == perm.key)
                 {
                     perm.range_end = same_key.range_end.clone();
                 }
@@ -138,15 +172,32 @@ impl Generator {
         if roles.is_empty() || self.chance(40) {
             AuthRequest::UserGet(AuthUserGetRequest { name })
         } else {
-            AuthRequest::RoleGet(AuthRoleGetRequest { role: self.one_of(roles) })
+            AuthRequest::RoleGet(AuthRoleGetRequest {
+                role: self.one_of(roles),
+            })
         }
     }
 
     fn new_user(&mut self) -> AuthUserAddRequest {
-        let name = if self.chance(4) { String::new() } else { self.pick(&USERS, "ann").to_owned() };
-        let options = self.chance(10).then_some(UserAddOptions { no_password: true });
-        let password = if options.is_some() { String::new() } else { self.password() };
-        AuthUserAddRequest { name, password, options, ..AuthUserAddRequest::default() }
+        let name = if self.chance(4) {
+            String::new()
+        } else {
+            self.pick(&USERS, "ann").to_owned()
+        };
+        let options = self
+            .chance(10)
+            .then_some(UserAddOptions { no_password: true });
+        let password = if options.is_some() {
+            String::new()
+        } else {
+            self.password()
+        };
+        AuthUserAddRequest {
+            name,
+            password,
+            options,
+            ..AuthUserAddRequest::default()
+        }
     }
 
     /// Returns the name of a user, mostly of an existing one.
@@ -166,7 +217,13 @@ impl Generator {
         match self.rng.random_range(0..100) {
             0..90 => {
                 // A user with the role of administrators would have no limits.
-                let roles = self.world.accounts.roles().into_iter().filter(|role| role != ROOT).collect();
+                let roles = self
+                    .world
+                    .accounts
+                    .roles()
+                    .into_iter()
+                    .filter(|role| role != ROOT)
+                    .collect();
                 self.one_of(roles)
             }
             90..92 => String::new(),
@@ -193,8 +250,16 @@ impl Generator {
     }
 
     fn permission(&mut self) -> Permission {
-        let (key, range_end) = if self.chance(30) { (b"\0"[..].into(), b"\0"[..].into()) } else { self.interval() };
-        Permission { perm_type: self.pick(&[0, 1, 2, 2], 2), key, range_end }
+        let (key, range_end) = if self.chance(30) {
+            (b"\0"[..].into(), b"\0"[..].into())
+        } else {
+            self.interval()
+        };
+        Permission {
+            perm_type: self.pick(&[0, 1, 2, 2], 2),
+            key,
+            range_end,
+        }
     }
 
     fn revoked_permission(&mut self) -> AuthRoleRevokePermissionRequest {
@@ -205,7 +270,11 @@ impl Generator {
             Some(permission) if self.chance(80) => permission,
             _ => self.permission(),
         };
-        AuthRoleRevokePermissionRequest { role, key, range_end }
+        AuthRoleRevokePermissionRequest {
+            role,
+            key,
+            range_end,
+        }
     }
 
     /// Returns a login. Few have a wrong password, since servers may slow those down.
@@ -213,17 +282,36 @@ impl Generator {
         let name = self.user();
         let right = self.world.accounts.password(&name).map(str::to_owned);
         let password = if self.chance(90) { right } else { None };
-        AuthenticateRequest { name, password: password.unwrap_or_else(|| "wrong".to_owned()) }
+        AuthenticateRequest {
+            name,
+            password: password.unwrap_or_else(|| "wrong".to_owned()),
+        }
     }
 
     fn login_of(&mut self, user: &str) -> Request {
-        let password = self.world.accounts.password(user).unwrap_or_default().to_owned();
-        Request::Auth(AuthRequest::Authenticate(AuthenticateRequest { name: user.to_owned(), password }))
+        let password = self
+            .world
+            .accounts
+            .password(user)
+            .unwrap_or_default()
+            .to_owned();
+        Request::Auth(AuthRequest::Authenticate(AuthenticateRequest {
+            name: user.to_owned(),
+            password,
+        }))
     }
 
     /// Returns credentials of a random user, or invalid ones.
     fn anyone(&mut self) -> Credentials {
-        let header = self.pick(&[Header::Token, Header::Token, Header::Authorization, Header::Bearer], Header::Token);
+        let header = self.pick(
+            &[
+                Header::Token,
+                Header::Token,
+                Header::Authorization,
+                Header::Bearer,
+            ],
+            Header::Token,
+        );
         match self.rng.random_range(0..100) {
             0..92 => {
                 let logins = self.world.accounts.logged_in();
@@ -243,7 +331,8 @@ impl Generator {
 
     /// Replaces a stream, preferably one with an invalid token.
     fn reopen(&mut self) -> Request {
-        let void = (0..STREAMS).find(|stream| self.world.accounts.user(self.opened_by(*stream)).is_none());
+        let void =
+            (0..STREAMS).find(|stream| self.world.accounts.user(self.opened_by(*stream)).is_none());
         match void {
             Some(stream) if self.chance(70) => Request::Reopen(stream),
             _ => Request::Reopen(self.stream()),
@@ -253,7 +342,10 @@ impl Generator {
     fn manage(&mut self) -> (Credentials, Request) {
         let by = self.anyone();
         let accounts = &self.world.accounts;
-        let is_refused = accounts.enabled && !accounts.user(by).is_some_and(|user| accounts.is_administrator(user));
+        let is_refused = accounts.enabled
+            && !accounts
+                .user(by)
+                .is_some_and(|user| accounts.is_administrator(user));
         let call = if is_refused && self.chance(60) {
             self.pick(ManagementCall::TO_REFUSE, ManagementCall::MoveLeader)
         } else {

@@ -8,7 +8,11 @@ use super::Generator;
 impl Generator {
     pub(super) fn range(&mut self) -> RangeRequest {
         let (key, range_end) = self.interval();
-        let mut range = RangeRequest { key, range_end, ..RangeRequest::default() };
+        let mut range = RangeRequest {
+            key,
+            range_end,
+            ..RangeRequest::default()
+        };
         range.revision = if self.chance(60) { 0 } else { self.revision() };
         range.serializable = self.chance(30);
         range.keys_only = self.chance(20);
@@ -39,7 +43,11 @@ impl Generator {
     }
 
     pub(super) fn put(&mut self) -> PutRequest {
-        let mut put = PutRequest { key: self.named_key(), value: self.value(), ..PutRequest::default() };
+        let mut put = PutRequest {
+            key: self.named_key(),
+            value: self.value(),
+            ..PutRequest::default()
+        };
         put.prev_kv = self.chance(35);
         if self.chance(25) {
             put.lease = self.lease();
@@ -65,6 +73,10 @@ impl Generator {
         if range_end[..] == b"\0"[..] && self.chance(70) {
             range_end.clear();
         }
-        DeleteRangeRequest { key, range_end, prev_kv: self.rng.random() }
+        DeleteRangeRequest {
+            key,
+            range_end,
+            prev_kv: self.rng.random(),
+        }
     }
 }

@@ -55,7 +55,10 @@ impl Generator {
     }
 
     pub(super) fn time_to_live(&mut self) -> Request {
-        Request::TimeToLive(LeaseTimeToLiveRequest { id: self.lease(), keys: self.rng.random() })
+        Request::TimeToLive(LeaseTimeToLiveRequest {
+            id: self.lease(),
+            keys: self.rng.random(),
+        })
     }
 
     pub(super) fn keep_alive(&mut self) -> Request {

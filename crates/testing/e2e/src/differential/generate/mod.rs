@@ -79,7 +79,11 @@ impl Generator {
             streams,
             accounts: Accounts::default(),
         };
-        Generator { rng: StdRng::seed_from_u64(seed), old_etcd, world }
+        Generator {
+            rng: StdRng::seed_from_u64(seed),
+            old_etcd,
+            world,
+        }
     }
 
     /// Returns the next request.
@@ -109,7 +113,13 @@ impl Generator {
     }
 
     /// Updates the state from the reference server's response and its streams.
-    pub(crate) fn learn(&mut self, by: Credentials, request: &Request, response: &Response, streams: &[Stream]) {
+    pub(crate) fn learn(
+        &mut self,
+        by: Credentials,
+        request: &Request,
+        response: &Response,
+        streams: &[Stream],
+    ) {
         let world = &mut self.world;
         if let Some(revision) = response.revision() {
             world.revision = world.revision.max(revision);
@@ -118,15 +128,24 @@ impl Generator {
             (Request::Compact(compact), Response::Compact(_)) => {
                 world.compacted = world.compacted.max(compact.revision);
             }
-            (Request::Put(put), Response::Put(_)) if put.lease != 0 => world.lease_with_keys = put.lease,
-            (Request::Grant(_), Response::Grant(grant)) if grant.ttl < 60 => world.short.push(grant.id),
+            (Request::Put(put), Response::Put(_)) if put.lease != 0 => {
+                world.lease_with_keys = put.lease
+            }
+            (Request::Grant(_), Response::Grant(grant)) if grant.ttl < 60 => {
+                world.short.push(grant.id)
+            }
             (Request::Grant(_), Response::Grant(grant)) => world.leases.push(grant.id),
             (Request::Revoke(id), Response::Revoke(_)) => world.leases.retain(|lease| lease != id),
-            (Request::Auth(auth), response) => world.accounts.learn(auth, matches!(response, Response::Auth(_))),
+            (Request::Auth(auth), response) => world
+                .accounts
+                .learn(auth, matches!(response, Response::Auth(_))),
             // Watch ids start again.
             (Request::Reopen(stream), _) => {
                 if let Some(watchers) = world.streams.get_mut(*stream) {
-                    *watchers = Watchers { opened_by: by, ..Watchers::default() };
+                    *watchers = Watchers {
+                        opened_by: by,
+                        ..Watchers::default()
+                    };
                 }
             }
             _ => {}
@@ -142,7 +161,10 @@ impl Generator {
 
     /// Returns the credentials that a stream was opened with.
     pub(crate) fn opened_by(&self, stream: usize) -> Credentials {
-        self.world.streams.get(stream).map_or(Credentials::Missing, |watchers| watchers.opened_by)
+        self.world
+            .streams
+            .get(stream)
+            .map_or(Credentials::Missing, |watchers| watchers.opened_by)
     }
 
     fn chance(&mut self, percent: u32) -> bool {
@@ -182,7 +204,11 @@ impl Generator {
 
     /// Returns a key for a request, which may be empty.
     fn named_key(&mut self) -> Bytes {
-        if self.chance(2) { Bytes::new() } else { self.key() }
+        if self.chance(2) {
+            Bytes::new()
+        } else {
+            self.key()
+        }
     }
 
     /// Returns a key and a range end of any kind.
@@ -221,13 +247,23 @@ impl Generator {
 
     /// Returns a revision to read at, mostly 0 and often a boundary.
     fn revision(&mut self) -> i64 {
-        if self.chance(40) { 0 } else { self.odd_revision() }
+        if self.chance(40) {
+            0
+        } else {
+            self.odd_revision()
+        }
     }
 
     fn odd_revision(&mut self) -> i64 {
-        let World { revision, compacted, .. } = self.world;
+        let World {
+            revision,
+            compacted,
+            ..
+        } = self.world;
         match self.rng.random_range(0..100) {
-            0..40 => self.rng.random_range(compacted.clamp(1, revision)..=revision),
+            0..40 => self
+                .rng
+                .random_range(compacted.clamp(1, revision)..=revision),
             40..50 => revision,
             50..58 => compacted,
             58..66 => compacted - 1,
@@ -244,10 +280,17 @@ impl Generator {
     }
 
     fn compact(&mut self) -> CompactionRequest {
-        let World { revision, compacted, .. } = self.world;
+        let World {
+            revision,
+            compacted,
+            ..
+        } = self.world;
         let revision = match self.rng.random_range(0..100) {
             // Slightly above the last one, to keep much history.
-            0..55 => self.rng.random_range(compacted..=revision).midpoint(compacted + 1),
+            0..55 => self
+                .rng
+                .random_range(compacted..=revision)
+                .midpoint(compacted + 1),
             55..65 => revision,
             65..72 => compacted,
             72..79 => compacted - 1,
@@ -257,17 +300,30 @@ impl Generator {
             96..98 => 1,
             _ => self.odd_revision(),
         };
-        CompactionRequest { revision, physical: self.chance(40) }
+        CompactionRequest {
+            revision,
+            physical: self.chance(40),
+        }
     }
 
     /// Returns the put that ends a run, which creates an event for every watcher of everything.
     pub(crate) fn last_put() -> Request {
-        Request::Put(PutRequest { key: Bytes::from_static(b"last"), ..PutRequest::default() })
+        Request::Put(PutRequest {
+            key: Bytes::from_static(b"last"),
+            ..PutRequest::default()
+        })
     }
 }
 
 /// Returns the range end for a prefix.
 fn prefix_end(prefix: &[u8]) -> Bytes {
-    let Some(last) = prefix.iter().rposition(|byte| *byte != 0xff) else { return Bytes::from_static(b"\0") };
-    prefix.iter().take(last + 1).enumerate().map(|(at, byte)| if at == last { byte + 1 } else { *byte }).collect()
+    let Some(last) = prefix.iter().rposition(|byte| *byte != 0xff) else {
+        return Bytes::from_static(b"\0");
+    };
+    prefix
+        .iter()
+        .take(last + 1)
+        .enumerate()
+        .map(|(at, byte)| if at == last { byte + 1 } else { *byte })
+        .collect()
 }

@@ -18,7 +18,10 @@ impl Generator {
             0..86 => self.level(MAX_DEPTH),
             86..90 => self.long(),
             90..95 => self.twice(),
-            _ => TxnRequest { compare: self.compares(), ..TxnRequest::default() },
+            _ => TxnRequest {
+                compare: self.compares(),
+                ..TxnRequest::default()
+            },
         };
         // A put with `ignore_value` of a key that the same transaction deletes crashes an etcd: it is checked against
         // the state before the transaction, but applied to the state at that point.
@@ -32,12 +35,20 @@ impl Generator {
         let compare = self.compares();
         let success = self.branch(depth);
         let failure = self.branch(depth);
-        TxnRequest { compare, success, failure }
+        TxnRequest {
+            compare,
+            success,
+            failure,
+        }
     }
 
     fn branch(&mut self, depth: u32) -> Vec<RequestOp> {
         let count = self.pick(&[0, 1, 1, 2, 2, 3, 4], 1);
-        (0..count).map(|_| RequestOp { request: self.op(depth) }).collect()
+        (0..count)
+            .map(|_| RequestOp {
+                request: self.op(depth),
+            })
+            .collect()
     }
 
     fn op(&mut self, depth: u32) -> Option<Op> {
@@ -88,10 +99,22 @@ impl Generator {
         if self.chance(60) {
             range_end.clear();
         }
-        let result = if self.chance(2) { 9 } else { self.rng.random_range(0..4) };
-        let target = if self.chance(2) { 9 } else { self.rng.random_range(0..5) };
+        let result = if self.chance(2) {
+            9
+        } else {
+            self.rng.random_range(0..4)
+        };
+        let target = if self.chance(2) {
+            9
+        } else {
+            self.rng.random_range(0..5)
+        };
         // A union that doesn't match the target, or a missing one, counts as zero.
-        let union = if self.chance(5) { self.rng.random_range(0..6) } else { target };
+        let union = if self.chance(5) {
+            self.rng.random_range(0..6)
+        } else {
+            target
+        };
         let target_union = match union {
             0 => Some(TargetUnion::Version(self.rng.random_range(-1..5))),
             1 => Some(TargetUnion::CreateRevision(self.known_revision())),
@@ -100,30 +123,53 @@ impl Generator {
             4 => Some(TargetUnion::Lease(self.lease_to_compare(result))),
             _ => None,
         };
-        Compare { result, target, key, range_end, target_union }
+        Compare {
+            result,
+            target,
+            key,
+            range_end,
+            target_union,
+        }
     }
 
     fn known_revision(&mut self) -> i64 {
-        if self.chance(30) { 0 } else { self.odd_revision() }
+        if self.chance(30) {
+            0
+        } else {
+            self.odd_revision()
+        }
     }
 
     fn short_value(&mut self) -> Bytes {
         let value = self.value();
-        if value.len() > 10 { Bytes::from_static(b"v1") } else { value }
+        if value.len() > 10 {
+            Bytes::from_static(b"v1")
+        } else {
+            value
+        }
     }
 
     /// Ids chosen by servers are replaced by other numbers here, so their order is meaningless.
     fn lease_to_compare(&mut self, result: i32) -> i64 {
         let lease = self.lease();
-        if lease >= FIRST_CHOSEN_ID && matches!(result, 1 | 2) { 5 } else { lease }
+        if lease >= FIRST_CHOSEN_ID && matches!(result, 1 | 2) {
+            5
+        } else {
+            lease
+        }
     }
 
     /// Creates a transaction near the limit of 128 operations, on one or two levels.
     fn long(&mut self) -> TxnRequest {
         let count = self.pick(&[127, 128, 129, 130], 128);
         let put = |n: usize| {
-            let put = PutRequest { key: format!("long/{n:03}").into(), ..PutRequest::default() };
-            RequestOp { request: Some(Op::RequestPut(put)) }
+            let put = PutRequest {
+                key: format!("long/{n:03}").into(),
+                ..PutRequest::default()
+            };
+            RequestOp {
+                request: Some(Op::RequestPut(put)),
+            }
         };
         let mut txn = TxnRequest::default();
         match self.rng.random_range(0..4) {
@@ -131,9 +177,14 @@ impl Generator {
             1 => txn.failure = (0..count).map(put).collect(),
             2 => txn.compare = (0..count).map(|_| self.compare()).collect(),
             _ => {
-                let inner = TxnRequest { success: (0..64).map(put).collect(), ..TxnRequest::default() };
+                let inner = TxnRequest {
+                    success: (0..64).map(put).collect(),
+                    ..TxnRequest::default()
+                };
                 txn.success = (64..count).map(put).collect();
-                txn.success.push(RequestOp { request: Some(Op::RequestTxn(inner)) });
+                txn.success.push(RequestOp {
+                    request: Some(Op::RequestTxn(inner)),
+                });
             }
         }
         txn
@@ -142,13 +193,28 @@ impl Generator {
     /// Changes a key twice in one revision, in the two ways that etcd fails to reject.
     fn twice(&mut self) -> TxnRequest {
         let key = self.key();
-        let put = PutRequest { key: key.clone(), value: Bytes::from_static(b"twice"), ..PutRequest::default() };
+        let put = PutRequest {
+            key: key.clone(),
+            value: Bytes::from_static(b"twice"),
+            ..PutRequest::default()
+        };
         let put = Op::RequestPut(put);
-        let from_key = DeleteRangeRequest { key: key.clone(), range_end: Bytes::from_static(b"\0"), prev_kv: true };
-        let one = DeleteRangeRequest { key, prev_kv: true, ..DeleteRangeRequest::default() };
+        let from_key = DeleteRangeRequest {
+            key: key.clone(),
+            range_end: Bytes::from_static(b"\0"),
+            prev_kv: true,
+        };
+        let one = DeleteRangeRequest {
+            key,
+            prev_kv: true,
+            ..DeleteRangeRequest::default()
+        };
         let nested = |op: Op| {
             let success = vec![RequestOp { request: Some(op) }];
-            Op::RequestTxn(TxnRequest { success, ..TxnRequest::default() })
+            Op::RequestTxn(TxnRequest {
+                success,
+                ..TxnRequest::default()
+            })
         };
         let ops = match self.rng.random_range(0..4) {
             0 => vec![Op::RequestDeleteRange(from_key), put],
@@ -156,17 +222,26 @@ impl Generator {
             2 => vec![nested(put), nested(Op::RequestDeleteRange(one))],
             _ => vec![nested(Op::RequestDeleteRange(one)), nested(put)],
         };
-        let success = ops.into_iter().map(|op| RequestOp { request: Some(op) }).collect();
-        TxnRequest { success, ..TxnRequest::default() }
+        let success = ops
+            .into_iter()
+            .map(|op| RequestOp { request: Some(op) })
+            .collect();
+        TxnRequest {
+            success,
+            ..TxnRequest::default()
+        }
     }
 }
 
 fn deletes(txn: &TxnRequest) -> bool {
-    txn.success.iter().chain(&txn.failure).any(|op| match &op.request {
-        Some(Op::RequestDeleteRange(_)) => true,
-        Some(Op::RequestTxn(txn)) => deletes(txn),
-        _ => false,
-    })
+    txn.success
+        .iter()
+        .chain(&txn.failure)
+        .any(|op| match &op.request {
+            Some(Op::RequestDeleteRange(_)) => true,
+            Some(Op::RequestTxn(txn)) => deletes(txn),
+            _ => false,
+        })
 }
 
 fn no_ignoring(txn: &mut TxnRequest) {

@@ -9,11 +9,20 @@ use crate::differential::request::Request;
 impl Generator {
     pub(super) fn watch(&mut self) -> Request {
         let stream = self.stream();
-        if self.world.streams.get(stream).is_some_and(|watchers| watchers.live.len() >= MAX_WATCHERS) {
+        if self
+            .world
+            .streams
+            .get(stream)
+            .is_some_and(|watchers| watchers.live.len() >= MAX_WATCHERS)
+        {
             return self.cancel();
         }
         let (key, range_end) = self.interval();
-        let mut create = WatchCreateRequest { key, range_end, ..WatchCreateRequest::default() };
+        let mut create = WatchCreateRequest {
+            key,
+            range_end,
+            ..WatchCreateRequest::default()
+        };
         create.start_revision = self.start();
         create.prev_kv = self.rng.random();
         create.fragment = self.chance(30);
@@ -36,7 +45,9 @@ impl Generator {
         let compacted = self.world.compacted;
         let start = match self.rng.random_range(0..100) {
             0..35 => 0,
-            35..60 => self.rng.random_range(compacted.clamp(1, revision)..=revision),
+            35..60 => self
+                .rng
+                .random_range(compacted.clamp(1, revision)..=revision),
             60..66 => revision,
             66..72 => revision + 1,
             72..75 => revision + 10,

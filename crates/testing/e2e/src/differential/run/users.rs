@@ -15,14 +15,28 @@ use crate::differential::watcher::Watcher;
 impl Run {
     /// Counts whether a user other than an administrator was permitted to do something, and checks the known
     /// permissions against the response.
-    pub(super) fn check_permission(&mut self, by: Credentials, request: &Request, response: &Response) {
+    pub(super) fn check_permission(
+        &mut self,
+        by: Credentials,
+        request: &Request,
+        response: &Response,
+    ) {
         let accounts = &self.generator.world.accounts;
-        let by = if let Request::Watch(stream, _) = request { self.generator.opened_by(*stream) } else { by };
-        let Some(user) = accounts.user(by).filter(|user| accounts.enabled && !accounts.is_administrator(user)) else {
+        let by = if let Request::Watch(stream, _) = request {
+            self.generator.opened_by(*stream)
+        } else {
+            by
+        };
+        let Some(user) = accounts
+            .user(by)
+            .filter(|user| accounts.enabled && !accounts.is_administrator(user))
+        else {
             return;
         };
         let text = match response {
-            Response::Watch(responses) => responses.first().map_or("", |response| &response.cancel_reason),
+            Response::Watch(responses) => responses
+                .first()
+                .map_or("", |response| &response.cancel_reason),
             Response::Failed { text, .. } => text,
             _ => "",
         };
@@ -37,9 +51,14 @@ impl Run {
             && refused == accounts.may_read(user, key, range_end)
         {
             let granted = accounts.roles_of(user);
-            let granted: Vec<_> = granted.iter().map(|role| (role, accounts.permissions(role))).collect();
+            let granted: Vec<_> = granted
+                .iter()
+                .map(|role| (role, accounts.permissions(role)))
+                .collect();
             let outcome = if refused { "refused" } else { "permitted" };
-            self.differ(format!("{outcome}, which doesn't follow from the permissions of {user}: {granted:?}"));
+            self.differ(format!(
+                "{outcome}, which doesn't follow from the permissions of {user}: {granted:?}"
+            ));
         }
     }
 
@@ -92,10 +111,20 @@ impl Run {
                 continue;
             }
             let has_watchers = self.watchers.iter().any(|watcher| watcher.stream == stream);
-            for side in self.sides.iter_mut().filter(|side| has_watchers && keeps_revoked(side.version).is_none()) {
+            for side in self
+                .sides
+                .iter_mut()
+                .filter(|side| has_watchers && keeps_revoked(side.version).is_none())
+            {
                 let ended = side.streams[stream].confirmation().await;
-                if !ended.as_ref().is_err_and(|error| format!("{error:#}").contains("log in again")) {
-                    bail!("{}: instead of the end of a stream with an invalid token: {ended:?}", side.version);
+                if !ended
+                    .as_ref()
+                    .is_err_and(|error| format!("{error:#}").contains("log in again"))
+                {
+                    bail!(
+                        "{}: instead of the end of a stream with an invalid token: {ended:?}",
+                        side.version
+                    );
                 }
             }
             self.step_boxed(by, &Request::Reopen(stream)).await?;
@@ -112,30 +141,49 @@ impl Run {
             let user = accounts.owner(opened_by);
             user.is_some_and(|user| !accounts.may_read(user, key, range_end))
         };
-        let mut revoked: Vec<_> = self.watchers.iter().filter(is_revoked).map(|w| (w.stream, w.id)).collect();
+        let mut revoked: Vec<_> = self
+            .watchers
+            .iter()
+            .filter(is_revoked)
+            .map(|w| (w.stream, w.id))
+            .collect();
         revoked.sort_unstable();
         for side in &mut self.sides {
             let mut ended = Vec::new();
             for (stream, id) in &revoked {
                 if let Some(known) = keeps_revoked(side.version) {
                     self.coverage.add(format!("difference {}", known.id));
-                    side.execute(Credentials::Missing, &Request::Cancel(*stream, *id)).await?;
+                    side.execute(Credentials::Missing, &Request::Cancel(*stream, *id))
+                        .await?;
                     ended.push((*stream, *id));
                 } else {
-                    let response =
-                        side.streams[*stream].confirmation().await.context("a watcher without permission")?;
-                    if !response.canceled || !response.cancel_reason.contains(EtcdError::PermissionDenied.text()) {
-                        bail!("{}: instead of the end of a watcher without permission: {response:?}", side.version);
+                    let response = side.streams[*stream]
+                        .confirmation()
+                        .await
+                        .context("a watcher without permission")?;
+                    if !response.canceled
+                        || !response
+                            .cancel_reason
+                            .contains(EtcdError::PermissionDenied.text())
+                    {
+                        bail!(
+                            "{}: instead of the end of a watcher without permission: {response:?}",
+                            side.version
+                        );
                     }
                     ended.push((*stream, response.watch_id));
                 }
             }
             ended.sort_unstable();
             if ended != revoked {
-                bail!("{}: ended the watchers {ended:?} instead of {revoked:?}", side.version);
+                bail!(
+                    "{}: ended the watchers {ended:?} instead of {revoked:?}",
+                    side.version
+                );
             }
         }
-        self.watchers.retain(|watcher| !revoked.contains(&(watcher.stream, watcher.id)));
+        self.watchers
+            .retain(|watcher| !revoked.contains(&(watcher.stream, watcher.id)));
         Ok(())
     }
 }

@@ -36,19 +36,32 @@ impl Driver {
             floor: self.replica.floor().index,
             voters: self.replica.membership().voters.iter().copied().collect(),
             lineage: self.local.view().lineage().id,
-            leader: status.leader.filter(|_| takes_part || status.role == Role::Leader),
+            leader: status
+                .leader
+                .filter(|_| takes_part || status.role == Role::Leader),
         }
     }
 
     /// Returns the index of a committed entry that another member is known to have had on its disk, or 0.
     pub(super) fn durable_index_of(&self, id: u64) -> u64 {
-        self.replica.acknowledged_by(id).max(self.peers.durable_index_of(id))
+        self.replica
+            .acknowledged_by(id)
+            .max(self.peers.durable_index_of(id))
     }
 
     /// Compares the log of member `id` with this one, and returns this member's report.
-    pub(super) fn report_to(&mut self, id: u64, theirs: &LogSummary) -> Result<CompareLogsResponse, Halt> {
+    pub(super) fn report_to(
+        &mut self,
+        id: u64,
+        theirs: &LogSummary,
+    ) -> Result<CompareLogsResponse, Halt> {
         self.run_detector(None)?;
-        let ReplicaState { floor, voters, leader, .. } = self.replica_state();
+        let ReplicaState {
+            floor,
+            voters,
+            leader,
+            ..
+        } = self.replica_state();
         let log = Some(self.replica.summary());
         let conflicts = self.replica.contradicts(theirs);
         if conflicts {
@@ -82,8 +95,9 @@ impl Driver {
     ) -> Result<bool, Halt> {
         let log = response.log.unwrap_or_default();
         // Only the member with the longer log can compare the logs.
-        let conflicts =
-            response.conflicts || self.replica.contradicts(&log) || stores_conflict(&self.local.view(), &response);
+        let conflicts = response.conflicts
+            || self.replica.contradicts(&log)
+            || stores_conflict(&self.local.view(), &response);
         let position = |LogMark { term, index, .. }| LogPosition { term, index };
         let replica = ReplicaState {
             term: log.term,
@@ -94,7 +108,8 @@ impl Driver {
             lineage: response.lineage_id,
             leader: response.leader,
         };
-        let is_outdated = response.is_outdated || (response.log.is_some() && replica.lacks(durable_index));
+        let is_outdated =
+            response.is_outdated || (response.log.is_some() && replica.lacks(durable_index));
         let report = PeerReport {
             replica,
             durable_index: response.durable_index,
@@ -110,26 +125,36 @@ impl Driver {
     pub(super) fn run_detector(&mut self, evidence: Option<Evidence>) -> Result<(), Halt> {
         // Report this member's state first. Compared with an older state, entries that arrived in the meantime would
         // look lost.
-        self.integrity.observe(Evidence::Local(self.replica_state()));
-        evidence.into_iter().for_each(|evidence| self.integrity.observe(evidence));
+        self.integrity
+            .observe(Evidence::Local(self.replica_state()));
+        evidence
+            .into_iter()
+            .for_each(|evidence| self.integrity.observe(evidence));
         if self.broken_lineage.is_none() && self.integrity.detector().has_lost_writes() {
             warn!(
                 "members went back to older copies of their data, so writes may be lost: a new lineage will begin, and \
                  clients must then list their keys again"
             );
-            self.broken_lineage = Some(BrokenLineage { lineage: self.local.view().lineage().id, proposed_in: 0 });
+            self.broken_lineage = Some(BrokenLineage {
+                lineage: self.local.view().lineage().id,
+                proposed_in: 0,
+            });
         }
         let promises = self.integrity.detector().promises();
         if let Some(promises) = promises {
             self.restore_promises(promises)?;
         }
-        self.replica.set_required_log(self.integrity.detector().required_log());
+        self.replica
+            .set_required_log(self.integrity.detector().required_log());
         Ok(())
     }
 
     /// Lets an outdated member take part again, by storing a term and a floor that cover the votes and acknowledgements
     /// that it has forgotten. If the disk is full, it stays outdated.
-    pub(super) fn restore_promises(&mut self, Promises { floor, term }: Promises) -> Result<(), Halt> {
+    pub(super) fn restore_promises(
+        &mut self,
+        Promises { floor, term }: Promises,
+    ) -> Result<(), Halt> {
         if self.retry.is_some() || !self.integrity.detector().is_outdated() {
             return Ok(());
         }
@@ -147,29 +172,59 @@ impl Driver {
             return Ok(());
         }
         let time_unix_ms = self.local.clock.unix_ms();
-        let repair = Some(Repair { floor_term: floor.term, floor_index: floor.index, time_unix_ms });
-        match self.local.store.set_identity(&Identity { repair, ..self.local.identity }).map_err(Halt::Store) {
+        let repair = Some(Repair {
+            floor_term: floor.term,
+            floor_index: floor.index,
+            time_unix_ms,
+        });
+        match self
+            .local
+            .store
+            .set_identity(&Identity {
+                repair,
+                ..self.local.identity
+            })
+            .map_err(Halt::Store)
+        {
             Err(halt) if halt.is_transient() => return Ok(()),
             stored => stored?,
         }
         // Take part again only once the floor is on disk. The member may soon receive the entry that revealed its loss,
         // and after a crash nothing else would restrict its votes.
         self.replica.set_floor(floor);
-        self.local.metrics.corruption.last_repair.set((time_unix_ms / 1000) as i64);
+        self.local
+            .metrics
+            .corruption
+            .last_repair
+            .set((time_unix_ms / 1000) as i64);
         self.integrity.observe(Evidence::FloorStored);
         Ok(())
     }
 
     /// Proposes the lineage that follows a broken one, once in each term. A new leader does so before any other write.
     pub(super) fn end_broken_lineage(&mut self) {
-        let Some(BrokenLineage { lineage, proposed_in }) = self.broken_lineage else { return };
+        let Some(BrokenLineage {
+            lineage,
+            proposed_in,
+        }) = self.broken_lineage
+        else {
+            return;
+        };
         if lineage != self.local.view().lineage().id {
             self.broken_lineage = None;
         } else if proposed_in < self.replica.term() {
             let id = cluster::new_lineage_id(&self.local.environment);
             let bump_unix_ms = Some(self.local.clock.unix_ms());
-            if self.propose_own(Op::BeginLineage(BeginLineage { id, bump_unix_ms, is_fork: false, parent: lineage })) {
-                self.broken_lineage = Some(BrokenLineage { lineage, proposed_in: self.replica.term() });
+            if self.propose_own(Op::BeginLineage(BeginLineage {
+                id,
+                bump_unix_ms,
+                is_fork: false,
+                parent: lineage,
+            })) {
+                self.broken_lineage = Some(BrokenLineage {
+                    lineage,
+                    proposed_in: self.replica.term(),
+                });
             }
         }
     }
@@ -183,9 +238,13 @@ fn stores_conflict(own: &View, theirs: &CompareLogsResponse) -> bool {
         return false;
     }
     let expected = own.applied().index.cmp(&theirs.applied);
-    let mut orders = theirs
-        .members
-        .iter()
-        .filter_map(|member| Some(own.members().get(member.id)?.durable_index.cmp(&member.durable_index)));
+    let mut orders = theirs.members.iter().filter_map(|member| {
+        Some(
+            own.members()
+                .get(member.id)?
+                .durable_index
+                .cmp(&member.durable_index),
+        )
+    });
     orders.any(|order| order != Ordering::Equal && order != expected)
 }

@@ -120,7 +120,13 @@ impl Driver {
     async fn run(mut self, stop: CancellationToken) {
         let driven = self.drive(&stop).await;
         if let Err(halt) = driven.and_then(|()| Ok(self.replica.sync_log().map_err(Arc::new)?)) {
-            halt_member(&self.local, &self.integrity, &self.feed.pending, Part::Log, &halt);
+            halt_member(
+                &self.local,
+                &self.integrity,
+                &self.feed.pending,
+                Part::Log,
+                &halt,
+            );
             if self.has_others() {
                 // Publish that there is no leader, so that clients move to other members.
                 self.feed.publish_no_leader();
@@ -137,8 +143,18 @@ impl Driver {
     /// Proposes an operation that no caller waits for. Returns false if the replica refuses it.
     fn propose_own(&mut self, op: Op) -> bool {
         let time_unix_ms = self.local.clock.unix_ms();
-        let entry = LogEntry { time_unix_ms, by_member: true, op: Some(op), ..LogEntry::default() };
-        self.replica.propose(Bytes::new(), log_entry::encode(self.feed.pending.next_id(), &entry)).is_ok()
+        let entry = LogEntry {
+            time_unix_ms,
+            by_member: true,
+            op: Some(op),
+            ..LogEntry::default()
+        };
+        self.replica
+            .propose(
+                Bytes::new(),
+                log_entry::encode(self.feed.pending.next_id(), &entry),
+            )
+            .is_ok()
     }
 
     /// Applies a membership change to the replica. An invalid change has no effect on any member.
@@ -219,7 +235,9 @@ impl Driver {
             let mut count = 0;
             let mut bytes = 0;
             while count < MAX_EVENTS && bytes < MAX_EVENT_BYTES {
-                let Ok(event) = self.events.try_recv() else { break };
+                let Ok(event) = self.events.try_recv() else {
+                    break;
+                };
                 count += 1;
                 bytes += event.bytes();
                 self.handle(event)?;
@@ -242,7 +260,8 @@ impl Driver {
                     && self.local.progress.waiting_bytes() >= MAX_WAITING_BYTES => {}
             // A member that can't write must not become the leader, since it would have to hand over at once.
             Event::Message(message)
-                if message.is_timeout_now() && (self.declines_leadership || self.local.health.blocker().is_some()) => {}
+                if message.is_timeout_now()
+                    && (self.declines_leadership || self.local.health.blocker().is_some()) => {}
             Event::Message(message) => self.step(message),
             Event::Validate(message, reply) => {
                 let valid = self.replica.validate(&message, self.local.clock.unix_ms());
@@ -252,7 +271,9 @@ impl Driver {
                 // The caller may be gone.
                 let _ = reply.send(valid);
             }
-            Event::Received(message, content, received) => self.offer_store(message, *content, received)?,
+            Event::Received(message, content, received) => {
+                self.offer_store(message, *content, received)?
+            }
             Event::Unreachable(id) => {
                 self.replica.unreachable(id);
                 self.run_detector(Some(Evidence::Unreachable(id)))?;
@@ -266,10 +287,22 @@ impl Driver {
             Event::DeclineLeadership => self.declines_leadership = true,
             Event::Purge => self.purge_after = 0,
             Event::Followers(reply) => {
-                let progress = |Follower { id, matched, recent, .. }| FollowerProgress { id, matched, recent };
+                let progress = |Follower {
+                                    id,
+                                    matched,
+                                    recent,
+                                    ..
+                                }| FollowerProgress {
+                    id,
+                    matched,
+                    recent,
+                };
                 let followers = self.replica.followers().into_iter().map(progress).collect();
                 // The caller may be gone.
-                let _ = reply.send(ProgressResponse { committed: self.replica.committed(), followers });
+                let _ = reply.send(ProgressResponse {
+                    committed: self.replica.committed(),
+                    followers,
+                });
             }
             Event::Rejoin(id, reply) => {
                 if let Ok(floor) = self.replica.propose_floor(id) {
@@ -277,12 +310,20 @@ impl Driver {
                 }
             }
             // The callers may be gone.
-            Event::Summary(id, reply) => _ = reply.send((self.replica.summary(), self.durable_index_of(id))),
-            Event::CompareLogs(id, log, reply) => _ = reply.send(self.report_to(id, &log)?),
-            Event::Report { peer, durable_index, response, reply } => {
-                _ = reply.send(self.receive_report(peer, durable_index, *response)?)
+            Event::Summary(id, reply) => {
+                _ = reply.send((self.replica.summary(), self.durable_index_of(id)))
             }
-            Event::Floor(floor) => self.restore_promises(Promises { floor, term: floor.term })?,
+            Event::CompareLogs(id, log, reply) => _ = reply.send(self.report_to(id, &log)?),
+            Event::Report {
+                peer,
+                durable_index,
+                response,
+                reply,
+            } => _ = reply.send(self.receive_report(peer, durable_index, *response)?),
+            Event::Floor(floor) => self.restore_promises(Promises {
+                floor,
+                term: floor.term,
+            })?,
         }
         Ok(())
     }
@@ -340,7 +381,9 @@ impl Driver {
             // Let the applier and the callers that it has woken run first.
             yield_to_ready_tasks().await;
             if self.feed.proposals.is_empty() && self.events.is_empty() {
-                self.blocking_monitor.run(|| self.replica.prepare_log()).map_err(Arc::new)?;
+                self.blocking_monitor
+                    .run(|| self.replica.prepare_log())
+                    .map_err(Arc::new)?;
             }
         }
         Ok(())
@@ -357,7 +400,13 @@ impl Driver {
 
     fn is_applier_keeping_up(&self) -> bool {
         self.local.progress.waiting_bytes() < MAX_UNAPPLIED_BYTES
-            && self.replica.log().last().index.saturating_sub(self.local.progress.applied()) < MAX_UNAPPLIED
+            && self
+                .replica
+                .log()
+                .last()
+                .index
+                .saturating_sub(self.local.progress.applied())
+                < MAX_UNAPPLIED
     }
 
     /// Returns true if accepted proposals can still be logged and applied.
@@ -390,19 +439,31 @@ impl Driver {
                 count += 1;
                 self.propose(proposal);
             }
-            next = if bytes < MAX_GROUP_BYTES { self.feed.proposals.try_recv().ok() } else { None };
+            next = if bytes < MAX_GROUP_BYTES {
+                self.feed.proposals.try_recv().ok()
+            } else {
+                None
+            };
         }
         self.is_busy = count > 1;
     }
 
-    fn propose(&mut self, Proposal { id, change, data, .. }: Proposal) {
+    fn propose(
+        &mut self,
+        Proposal {
+            id, change, data, ..
+        }: Proposal,
+    ) {
         let proposed = match change {
             Some(change) => self.replica.propose_change(Bytes::new(), change, data),
             None => self.replica.propose(Bytes::new(), data),
         };
         match proposed {
             Ok(()) => {}
-            Err(Refused::Overloaded) => self.feed.pending.refuse(id, EtcdError::RequestTooManyRequests),
+            Err(Refused::Overloaded) => self
+                .feed
+                .pending
+                .refuse(id, EtcdError::RequestTooManyRequests),
             // This leader is being removed.
             Err(Refused::NoLeader) => self.feed.pending.refuse(id, EtcdError::LeaderChanged),
         }
@@ -410,7 +471,11 @@ impl Driver {
 
     /// Lets the replica process its inputs, and handles the outputs.
     fn advance(&mut self) -> Result<(), Halt> {
-        if self.retry.as_ref().is_some_and(|retry| Instant::now() < retry.at) {
+        if self
+            .retry
+            .as_ref()
+            .is_some_and(|retry| Instant::now() < retry.at)
+        {
             // Reads that already have their read index only wait for the applier.
             self.feed.reads.serve(self.local.progress.applied());
             return Ok(());
@@ -431,7 +496,10 @@ impl Driver {
             received: &mut self.received,
             installed: &mut self.installed,
         };
-        match self.blocking_monitor.run(|| self.replica.advance(&mut outputs)) {
+        match self
+            .blocking_monitor
+            .run(|| self.replica.advance(&mut outputs))
+        {
             Ok(()) => {
                 if let Some(halt) = outputs.halt {
                     return Err(halt);
@@ -456,7 +524,9 @@ impl Driver {
             return self.local.health.failure().map_or(Ok(()), Err);
         }
         self.feed.publish_committed(self.replica.committed());
-        self.local.progress.set_log_start(self.replica.log().start().index);
+        self.local
+            .progress
+            .set_log_start(self.replica.log().start().index);
         self.feed.reads.serve(self.local.progress.applied());
         self.serve_floors();
         let before_alone = self.awaited_before_alone();
@@ -467,13 +537,20 @@ impl Driver {
         // The applier wakes the driver when it reaches the first entry that anything waits for.
         let lag = (!self.is_applier_keeping_up()).then(|| {
             let last = self.replica.log().last().index;
-            (last + 1).saturating_sub(MAX_UNAPPLIED).max(self.local.progress.applied() + 1)
+            (last + 1)
+                .saturating_sub(MAX_UNAPPLIED)
+                .max(self.local.progress.applied() + 1)
         });
         self.local.progress.set_awaited(
-            [before_alone, lag, self.feed.reads.rounds.awaited(), self.replica.blocking_change()]
-                .into_iter()
-                .flatten()
-                .min(),
+            [
+                before_alone,
+                lag,
+                self.feed.reads.rounds.awaited(),
+                self.replica.blocking_change(),
+            ]
+            .into_iter()
+            .flatten()
+            .min(),
         );
         Ok(())
     }
@@ -494,7 +571,12 @@ impl Driver {
         if !halt.is_transient() {
             return Err(halt);
         }
-        self.retry = Some(Retry::schedule(self.retry.take(), Part::Log, &halt, &self.local.health));
+        self.retry = Some(Retry::schedule(
+            self.retry.take(),
+            Part::Log,
+            &halt,
+            &self.local.health,
+        ));
         if self.has_others() {
             // If this member is the leader, the others elect another one.
             self.feed.publish_no_leader();
@@ -512,7 +594,10 @@ impl Driver {
             self.apply_change(index, change);
         }
         if let Ok(term) = self.replica.log().term(applied) {
-            self.replica.applied(LogPosition { term, index: applied });
+            self.replica.applied(LogPosition {
+                term,
+                index: applied,
+            });
         }
         self.purge_log(applied)
     }
@@ -539,13 +624,16 @@ impl Driver {
     /// learn that it was promoted, and which entries are committed, before this member does.
     fn is_sole_leader(&self) -> bool {
         // A new leader knows what is committed only after it has committed an entry itself (section 6.4 of the thesis).
-        self.replica.status().role == Role::Leader && !self.has_others() && self.replica.has_committed_in_term()
+        self.replica.status().role == Role::Leader
+            && !self.has_others()
+            && self.replica.has_committed_in_term()
     }
 
     /// Returns the entry that must be applied before reads may skip the barrier: the last one that may have been
     /// acknowledged in an earlier term. From then on, reads skip it until another member is added.
     fn awaited_before_alone(&self) -> Option<u64> {
-        let lacks_some = !self.is_alone() && self.local.progress.applied() < self.replica.committed();
+        let lacks_some =
+            !self.is_alone() && self.local.progress.applied() < self.replica.committed();
         (self.is_sole_leader() && lacks_some).then(|| self.replica.committed())
     }
 }

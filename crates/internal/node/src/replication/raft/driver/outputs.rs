@@ -61,7 +61,10 @@ impl Outputs for Sink<'_> {
     fn install(&mut self, position: LogPosition, _: &Membership) {
         let Some(received) = self.received.take() else {
             // The log no longer has the entries that the current store lacks.
-            bug!("the log was reset to entry {} without a store", position.index);
+            bug!(
+                "the log was reset to entry {} without a store",
+                position.index
+            );
             self.halt = Some(Halt::Internal("the log was reset without a store"));
             return;
         };

@@ -24,7 +24,12 @@ const PROGRESS_TIMEOUT: Duration = Duration::from_secs(60);
 impl Driver {
     /// Deletes the obsolete entries, if a check is due. `applied` is the index of the last applied entry.
     pub(super) fn purge_log(&mut self, applied: u64) -> Result<(), Halt> {
-        let LocalState { settings, store, progress, .. } = &*self.local;
+        let LocalState {
+            settings,
+            store,
+            progress,
+            ..
+        } = &*self.local;
         let excess_beyond = |bytes| self.replica.log().excess(bytes).min(applied);
         let excess = excess_beyond(settings.catch_up_bytes());
         if applied < self.purge_after && excess == self.checked_excess {
@@ -39,12 +44,19 @@ impl Driver {
         };
         // Applied entries aren't enough: a crash sets the store back to `durable`, and the log must continue from
         // there.
-        let obsolete = durable.index.min(applied.saturating_sub(settings.snapshot_catchup_entries));
+        let obsolete = durable
+            .index
+            .min(applied.saturating_sub(settings.snapshot_catchup_entries));
         let followers = self.replica.followers();
         let obsolete = self.catching_up.purgeable(obsolete, &followers);
         // A snapshot would lack compacted events that the follower's watchers can still get from the log.
-        let replicated = followers.iter().map(|follower| follower.matched).fold(applied, u64::min);
-        let excess = excess.max(replicated).min(excess_beyond(store.view().used_bytes()));
+        let replicated = followers
+            .iter()
+            .map(|follower| follower.matched)
+            .fold(applied, u64::min);
+        let excess = excess
+            .max(replicated)
+            .min(excess_beyond(store.view().used_bytes()));
         if excess > durable.index {
             // Large requests that write little, such as failed transactions, don't make the engine flush by itself.
             progress.request_flush();
@@ -79,7 +91,13 @@ impl CatchingUp {
     }
 
     fn begin(&mut self, to: u64, index: u64) {
-        self.0.insert(to, Retained { index, since: Instant::now() });
+        self.0.insert(
+            to,
+            Retained {
+                index,
+                since: Instant::now(),
+            },
+        );
     }
 
     /// Returns the index of the last entry that the log can delete. Entries up to `obsolete` could go if no member were
@@ -87,13 +105,22 @@ impl CatchingUp {
     fn purgeable(&mut self, obsolete: u64, followers: &[Follower]) -> u64 {
         let now = Instant::now();
         self.0.retain(|id, retained| {
-            let Some(follower) = followers.iter().find(|follower| follower.id == *id) else { return false };
+            let Some(follower) = followers.iter().find(|follower| follower.id == *id) else {
+                return false;
+            };
             if follower.needs_snapshot || follower.matched > retained.index {
-                *retained = Retained { index: retained.index.max(follower.matched), since: now };
+                *retained = Retained {
+                    index: retained.index.max(follower.matched),
+                    since: now,
+                };
             }
-            follower.matched < retained.index.max(obsolete) && now - retained.since < PROGRESS_TIMEOUT
+            follower.matched < retained.index.max(obsolete)
+                && now - retained.since < PROGRESS_TIMEOUT
         });
-        self.0.values().map(|retained| retained.index).fold(obsolete, u64::min)
+        self.0
+            .values()
+            .map(|retained| retained.index)
+            .fold(obsolete, u64::min)
     }
 }
 
@@ -102,7 +129,12 @@ mod tests {
     use super::*;
 
     fn follower(matched: u64, needs_snapshot: bool) -> [Follower; 1] {
-        [Follower { id: 2, matched, recent: true, needs_snapshot }]
+        [Follower {
+            id: 2,
+            matched,
+            recent: true,
+            needs_snapshot,
+        }]
     }
 
     fn after_a_store_of_100() -> CatchingUp {
@@ -114,7 +146,11 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn log_entries_after_a_sent_store_are_kept_for_its_receiver() {
         let mut catching_up = after_a_store_of_100();
-        assert_eq!(catching_up.purgeable(90, &follower(0, true)), 90, "the sent store contains these entries");
+        assert_eq!(
+            catching_up.purgeable(90, &follower(0, true)),
+            90,
+            "the sent store contains these entries"
+        );
         tokio::time::advance(PROGRESS_TIMEOUT * 10).await;
         assert_eq!(
             catching_up.purgeable(5_000, &follower(0, true)),
@@ -128,7 +164,11 @@ mod tests {
         );
         assert_eq!(catching_up.purgeable(5_000, &follower(3_000, false)), 3_000);
         assert_eq!(catching_up.purgeable(6_000, &follower(6_000, false)), 6_000);
-        assert_eq!(catching_up.purgeable(9_000, &follower(6_000, false)), 9_000, "the follower has caught up");
+        assert_eq!(
+            catching_up.purgeable(9_000, &follower(6_000, false)),
+            9_000,
+            "the follower has caught up"
+        );
     }
 
     #[tokio::test(start_paused = true)]
@@ -136,7 +176,15 @@ mod tests {
         let mut catching_up = after_a_store_of_100();
         assert_eq!(catching_up.purgeable(5_000, &follower(100, false)), 100);
         tokio::time::advance(PROGRESS_TIMEOUT).await;
-        assert_eq!(catching_up.purgeable(5_000, &follower(100, false)), 5_000, "the follower makes no progress");
-        assert_eq!(after_a_store_of_100().purgeable(5_000, &[]), 5_000, "the follower was removed");
+        assert_eq!(
+            catching_up.purgeable(5_000, &follower(100, false)),
+            5_000,
+            "the follower makes no progress"
+        );
+        assert_eq!(
+            after_a_store_of_100().purgeable(5_000, &[]),
+            5_000,
+            "the follower was removed"
+        );
     }
 }

@@ -32,14 +32,24 @@ pub(crate) fn join(parts: Parts, log: Log) -> Result<Replication, Halt> {
     let stop = parts.stop.clone();
     let view = local.view();
     let (event_queue, events) = mpsc::channel(MAX_QUEUED_EVENTS);
-    let durable_indexes =
-        durable_indexes_in_log(&log, view.applied().index).map_err(|e| Arc::new(ReplicaError::Read(e)))?;
-    let peers = Arc::new(Peers::new(local.clone(), parts.integrity.clone(), event_queue, durable_indexes));
+    let durable_indexes = durable_indexes_in_log(&log, view.applied().index)
+        .map_err(|e| Arc::new(ReplicaError::Read(e)))?;
+    let peers = Arc::new(Peers::new(
+        local.clone(),
+        parts.integrity.clone(),
+        event_queue,
+        durable_indexes,
+    ));
     peers.update_members();
     // A member that forks a new cluster ignores the membership changes that are still in its log.
-    let members_from = if view.fork().is_some() { log.last().index + 1 } else { 0 };
+    let members_from = if view.fork().is_some() {
+        log.last().index + 1
+    } else {
+        0
+    };
     let random = local.environment.random.clone();
-    let replica = Replica::new(log, options(&local), Box::new(move || random())).map_err(Arc::new)?;
+    let replica =
+        Replica::new(log, options(&local), Box::new(move || random())).map_err(Arc::new)?;
     parts.raft_status.send_replace(replica.status());
     let (handle, feed, mut applier) = replication::connect(parts, peers.clone());
     applier.members_from = members_from;
@@ -65,13 +75,27 @@ pub(crate) fn join(parts: Parts, log: Log) -> Result<Replication, Halt> {
     };
     driver.elect_alone(&mut applier)?;
     driver.begin_lineage_alone(&mut applier)?;
-    let fetch = driver.replica.lacks_store().then(|| ("fetch", peers.clone().fetch_store().boxed()));
-    let disk_space = ("disk-space", peers.clone().free_disk_space(applier.received.clone()).boxed());
+    let fetch = driver
+        .replica
+        .lacks_store()
+        .then(|| ("fetch", peers.clone().fetch_store().boxed()));
+    let disk_space = (
+        "disk-space",
+        peers
+            .clone()
+            .free_disk_space(applier.received.clone())
+            .boxed(),
+    );
     let tasks = Box::new(|node: Arc<Node>| {
         let publish = ("publish", node.membership.clone().publish().boxed());
         [publish, disk_space].into_iter().chain(fetch).collect()
     });
-    Ok(Replication { handle, driver: driver.run(stop).boxed(), applier, tasks })
+    Ok(Replication {
+        handle,
+        driver: driver.run(stop).boxed(),
+        applier,
+        tasks,
+    })
 }
 
 /// Returns the options of the replica, derived from the state of the store.
@@ -81,11 +105,23 @@ fn options(local: &LocalState) -> Options {
     let applied = view.applied();
     // A joining member knows the others but doesn't take part before it has received its first snapshot.
     let takes_part = applied != LogPosition::default();
-    let membership = if takes_part { cluster::membership(view.members()) } else { Membership::default() };
+    let membership = if takes_part {
+        cluster::membership(view.members())
+    } else {
+        Membership::default()
+    };
     Options {
-        durability: if settings.unsafe_no_fsync { Durability::Buffered } else { Durability::Synced },
+        durability: if settings.unsafe_no_fsync {
+            Durability::Buffered
+        } else {
+            Durability::Synced
+        },
         // A forked cluster has no earlier votes or acknowledgements to honour.
-        floor: if view.fork().is_some() { LogPosition::default() } else { cluster::floor(&local.identity) },
+        floor: if view.fork().is_some() {
+            LogPosition::default()
+        } else {
+            cluster::floor(&local.identity)
+        },
         election_ticks: settings.election_ticks(),
         ..Options::new(local.id(), applied, membership)
     }
@@ -125,7 +161,9 @@ impl Driver {
         if !self.replica.membership().is_only_voter(self.replica.id()) {
             return Ok(());
         }
-        let Some(op) = cluster::awaited_lineage(&self.local.view(), &self.local.environment) else { return Ok(()) };
+        let Some(op) = cluster::awaited_lineage(&self.local.view(), &self.local.environment) else {
+            return Ok(());
+        };
         self.propose_own(op);
         self.elect_alone(applier)?;
         if self.local.view().awaits_lineage() {

@@ -22,7 +22,11 @@ use crate::local::Part;
 impl Peers {
     /// Asks another member for the membership.
     pub(super) async fn members(&self, of: u64) -> Result<MembersResponse, Status> {
-        let response = self.client(of)?.members(MembersRequest {}).await?.into_inner();
+        let response = self
+            .client(of)?
+            .members(MembersRequest {})
+            .await?
+            .into_inner();
         let local = &self.local;
         lineage::check(&local.view(), of, response.lineage)?;
         if response.cluster_id != local.identity.cluster_id {
@@ -42,7 +46,9 @@ impl Peers {
 
     pub(super) fn client(&self, id: u64) -> Result<PeerClient<Channel>, Status> {
         let channel = self.links.lock().get(&id).map(Link::channel);
-        channel.unwrap_or_else(|| Err(Status::unavailable("not connected to this member"))).map(PeerClient::new)
+        channel
+            .unwrap_or_else(|| Err(Status::unavailable("not connected to this member")))
+            .map(PeerClient::new)
     }
 }
 
@@ -54,9 +60,14 @@ impl Backend for Peers {
             // response too.
             return self.members(to).await.map(Response::Members);
         }
-        let call = PeerCall { sender: Some(self.context.sender(to)), request: Some(request) };
+        let call = PeerCall {
+            sender: Some(self.context.sender(to)),
+            request: Some(request),
+        };
         let reply = self.client(to)?.call(call).await?.into_inner();
-        reply.response.ok_or_else(|| Status::unknown("stentor: this member doesn't know the response"))
+        reply
+            .response
+            .ok_or_else(|| Status::unknown("stentor: this member doesn't know the response"))
     }
 
     fn is_active(&self, id: u64) -> bool {
@@ -70,8 +81,12 @@ impl Backend for Peers {
         // failures.
         let response = self.members(of).await.ok()?;
         local.metrics.network.round_trip(of, begun.elapsed());
-        let is_expected = (response.cluster_id, response.member_id) == (local.identity.cluster_id, of);
-        Some((response.clocks.filter(|_| is_expected)?, begun..Instant::now()))
+        let is_expected =
+            (response.cluster_id, response.member_id) == (local.identity.cluster_id, of);
+        Some((
+            response.clocks.filter(|_| is_expected)?,
+            begun..Instant::now(),
+        ))
     }
 
     fn timekeepers(&self) -> Vec<u64> {

@@ -27,7 +27,9 @@ const READ_BYTES: u64 = 4 << 20;
 /// Reason why a link sends no messages, although its peer is reachable.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub(super) enum Blocker {
-    #[error("its log has another history, and the one that a majority follows will replace the other")]
+    #[error(
+        "its log has another history, and the one that a majority follows will replace the other"
+    )]
     Conflict,
     #[error("this member has an older copy of its data")]
     Outdated,
@@ -49,18 +51,31 @@ impl LinkContext {
         // responded, and make it look outdated.
         let (log, durable_index) = self.ask(|reply| Event::Summary(peer, reply)).await?;
         let sender = Some(self.sender(peer));
-        let response =
-            match self.first_response(client.compare_logs(CompareLogsRequest { sender, log: Some(log) })).await {
-                Err(status) if says_empty(&status, self.local.identity.cluster_id, peer) => {
-                    self.send(Event::Empty(peer)).await?;
-                    return Ok(Some(Blocker::PeerEmpty));
-                }
-                response => Box::new(response?),
-            };
+        let response = match self
+            .first_response(client.compare_logs(CompareLogsRequest {
+                sender,
+                log: Some(log),
+            }))
+            .await
+        {
+            Err(status) if says_empty(&status, self.local.identity.cluster_id, peer) => {
+                self.send(Event::Empty(peer)).await?;
+                return Ok(Some(Blocker::PeerEmpty));
+            }
+            response => Box::new(response?),
+        };
         self.refusals.accepted(&self.local, peer);
         let leads = response.leader == Some(peer);
         let blocker = response.is_outdated.then_some(Blocker::PeerOutdated);
-        if self.ask(|reply| Event::Report { peer, durable_index, response, reply }).await? {
+        if self
+            .ask(|reply| Event::Report {
+                peer,
+                durable_index,
+                response,
+                reply,
+            })
+            .await?
+        {
             return Ok(Some(Blocker::Conflict));
         }
         if !self.integrity.detector().is_outdated() {
@@ -68,10 +83,17 @@ impl LinkContext {
         }
         // If this fails, the link asks again.
         if leads
-            && let Ok(Ok(granted)) =
-                timeout(self.local.settings.time_limit(), client.rejoin(RejoinRequest { sender })).await
+            && let Ok(Ok(granted)) = timeout(
+                self.local.settings.time_limit(),
+                client.rejoin(RejoinRequest { sender }),
+            )
+            .await
         {
-            let RejoinResponse { floor_term: term, floor_index: index, .. } = granted.into_inner();
+            let RejoinResponse {
+                floor_term: term,
+                floor_index: index,
+                ..
+            } = granted.into_inner();
             // The driver may have stopped.
             let _ = self.send(Event::Floor(LogPosition { term, index })).await;
         }
@@ -89,9 +111,14 @@ impl Peers {
     pub(crate) fn durable_index_of(&self, id: u64) -> u64 {
         let view = self.local.view();
         // Only a forged entry can name an index that comes after its own.
-        let in_store =
-            view.members().get(id).map(|member| member.durable_index).filter(|index| *index < view.applied().index);
-        in_store.max(self.durable_indexes_in_log.get(&id).copied()).unwrap_or(0)
+        let in_store = view
+            .members()
+            .get(id)
+            .map(|member| member.durable_index)
+            .filter(|index| *index < view.applied().index);
+        in_store
+            .max(self.durable_indexes_in_log.get(&id).copied())
+            .unwrap_or(0)
     }
 }
 
@@ -100,25 +127,36 @@ impl Peers {
 ///
 /// # Errors
 /// Returns an error if the log can't be read.
-pub(crate) fn durable_indexes_in_log(log: &Log, applied: u64) -> Result<BTreeMap<u64, u64>, ReadError> {
+pub(crate) fn durable_indexes_in_log(
+    log: &Log,
+    applied: u64,
+) -> Result<BTreeMap<u64, u64>, ReadError> {
     let mut indexes = BTreeMap::new();
     let mut next = applied.max(log.hard_state().commit).max(log.start().index) + 1;
     while next <= log.last().index {
         let entries = log.entries(next, log.last().index + 1, READ_BYTES)?;
         next += entries.len().max(1) as u64;
-        indexes.extend(entries.into_iter().filter_map(published).map(|member| (member.id, member.durable_index)));
+        indexes.extend(
+            entries
+                .into_iter()
+                .filter_map(published)
+                .map(|member| (member.id, member.durable_index)),
+        );
     }
     Ok(indexes)
 }
 
 fn published(entry: Entry) -> Option<MemberRecord> {
     let index = entry.position.index;
-    let Payload::Entry(data) = Payload::of(entry).ok()? else { return None };
+    let Payload::Entry(data) = Payload::of(entry).ok()? else {
+        return None;
+    };
     let (_, body) = log_entry::split(data).ok()?;
     match log_entry::decode(body).ok()?.op? {
-        Op::Member(MemberChange { change: Some(Change::Publish(member)), .. }) if member.durable_index < index => {
-            Some(member)
-        }
+        Op::Member(MemberChange {
+            change: Some(Change::Publish(member)),
+            ..
+        }) if member.durable_index < index => Some(member),
         _ => None,
     }
 }

@@ -44,12 +44,20 @@ impl LinkContext {
     pub(super) fn sender(&self, to: u64) -> Sender {
         let identity = &self.local.identity;
         let lineage = Some(describe_lineage(&self.local.view(), to));
-        Sender { cluster_id: identity.cluster_id, member_id: identity.member_id, to, lineage }
+        Sender {
+            cluster_id: identity.cluster_id,
+            member_id: identity.member_id,
+            to,
+            lineage,
+        }
     }
 
     /// Returns a channel to the member at `url`.
     pub(super) fn channel(&self, url: &str) -> Result<Channel, Status> {
-        self.local.environment.dialer.channel(url, &self.local.settings)
+        self.local
+            .environment
+            .dialer
+            .channel(url, &self.local.settings)
     }
 
     /// Waits for the response to a call that opens a link, with a timeout.
@@ -58,16 +66,24 @@ impl LinkContext {
         call: impl Future<Output = Result<Response<T>, Status>>,
     ) -> Result<T, Status> {
         let response = timeout(self.local.settings.first_response_timeout(), call).await;
-        Ok(response.map_err(|_| Status::deadline_exceeded("no response in time"))??.into_inner())
+        Ok(response
+            .map_err(|_| Status::deadline_exceeded("no response in time"))??
+            .into_inner())
     }
 
     /// Sends an event to the driver.
     pub(crate) async fn send(&self, event: Event) -> Result<(), EtcdError> {
-        self.events.send(event).await.map_err(|_| EtcdError::Stopped)
+        self.events
+            .send(event)
+            .await
+            .map_err(|_| EtcdError::Stopped)
     }
 
     /// Sends an event to the driver, and waits for its reply.
-    pub(crate) async fn ask<T>(&self, event: impl FnOnce(oneshot::Sender<T>) -> Event) -> Result<T, EtcdError> {
+    pub(crate) async fn ask<T>(
+        &self,
+        event: impl FnOnce(oneshot::Sender<T>) -> Event,
+    ) -> Result<T, EtcdError> {
         let (reply, replied) = oneshot::channel();
         self.send(event(reply)).await?;
         replied.await.map_err(|_| EtcdError::Stopped)
@@ -75,7 +91,9 @@ impl LinkContext {
 
     /// Returns the pause after a failed transfer of a store, given the number of failures before it.
     pub(super) fn backoff(&self, failures: u32) -> Duration {
-        self.pause().saturating_mul(2_u32.saturating_pow(failures)).min(MAX_BACKOFF)
+        self.pause()
+            .saturating_mul(2_u32.saturating_pow(failures))
+            .min(MAX_BACKOFF)
     }
 
     pub(super) fn pause(&self) -> Duration {

@@ -17,7 +17,10 @@ impl Peers {
     /// Reacts to each store that didn't fit on the disk. Never returns.
     pub(crate) async fn free_disk_space(self: Arc<Self>, received: Arc<dyn Received>) {
         let local = &self.local;
-        let is_repair = local.identity.repair.is_some_and(|repair| repair.time_unix_ms > 0);
+        let is_repair = local
+            .identity
+            .repair
+            .is_some_and(|repair| repair.time_unix_ms > 0);
         let awaits_repair = || is_repair && local.progress.applied() == 0;
         let mut has_deleted = false;
         loop {
@@ -28,9 +31,15 @@ impl Peers {
                 "the disk has no room for the store of another member"
             );
             // The check takes a while, in which another transfer may succeed.
-            if !has_deleted && awaits_repair() && self.is_majority_intact().await && awaits_repair() {
+            if !has_deleted && awaits_repair() && self.is_majority_intact().await && awaits_repair()
+            {
                 let received = received.clone();
-                match local.environment.workers.blocking(move || received.delete_damaged()).await {
+                match local
+                    .environment
+                    .workers
+                    .blocking(move || received.delete_damaged())
+                    .await
+                {
                     Ok(Err(error)) => warn!(%error, "can't delete the damaged store"),
                     _ => has_deleted = true,
                 }
@@ -44,12 +53,20 @@ impl Peers {
         let backend: &dyn Backend = self;
         let voters: Vec<_> = self.local.view().members().voters().collect();
         let majority = voters.len() / 2 + 1;
-        let others = Vec::from_iter(voters.into_iter().filter(|id| *id != self.local.id() && self.is_active(*id)));
+        let others = Vec::from_iter(
+            voters
+                .into_iter()
+                .filter(|id| *id != self.local.id() && self.is_active(*id)),
+        );
         if others.len() < majority {
             return false;
         }
-        let reports: FuturesUnordered<_> = others.into_iter().map(|id| backend.hash_report(id, 0, 0)).collect();
-        let intact = reports.filter_map(|report| std::future::ready(report.ok().and_then(|report| report.hash)));
+        let reports: FuturesUnordered<_> = others
+            .into_iter()
+            .map(|id| backend.hash_report(id, 0, 0))
+            .collect();
+        let intact = reports
+            .filter_map(|report| std::future::ready(report.ok().and_then(|report| report.hash)));
         intact.take(majority).count().await == majority
     }
 }

@@ -15,7 +15,11 @@ pub(crate) enum Event {
     Validate(Message, oneshot::Sender<Result<(), InvalidMessage>>),
     /// A received store, complete on disk, with its position and membership. It has no message if this member has
     /// asked for it.
-    Received(Option<Message>, Box<(LogPosition, Membership)>, ReceivedStore),
+    Received(
+        Option<Message>,
+        Box<(LogPosition, Membership)>,
+        ReceivedStore,
+    ),
     /// The member can't be reached.
     Unreachable(u64),
     /// The member has responded that it has no data at all.
@@ -38,7 +42,12 @@ pub(crate) enum Event {
     CompareLogs(u64, LogSummary, oneshot::Sender<CompareLogsResponse>),
     /// The report of a peer that had the entry `durable_index` before it was asked. The reply is whether the logs
     /// conflict.
-    Report { peer: u64, durable_index: u64, response: Box<CompareLogsResponse>, reply: oneshot::Sender<bool> },
+    Report {
+        peer: u64,
+        durable_index: u64,
+        response: Box<CompareLogsResponse>,
+        reply: oneshot::Sender<bool>,
+    },
     /// The leader has committed a floor for this member.
     Floor(LogPosition),
 }

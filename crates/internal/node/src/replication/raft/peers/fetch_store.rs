@@ -25,9 +25,16 @@ impl Peers {
         let mut status = self.local.raft_status.clone();
         let check_at = Instant::now() + self.local.settings.repair_timeout();
         for failures in 0.. {
-            let _ = timeout(leader_timeout, status.wait_for(|status| status.leader.is_some())).await;
+            let _ = timeout(
+                leader_timeout,
+                status.wait_for(|status| status.leader.is_some()),
+            )
+            .await;
             let RaftStatus { leader, .. } = *status.borrow();
-            let members = leader.map_or_else(|| self.links.lock().keys().copied().collect(), |leader| vec![leader]);
+            let members = leader.map_or_else(
+                || self.links.lock().keys().copied().collect(),
+                |leader| vec![leader],
+            );
             let mut reasons = Vec::new();
             for id in members {
                 if progress.applied() == 0
@@ -58,10 +65,16 @@ impl Peers {
 
     async fn ask_for_store(&self, id: u64, progress: &Progress) -> Result<(), Status> {
         if !self.is_active(id) {
-            return Err(Status::unavailable("it can't be reached, or has another history"));
+            return Err(Status::unavailable(
+                "it can't be reached, or has another history",
+            ));
         }
         let sender = Some(self.context.sender(id));
-        let request = SendStoreRequest { sender, log_start: progress.log_start(), committed: progress.committed() };
+        let request = SendStoreRequest {
+            sender,
+            log_start: progress.log_start(),
+            committed: progress.committed(),
+        };
         self.client(id)?.send_store(request).await.map(drop)
     }
 }

@@ -40,7 +40,13 @@ pub(crate) fn check(view: &View, from: u64, theirs: Option<Lineage>) -> Result<(
     if is_shared(describe_lineage(view, from), theirs.unwrap_or_default()) {
         return Ok(());
     }
-    Err(Status::failed_precondition(if view.members().is_removed(from) { SUPERSEDED } else { FOREIGN }))
+    Err(Status::failed_precondition(
+        if view.members().is_removed(from) {
+            SUPERSEDED
+        } else {
+            FOREIGN
+        },
+    ))
 }
 
 fn is_shared(a: Lineage, b: Lineage) -> bool {
@@ -79,16 +85,33 @@ impl Refusals {
         let now = Instant::now();
         let was_refused = local.lineage_status.borrow().is_refused;
         let mut by_member = self.by_member.lock();
-        let recent = by_member.get(&by).map(|last| last.logged).filter(|logged| now < *logged + LOG_INTERVAL);
-        by_member.insert(by, Refusal { is_superseded: reason == SUPERSEDED, logged: recent.unwrap_or(now) });
+        let recent = by_member
+            .get(&by)
+            .map(|last| last.logged)
+            .filter(|logged| now < *logged + LOG_INTERVAL);
+        by_member.insert(
+            by,
+            Refusal {
+                is_superseded: reason == SUPERSEDED,
+                logged: recent.unwrap_or(now),
+            },
+        );
         drop(by_member);
         self.update(local);
         let name = local.name_of(by);
         let is_refused = local.lineage_status.borrow().is_refused;
         if is_refused && (recent.is_none() || !was_refused) {
-            error!(reason, help = HELP, "not serving clients, because {name} has the data of another lineage");
+            error!(
+                reason,
+                help = HELP,
+                "not serving clients, because {name} has the data of another lineage"
+            );
         } else if recent.is_none() {
-            warn!(reason, help = HELP, "continuing without {name}, which has the data of another lineage");
+            warn!(
+                reason,
+                help = HELP,
+                "continuing without {name}, which has the data of another lineage"
+            );
         }
     }
 
@@ -104,15 +127,22 @@ impl Refusals {
         let by_member = self.by_member.lock();
         let view = local.view();
         let voters = view.members().voters().count();
-        let accepting = view.members().voters().filter(|id| !by_member.contains_key(id)).count();
-        let is_superseded =
-            by_member.iter().any(|(id, refusal)| refusal.is_superseded && view.members().get(*id).is_some());
+        let accepting = view
+            .members()
+            .voters()
+            .filter(|id| !by_member.contains_key(id))
+            .count();
+        let is_superseded = by_member
+            .iter()
+            .any(|(id, refusal)| refusal.is_superseded && view.members().get(*id).is_some());
         let now = LineageStatus {
             has_begun: view.lineage().id != 0,
             is_awaited: view.awaits_lineage(),
             is_refused: is_superseded || (accepting < voters && accepting <= voters / 2),
         };
-        local.lineage_status.send_if_modified(|status| std::mem::replace(status, now) != now);
+        local
+            .lineage_status
+            .send_if_modified(|status| std::mem::replace(status, now) != now);
     }
 }
 
@@ -122,8 +152,17 @@ mod tests {
 
     #[test]
     fn only_members_that_lag_may_have_another_lineage() {
-        let of = |id, parent| Lineage { id, parent, ..Lineage::default() };
-        let restored = |id, knows_receiver| Lineage { id, parent: 0, is_restored: true, knows_receiver };
+        let of = |id, parent| Lineage {
+            id,
+            parent,
+            ..Lineage::default()
+        };
+        let restored = |id, knows_receiver| Lineage {
+            id,
+            parent: 0,
+            is_restored: true,
+            knows_receiver,
+        };
         for (a, b, expected) in [
             (of(1, 0), of(1, 0), true),
             (of(1, 0), of(2, 0), false),
@@ -136,7 +175,11 @@ mod tests {
             // A member that is being repaired has no data.
             (of(0, 0), restored(1, true), true),
         ] {
-            assert_eq!([is_shared(a, b), is_shared(b, a)], [expected; 2], "{a:?}, {b:?}");
+            assert_eq!(
+                [is_shared(a, b), is_shared(b, a)],
+                [expected; 2],
+                "{a:?}, {b:?}"
+            );
         }
     }
 }

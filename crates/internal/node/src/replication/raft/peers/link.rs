@@ -59,9 +59,24 @@ impl Link {
         let channel = context.channel(&url);
         let unary = Mutex::new(UnaryChannel { url, channel });
         let metrics = context.local.metrics.network.outgoing(to);
-        let remote = Arc::new(Remote { urls, is_open: false.into(), is_silent: false.into(), unary, metrics });
-        let task = LinkTask { remote: remote.clone(), context, to, messages };
-        Link { remote, queue, _task: AbortOnDropHandle::new(tokio::spawn(task.run())) }
+        let remote = Arc::new(Remote {
+            urls,
+            is_open: false.into(),
+            is_silent: false.into(),
+            unary,
+            metrics,
+        });
+        let task = LinkTask {
+            remote: remote.clone(),
+            context,
+            to,
+            messages,
+        };
+        Link {
+            remote,
+            queue,
+            _task: AbortOnDropHandle::new(tokio::spawn(task.run())),
+        }
     }
 
     pub(super) fn urls(&self) -> &[String] {
@@ -80,7 +95,8 @@ impl Link {
     }
 
     pub(super) fn is_active(&self) -> bool {
-        self.remote.is_open.load(Ordering::Relaxed) && !self.remote.is_silent.load(Ordering::Relaxed)
+        self.remote.is_open.load(Ordering::Relaxed)
+            && !self.remote.is_silent.load(Ordering::Relaxed)
     }
 }
 
@@ -95,17 +111,37 @@ impl LinkTask {
     async fn run(mut self) {
         let mut failures = 0_usize;
         loop {
-            let url = self.remote.urls.get(failures % self.remote.urls.len().max(1)).cloned().unwrap_or_default();
-            let error =
-                self.connect(&url).await.err().unwrap_or_else(|| Status::unavailable("closed by the other member"));
+            let url = self
+                .remote
+                .urls
+                .get(failures % self.remote.urls.len().max(1))
+                .cloned()
+                .unwrap_or_default();
+            let error = self
+                .connect(&url)
+                .await
+                .err()
+                .unwrap_or_else(|| Status::unavailable("closed by the other member"));
             if self.remote.is_open.swap(false, Ordering::Relaxed) {
-                warn!(url, error = error.message(), "lost the connection to {}", self.context.local.name_of(self.to));
+                warn!(
+                    url,
+                    error = error.message(),
+                    "lost the connection to {}",
+                    self.context.local.name_of(self.to)
+                );
                 failures = 0;
             } else if failures == 0 {
-                info!(url, error = error.message(), "can't connect to {} yet", self.context.local.name_of(self.to));
+                info!(
+                    url,
+                    error = error.message(),
+                    "can't connect to {} yet",
+                    self.context.local.name_of(self.to)
+                );
             }
             failures += 1;
-            self.context.refusals.failed(&self.context.local, self.to, &error);
+            self.context
+                .refusals
+                .failed(&self.context.local, self.to, &error);
             if error.code() == Code::FailedPrecondition && error.message() == REMOVED {
                 self.context.local.removed.cancel();
             }
@@ -163,23 +199,37 @@ impl LinkTask {
         let mut announced = self.context.sender(self.to);
         let gone = || Status::unavailable("the connection was closed");
         requests
-            .try_send(MessagesRequest { sender: Some(announced), ..MessagesRequest::default() })
+            .try_send(MessagesRequest {
+                sender: Some(announced),
+                ..MessagesRequest::default()
+            })
             .map_err(|_| gone())?;
-        let mut ended = self.context.first_response(client.messages(ReceiverStream::new(outgoing))).await?;
+        let mut ended = self
+            .context
+            .first_response(client.messages(ReceiverStream::new(outgoing)))
+            .await?;
         self.remote.is_silent.store(false, Ordering::Relaxed);
         self.remote.is_open.store(true, Ordering::Relaxed);
         if self.remote.unary.lock().url != url {
             let channel = self.context.channel(url);
-            *self.remote.unary.lock() = UnaryChannel { url: url.to_owned(), channel };
+            *self.remote.unary.lock() = UnaryChannel {
+                url: url.to_owned(),
+                channel,
+            };
         }
         // This is etcd's wording, which scripts wait for.
-        info!(peer = self.context.local.name_of(self.to), url, "established TCP streaming connection with remote peer");
+        info!(
+            peer = self.context.local.name_of(self.to),
+            url, "established TCP streaming connection with remote peer"
+        );
         let remote = self.remote.clone();
         let silence_timeout = KEEPALIVE + self.context.local.settings.response_timeout();
         let closing = async {
             loop {
                 let keepalive = timeout(silence_timeout, ended.message()).await;
-                remote.is_silent.store(keepalive.is_err(), Ordering::Relaxed);
+                remote
+                    .is_silent
+                    .store(keepalive.is_err(), Ordering::Relaxed);
                 if let Ok(response) = keepalive
                     && response?.is_none()
                 {
@@ -191,11 +241,16 @@ impl LinkTask {
             loop {
                 // Reserve a slot first, so that all messages that arrive meanwhile share a request.
                 let permit = requests.reserve().await.map_err(|_| gone())?;
-                let Some(first) = self.messages.recv().await else { return Ok(()) };
+                let Some(first) = self.messages.recv().await else {
+                    return Ok(());
+                };
                 // Send the identity again if it has changed, as it does when a lineage begins.
                 let now = self.context.sender(self.to);
                 let sender = (std::mem::replace(&mut announced, now) != now).then_some(now);
-                permit.send(MessagesRequest { sender, ..self.gather(first) });
+                permit.send(MessagesRequest {
+                    sender,
+                    ..self.gather(first)
+                });
             }
         };
         tokio::select! {
@@ -213,10 +268,27 @@ impl LinkTask {
         while let Some(message) = next {
             bytes += prost::Message::encoded_len(&message);
             messages.push(message);
-            next = if bytes < REQUEST_BYTES { self.messages.try_recv().ok() } else { None };
+            next = if bytes < REQUEST_BYTES {
+                self.messages.try_recv().ok()
+            } else {
+                None
+            };
         }
         self.remote.metrics.bytes.inc_by(bytes as u64);
-        let Mark { index: applied, checksum } = self.context.integrity.checksums.newest().unwrap_or_default();
-        MessagesRequest { sender: None, messages, applied, checksum }
+        let Mark {
+            index: applied,
+            checksum,
+        } = self
+            .context
+            .integrity
+            .checksums
+            .newest()
+            .unwrap_or_default();
+        MessagesRequest {
+            sender: None,
+            messages,
+            applied,
+            checksum,
+        }
     }
 }

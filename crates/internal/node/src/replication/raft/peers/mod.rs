@@ -100,13 +100,19 @@ impl Peers {
         let members = view.members();
         let own = self.local.id();
         let mut links = self.links.lock();
-        links.retain(|id, link| members.get(*id).is_some_and(|member| member.peer_urls == link.urls()));
+        links.retain(|id, link| {
+            members
+                .get(*id)
+                .is_some_and(|member| member.peer_urls == link.urls())
+        });
         for member in members.iter().filter(|member| member.id != own) {
-            links
-                .entry(member.id)
-                .or_insert_with(|| Link::open(self.context.clone(), member.id, member.peer_urls.clone()));
+            links.entry(member.id).or_insert_with(|| {
+                Link::open(self.context.clone(), member.id, member.peer_urls.clone())
+            });
         }
-        self.snapshots.lock().retain(|id, _| members.get(*id).is_some());
+        self.snapshots
+            .lock()
+            .retain(|id, _| members.get(*id).is_some());
         if members.is_removed(own) {
             self.local.removed.cancel();
         }
@@ -119,7 +125,12 @@ impl Peers {
 
     /// Returns the URLs of all links.
     pub(crate) fn urls(&self) -> Vec<String> {
-        self.links.lock().values().flat_map(Link::urls).cloned().collect()
+        self.links
+            .lock()
+            .values()
+            .flat_map(Link::urls)
+            .cloned()
+            .collect()
     }
 
     /// Returns whether `id` is another member of this cluster. The store may not contain a member that joined a moment
@@ -162,15 +173,21 @@ impl Peers {
 
     /// Creates links to the members in `response` that this member doesn't know.
     fn link_to_new(&self, response: MembersResponse) {
-        let LocalState { identity, store, .. } = &*self.local;
+        let LocalState {
+            identity, store, ..
+        } = &*self.local;
         if response.cluster_id != identity.cluster_id {
             return;
         }
         let view = store.view();
-        let is_new = |member: &MemberRecord| member.id != identity.member_id && !view.members().is_removed(member.id);
+        let is_new = |member: &MemberRecord| {
+            member.id != identity.member_id && !view.members().is_removed(member.id)
+        };
         let mut links = self.links.lock();
         for member in response.members.into_iter().filter(is_new) {
-            links.entry(member.id).or_insert_with(|| Link::open(self.context.clone(), member.id, member.peer_urls));
+            links
+                .entry(member.id)
+                .or_insert_with(|| Link::open(self.context.clone(), member.id, member.peer_urls));
         }
     }
 
@@ -191,9 +208,19 @@ impl Peers {
         for message in messages {
             let to = message.to();
             if message.is_snapshot() {
-                let urls = links.get(&to).map(|link| link.urls().to_vec()).unwrap_or_default();
-                let sending = tokio::spawn(send_store::send_snapshot(self.context.clone(), to, urls, message));
-                self.snapshots.lock().insert(to, AbortOnDropHandle::new(sending));
+                let urls = links
+                    .get(&to)
+                    .map(|link| link.urls().to_vec())
+                    .unwrap_or_default();
+                let sending = tokio::spawn(send_store::send_snapshot(
+                    self.context.clone(),
+                    to,
+                    urls,
+                    message,
+                ));
+                self.snapshots
+                    .lock()
+                    .insert(to, AbortOnDropHandle::new(sending));
                 continue;
             }
             let Some(link) = links.get(&to) else {
@@ -209,14 +236,22 @@ impl Peers {
 
     /// Sends the store to a member that has asked for it.
     pub(crate) async fn send_store(&self, to: u64) -> Result<(), tonic::Status> {
-        let urls = self.links.lock().get(&to).map(|link| link.urls().to_vec()).unwrap_or_default();
+        let urls = self
+            .links
+            .lock()
+            .get(&to)
+            .map(|link| link.urls().to_vec())
+            .unwrap_or_default();
         send_store::send(&self.context, to, &urls, None).await
     }
 }
 
 impl Subscriber for Peers {
     fn notify(&self, effect: Effect<'_>, _: &Store) {
-        if matches!(effect, Effect::MembersChanged | Effect::LineageBegun | Effect::StoreReplaced) {
+        if matches!(
+            effect,
+            Effect::MembersChanged | Effect::LineageBegun | Effect::StoreReplaced
+        ) {
             self.update_members();
         }
     }

@@ -28,7 +28,10 @@ struct Logged {
 
 impl Rejections {
     pub(super) fn new(metrics: Metrics) -> Rejections {
-        Rejections { metrics, by_reason: Mutex::default() }
+        Rejections {
+            metrics,
+            by_reason: Mutex::default(),
+        }
     }
 
     /// Counts one message that claims to come from `from`. `reason` is the label of the metric, and `error` is logged.
@@ -49,7 +52,17 @@ impl Rejections {
                 logged.suppressed += 1;
                 None
             }
-            _ => Some(by_reason.insert(reason, Logged { at: now, suppressed: 0 }).map_or(0, |last| last.suppressed)),
+            _ => Some(
+                by_reason
+                    .insert(
+                        reason,
+                        Logged {
+                            at: now,
+                            suppressed: 0,
+                        },
+                    )
+                    .map_or(0, |last| last.suppressed),
+            ),
         }
     }
 }
@@ -64,10 +77,18 @@ mod tests {
         let (registry, metrics) = metrics();
         let rejections = Rejections::new(metrics.clone());
         assert_eq!(rejections.suppressed("term"), Some(0));
-        assert_eq!([rejections.suppressed("term"), rejections.suppressed("commit")], [None, Some(0)]);
+        assert_eq!(
+            [
+                rejections.suppressed("term"),
+                rejections.suppressed("commit")
+            ],
+            [None, Some(0)]
+        );
         tokio::time::advance(LOG_INTERVAL).await;
         assert_eq!(rejections.suppressed("term"), Some(1));
         (0..3).for_each(|_| rejections.add(1, "term", &"wrong"));
-        assert!(text(&registry).contains("stentor_peer_rejected_messages_total{reason=\"term\"} 3"));
+        assert!(
+            text(&registry).contains("stentor_peer_rejected_messages_total{reason=\"term\"} 3")
+        );
     }
 }

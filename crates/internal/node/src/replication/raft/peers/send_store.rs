@@ -31,11 +31,19 @@ const STALL_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Sends the store that Raft has announced, and reports the result to the driver. Raft repeats a failed transfer at
 /// once, so a failure is reported only after a pause.
-pub(super) async fn send_snapshot(context: Arc<LinkContext>, to: u64, urls: Vec<String>, message: Message) {
+pub(super) async fn send_snapshot(
+    context: Arc<LinkContext>,
+    to: u64,
+    urls: Vec<String>,
+    message: Message,
+) {
     let sent = send(&context, to, &urls, Some(message)).await;
     let failures = context.failed_transfers.lock().remove(&to).unwrap_or(0);
     if let Err(error) = &sent {
-        context.failed_transfers.lock().insert(to, failures.saturating_add(1));
+        context
+            .failed_transfers
+            .lock()
+            .insert(to, failures.saturating_add(1));
         let pause = context.backoff(failures);
         warn!(error = error.message(), retry_in = ?pause, "can't send the store to {}", context.local.name_of(to));
         sleep(pause).await;
@@ -64,25 +72,44 @@ pub(super) async fn send(
     Err(Status::unavailable(reasons.join("; ")))
 }
 
-async fn try_send(context: &LinkContext, to: u64, url: &str, mut message: Option<Message>) -> Result<u64, Status> {
+async fn try_send(
+    context: &LinkContext,
+    to: u64,
+    url: &str,
+    mut message: Option<Message>,
+) -> Result<u64, Status> {
     let local = &context.local;
     if context.integrity.is_disputed() {
         // Another copy would give this data the majority in the dispute, even if it is wrong.
         return Err(Status::unavailable("the data of this member is disputed"));
     }
-    let channel = local.environment.dialer.bulk_channel(url, &local.settings)?;
+    let channel = local
+        .environment
+        .dialer
+        .bulk_channel(url, &local.settings)?;
     let store = local.store.clone();
     let workers = local.environment.workers;
-    let begun = workers.blocking(move || store.member_snapshot(env!("CARGO_PKG_VERSION"))).await;
-    let (view, reader) = begun.map_err(|e| Status::unavailable(e.to_string()))?.map_err(internal)?;
+    let begun = workers
+        .blocking(move || store.member_snapshot(env!("CARGO_PKG_VERSION")))
+        .await;
+    let (view, reader) = begun
+        .map_err(|e| Status::unavailable(e.to_string()))?
+        .map_err(internal)?;
     // The store may have advanced since the message was created, so the message gets the position of this view.
     let applied = view.applied();
     if let Some(message) = &mut message {
         message.set_snapshot(applied, &membership(view.members()));
     }
     drop(view);
-    let message = message.map(|message| message.to_wire()).transpose().map_err(internal)?;
-    let first = SnapshotRequest { sender: Some(context.sender(to)), message, chunk: Bytes::new() };
+    let message = message
+        .map(|message| message.to_wire())
+        .transpose()
+        .map_err(internal)?;
+    let first = SnapshotRequest {
+        sender: Some(context.sender(to)),
+        message,
+        chunk: Bytes::new(),
+    };
     info!(
         estimated_bytes = reader.remaining_bytes(),
         index = applied.index,
@@ -114,12 +141,21 @@ async fn feed(
             Ok(Ok(())) => sent.inc_by(len as u64),
             // The call has ended, and its status says why.
             Ok(Err(_)) => return Ok(()),
-            Err(_) => return Err(Status::deadline_exceeded("it has stopped reading: check its disk and the network")),
+            Err(_) => {
+                return Err(Status::deadline_exceeded(
+                    "it has stopped reading: check its disk and the network",
+                ));
+            }
         };
         let step = workers.blocking(move || (reader.next_chunk(CHUNK_BYTES), reader));
         let (chunk, rest) = step.await.map_err(|e| Status::unavailable(e.to_string()))?;
-        let Some(chunk) = chunk.map_err(internal)? else { return Ok(()) };
-        request = SnapshotRequest { chunk, ..SnapshotRequest::default() };
+        let Some(chunk) = chunk.map_err(internal)? else {
+            return Ok(());
+        };
+        request = SnapshotRequest {
+            chunk,
+            ..SnapshotRequest::default()
+        };
         reader = rest;
     }
 }
@@ -134,14 +170,28 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn a_receiver_that_stops_reading_does_not_block_compaction() {
-        let store = Store::open(MemoryEngine::open(&Disk::new()).unwrap(), Default::default()).unwrap();
+        let store = Store::open(
+            MemoryEngine::open(&Disk::new()).unwrap(),
+            Default::default(),
+        )
+        .unwrap();
         let reader = store.snapshot("test").unwrap();
         store.compact(store.view().revision()).unwrap();
         assert_eq!(store.compact_step(1).unwrap(), CompactionStep::Waiting);
         let (requests, _unread) = mpsc::channel(1);
         let begun = Instant::now();
-        let fed = feed(SnapshotRequest::default(), reader, requests, Workers::Tasks, Counter::default()).await;
-        assert_eq!((fed.unwrap_err().code(), begun.elapsed()), (tonic::Code::DeadlineExceeded, STALL_TIMEOUT));
+        let fed = feed(
+            SnapshotRequest::default(),
+            reader,
+            requests,
+            Workers::Tasks,
+            Counter::default(),
+        )
+        .await;
+        assert_eq!(
+            (fed.unwrap_err().code(), begun.elapsed()),
+            (tonic::Code::DeadlineExceeded, STALL_TIMEOUT)
+        );
         assert_ne!(store.compact_step(1).unwrap(), CompactionStep::Waiting);
     }
 }

@@ -79,36 +79,82 @@ mod tests {
     use super::*;
 
     fn encoded(op: Op) -> Bytes {
-        log_entry::encode(ProposalId { member_id: 1, number: 2 }, &LogEntry { op: Some(op), ..LogEntry::default() })
+        log_entry::encode(
+            ProposalId {
+                member_id: 1,
+                number: 2,
+            },
+            &LogEntry {
+                op: Some(op),
+                ..LogEntry::default()
+            },
+        )
     }
 
     fn check(data: Bytes, change: Option<RaftChange>) -> Result<(), EntryError> {
         const PROPOSE: u32 = 2;
-        let entries = vec![RaftEntry { data, change, ..RaftEntry::default() }];
-        check_entries(&Message::from_wire(RaftMessage { kind: PROPOSE, entries, ..RaftMessage::default() }).unwrap())
+        let entries = vec![RaftEntry {
+            data,
+            change,
+            ..RaftEntry::default()
+        }];
+        check_entries(
+            &Message::from_wire(RaftMessage {
+                kind: PROPOSE,
+                entries,
+                ..RaftMessage::default()
+            })
+            .unwrap(),
+        )
     }
 
     #[test]
     fn proposals_that_would_halt_every_member_are_rejected() {
-        let put = |key: &'static str| encoded(Op::Put(PutRequest { key: key.into(), ..PutRequest::default() }));
+        let put = |key: &'static str| {
+            encoded(Op::Put(PutRequest {
+                key: key.into(),
+                ..PutRequest::default()
+            }))
+        };
         assert!(check(put("k"), None).is_ok());
-        assert!(matches!(check(put(""), None), Err(EntryError::Refused(EtcdError::EmptyKey))));
+        assert!(matches!(
+            check(put(""), None),
+            Err(EntryError::Refused(EtcdError::EmptyKey))
+        ));
         let cut = put("k").slice(..20);
-        assert!(matches!(check(cut, None), Err(EntryError::Unreadable(LogEntryError::Malformed(_)))));
-        assert!(matches!(check("\u{9}".into(), None), Err(EntryError::Unreadable(LogEntryError::TooNew(9)))));
+        assert!(matches!(
+            check(cut, None),
+            Err(EntryError::Unreadable(LogEntryError::Malformed(_)))
+        ));
+        assert!(matches!(
+            check("\u{9}".into(), None),
+            Err(EntryError::Unreadable(LogEntryError::TooNew(9)))
+        ));
     }
 
     #[test]
     fn log_and_store_apply_the_same_membership_change() {
-        let remove = |id| encoded(Op::Member(MemberChange { change: Some(Change::Remove(id)), ..Default::default() }));
+        let remove = |id| {
+            encoded(Op::Member(MemberChange {
+                change: Some(Change::Remove(id)),
+                ..Default::default()
+            }))
+        };
         let change = |member_id| Some(RaftChange { kind: 2, member_id });
         assert!(check(remove(7), change(7)).is_ok());
-        for (data, change) in [(remove(7), change(8)), (remove(7), None), (encoded(Op::Put(put())), change(7))] {
+        for (data, change) in [
+            (remove(7), change(8)),
+            (remove(7), None),
+            (encoded(Op::Put(put())), change(7)),
+        ] {
             assert!(matches!(check(data, change), Err(EntryError::Mismatch)));
         }
     }
 
     fn put() -> PutRequest {
-        PutRequest { key: "k".into(), ..PutRequest::default() }
+        PutRequest {
+            key: "k".into(),
+            ..PutRequest::default()
+        }
     }
 }

@@ -15,9 +15,9 @@ use stentor_mvcc::engine::Engine;
 use stentor_proto::EtcdError;
 use stentor_proto::peerpb::peer_server::{Peer, PeerServer};
 use stentor_proto::peerpb::{
-    CompareLogsRequest, CompareLogsResponse, Lineage, MembersRequest, MembersResponse, MessagesRequest,
-    MessagesResponse, PeerCall, PeerReply, RaftMessage, RejoinRequest, RejoinResponse, SendStoreRequest,
-    SendStoreResponse, Sender, SnapshotRequest, SnapshotResponse,
+    CompareLogsRequest, CompareLogsResponse, Lineage, MembersRequest, MembersResponse,
+    MessagesRequest, MessagesResponse, PeerCall, PeerReply, RaftMessage, RejoinRequest,
+    RejoinResponse, SendStoreRequest, SendStoreResponse, Sender, SnapshotRequest, SnapshotResponse,
 };
 use stentor_proto::storagepb::LineageRecord;
 use stentor_raft::Message;
@@ -45,12 +45,28 @@ use crate::storage::{Received, ReceivedStore};
 
 /// Returns the gRPC service for the other members, which serves `node` until `stop`. The stores that they send are
 /// written to `received`. A node on a journal has no such service, so its routes are empty.
-pub fn peer_service(node: Arc<Node>, received: Arc<dyn Received>, stop: CancellationToken) -> Routes {
+pub fn peer_service(
+    node: Arc<Node>,
+    received: Arc<dyn Received>,
+    stop: CancellationToken,
+) -> Routes {
     let backend: Arc<dyn Any + Send + Sync> = node.replication.backend.clone();
-    let Ok(peers) = backend.downcast::<Peers>() else { return Routes::default() };
+    let Ok(peers) = backend.downcast::<Peers>() else {
+        return Routes::default();
+    };
     let limit = node.local.settings.max_message_bytes();
-    let service = PeerService { node, peers, received, receiving: Arc::new(Semaphore::new(1)), stop };
-    Routes::new(PeerServer::new(service).max_decoding_message_size(limit).max_encoding_message_size(limit))
+    let service = PeerService {
+        node,
+        peers,
+        received,
+        receiving: Arc::new(Semaphore::new(1)),
+        stop,
+    };
+    Routes::new(
+        PeerServer::new(service)
+            .max_decoding_message_size(limit)
+            .max_encoding_message_size(limit),
+    )
 }
 
 /// gRPC service `Peer`.
@@ -69,24 +85,31 @@ impl PeerService {
     /// member. Returns the sender's id.
     async fn check(&self, sender: Option<&Sender>) -> Result<u64, Status> {
         self.check_integrity()?;
-        let sender = sender.ok_or_else(|| Status::invalid_argument("stentor: the request doesn't name its sender"))?;
+        let sender = sender.ok_or_else(|| {
+            Status::invalid_argument("stentor: the request doesn't name its sender")
+        })?;
         let identity = self.node.identity();
         if sender.cluster_id != identity.cluster_id {
-            let other =
-                "it belongs to another cluster. If it should not, one of the two was restored or has lost its data";
-            self.peers.rejections.add(sender.member_id, "cluster", &other);
+            let other = "it belongs to another cluster. If it should not, one of the two was restored or has lost its data";
+            self.peers
+                .rejections
+                .add(sender.member_id, "cluster", &other);
             return Err(EtcdError::ClusterIDMismatch.into());
         }
         self.check_lineage(sender.member_id, sender.lineage)?;
         if sender.to != identity.member_id {
-            return Err(Status::failed_precondition("stentor: the request is for another member"));
+            return Err(Status::failed_precondition(
+                "stentor: the request is for another member",
+            ));
         }
         if self.node.view().members().is_removed(sender.member_id) {
             return Err(Status::failed_precondition(REMOVED));
         }
         if !self.peers.is_member(sender.member_id).await {
             let unknown = "stentor: the sender is no member of this cluster";
-            self.peers.rejections.add(sender.member_id, "sender", &unknown);
+            self.peers
+                .rejections
+                .add(sender.member_id, "sender", &unknown);
             return Err(Status::permission_denied(unknown));
         }
         Ok(sender.member_id)
@@ -94,15 +117,30 @@ impl PeerService {
 
     fn check_lineage(&self, from: u64, theirs: Option<Lineage>) -> Result<(), Status> {
         let checked = lineage::check(&self.node.view(), from, theirs);
-        checked.inspect_err(|status| self.peers.rejections.add(from, "lineage", &status.message()))
+        checked.inspect_err(|status| {
+            self.peers
+                .rejections
+                .add(from, "lineage", &status.message())
+        })
     }
 
     /// Checks that this member may use a store that another one has sent.
     fn check_received(&self, from: u64, engine: &dyn Engine) -> Result<(), Status> {
-        let LineageRecord { id, parent, .. } = stentor_state::lineage(engine).map_err(store_status)?;
-        self.check_lineage(from, Some(Lineage { id, parent, ..Lineage::default() }))?;
-        let checked = version::of(engine).and_then(|of| version::check(of, self.node.local.settings.supported_version));
-        checked.inspect_err(|error| self.peers.rejections.add(from, "version", error)).map_err(store_status)
+        let LineageRecord { id, parent, .. } =
+            stentor_state::lineage(engine).map_err(store_status)?;
+        self.check_lineage(
+            from,
+            Some(Lineage {
+                id,
+                parent,
+                ..Lineage::default()
+            }),
+        )?;
+        let checked = version::of(engine)
+            .and_then(|of| version::check(of, self.node.local.settings.supported_version));
+        checked
+            .inspect_err(|error| self.peers.rejections.add(from, "version", error))
+            .map_err(store_status)
     }
 
     fn check_integrity(&self) -> Result<(), ProposeError> {
@@ -127,7 +165,10 @@ impl PeerService {
             Err(error) => reject("unreadable", &error),
             // Snapshots arrive in a separate call, together with the store.
             Ok(message) if message.is_snapshot() || !self.is_for_us(&message, from) => {
-                reject("address", &"it is not from the sender of the stream to this member");
+                reject(
+                    "address",
+                    &"it is not from the sender of the stream to this member",
+                );
             }
             Ok(message) => match check_entries(&message) {
                 Ok(()) => return Some(message),
@@ -139,7 +180,11 @@ impl PeerService {
 
     /// Asks the replica whether it would take a message.
     async fn validate(&self, from: u64, message: &Message) -> Result<(), Status> {
-        let valid = self.peers.context.ask(|reply| Event::Validate(message.clone(), reply)).await?;
+        let valid = self
+            .peers
+            .context
+            .ask(|reply| Event::Validate(message.clone(), reply))
+            .await?;
         valid.map_err(|invalid| {
             self.peers.rejections.add(from, invalid.name(), &invalid);
             Status::invalid_argument(format!("stentor: the message is rejected: {invalid}"))
@@ -166,7 +211,10 @@ impl PeerService {
             if let Some(received) = &received {
                 received.inc_by(prost::Message::encoded_len(&request) as u64);
             }
-            let mark = Mark { index: request.applied, checksum: request.checksum };
+            let mark = Mark {
+                index: request.applied,
+                checksum: request.checksum,
+            };
             self.node.integrity.checksums.compare(mark, &mut waiting);
             for wire in request.messages {
                 if let Some(message) = self.checked(from, wire) {
@@ -224,7 +272,8 @@ impl Peer for PeerService {
         let mut requests = request.into_inner();
         let first = requests.message().await?.unwrap_or_default();
         let from = self.check(first.sender.as_ref()).await?;
-        let mismatch = || Status::invalid_argument("stentor: the store was sent without its Raft message");
+        let mismatch =
+            || Status::invalid_argument("stentor: the store was sent without its Raft message");
         let message = first.message.map(Message::from_wire).transpose();
         let message = message.map_err(|e| Status::invalid_argument(e.to_string()))?;
         // Checked before any byte is stored, so that an impossible message costs no transfer and no disk space.
@@ -237,11 +286,15 @@ impl Peer for PeerService {
             _ => return Err(mismatch()),
         }
         let receiving = self.receiving.clone();
-        let disk_permit = receiving
-            .try_acquire_owned()
-            .map_err(|_| Status::unavailable("stentor: this member is already receiving a store"))?;
-        let _receiving = GaugeGuard::increment(&self.node.local.metrics.server.snapshot_apply_in_progress);
-        info!(from = format!("{from:x}"), "receiving the store of another member");
+        let disk_permit = receiving.try_acquire_owned().map_err(|_| {
+            Status::unavailable("stentor: this member is already receiving a store")
+        })?;
+        let _receiving =
+            GaugeGuard::increment(&self.node.local.metrics.server.snapshot_apply_in_progress);
+        info!(
+            from = format!("{from:x}"),
+            "receiving the store of another member"
+        );
         // If the transfer ends early, the received part is removed, since the current store may need its space. The
         // guard is dropped after the engine, and before another store may be received.
         let reject = scopeguard::guard(&self.received, |received| received.reject());
@@ -250,11 +303,22 @@ impl Peer for PeerService {
                 self.peers.disk_full.notify_one();
             }
         };
-        let engine = self.received.begin().map_err(snapshot::refused).inspect_err(report_full_disk)?;
+        let engine = self
+            .received
+            .begin()
+            .map_err(snapshot::refused)
+            .inspect_err(report_full_disk)?;
         // The stored identity may have a newer floor.
-        let identity = self.node.store().identity().map_err(store_status)?.unwrap_or(*self.node.identity());
+        let identity = self
+            .node
+            .store()
+            .identity()
+            .map_err(store_status)?
+            .unwrap_or(*self.node.identity());
         // A snapshot contains no identity, and a start uses a received store only if its identity names the log.
-        stentor_state::set_identity(&*engine, &identity).map_err(snapshot::refused).inspect_err(report_full_disk)?;
+        stentor_state::set_identity(&*engine, &identity)
+            .map_err(snapshot::refused)
+            .inspect_err(report_full_disk)?;
         let workers = self.node.local.environment.workers;
         let bytes = self.bytes_from(from).unwrap_or_default();
         let begun = Instant::now();
@@ -262,13 +326,22 @@ impl Peer for PeerService {
             bytes.inc_by(request.chunk.len() as u64);
             request.chunk
         });
-        let restored = snapshot::receive(Box::pin(chunks), engine.clone(), workers, Default::default())
-            .await
-            .inspect_err(report_full_disk)?;
+        let restored = snapshot::receive(
+            Box::pin(chunks),
+            engine.clone(),
+            workers,
+            Default::default(),
+        )
+        .await
+        .inspect_err(report_full_disk)?;
         self.check_received(from, &*engine)?;
         let stored = stentor_state::members(&*engine).map_err(internal)?;
         let content = (restored.applied, cluster::membership(&stored));
-        if message.as_ref().and_then(Message::snapshot).is_some_and(|announced| announced != content) {
+        if message
+            .as_ref()
+            .and_then(Message::snapshot)
+            .is_some_and(|announced| announced != content)
+        {
             return Err(mismatch());
         }
         let received = Instant::now();
@@ -276,12 +349,20 @@ impl Peer for PeerService {
         // longer fits the log, and a start deletes an incomplete one.
         self.received.complete().map_err(internal)?;
         let disk = &self.node.local.metrics.disk;
-        disk.snap_db_fsync_duration.observe(received.elapsed().as_secs_f64());
-        disk.snap_db_save_duration.observe(begun.elapsed().as_secs_f64());
+        disk.snap_db_fsync_duration
+            .observe(received.elapsed().as_secs_f64());
+        disk.snap_db_save_duration
+            .observe(begun.elapsed().as_secs_f64());
         let (done, is_done) = oneshot::channel();
         // Reserve a slot first. If the call were cancelled between disarming the guard and sending, nobody would own
         // the store.
-        let event = self.peers.context.events.reserve().await.map_err(|_| EtcdError::Stopped)?;
+        let event = self
+            .peers
+            .context
+            .events
+            .reserve()
+            .await
+            .map_err(|_| EtcdError::Stopped)?;
         // The log may be reset to this store from now on, so the store must not be removed.
         ScopeGuard::into_inner(reject);
         event.send(Event::Received(
@@ -293,8 +374,15 @@ impl Peer for PeerService {
         Ok(Response::new(SnapshotResponse {}))
     }
 
-    async fn send_store(&self, request: Request<SendStoreRequest>) -> Result<Response<SendStoreResponse>, Status> {
-        let SendStoreRequest { sender, log_start, committed } = request.into_inner();
+    async fn send_store(
+        &self,
+        request: Request<SendStoreRequest>,
+    ) -> Result<Response<SendStoreResponse>, Status> {
+        let SendStoreRequest {
+            sender,
+            log_start,
+            committed,
+        } = request.into_inner();
         let to = self.check(sender.as_ref()).await?;
         let refusal = match self.node.view().applied().index {
             0 => "it has no store either",
@@ -302,17 +390,29 @@ impl Peer for PeerService {
             _ if self.node.local.is_leader() && committed < self.node.leadership.log_start() => {
                 "it sends a snapshot anyway, since this log is too far behind"
             }
-            _ => return self.peers.send_store(to).await.map(|()| Response::new(SendStoreResponse {})),
+            _ => {
+                return self
+                    .peers
+                    .send_store(to)
+                    .await
+                    .map(|()| Response::new(SendStoreResponse {}));
+            }
         };
         Err(Status::unavailable(refusal))
     }
 
-    async fn members(&self, _: Request<MembersRequest>) -> Result<Response<MembersResponse>, Status> {
+    async fn members(
+        &self,
+        _: Request<MembersRequest>,
+    ) -> Result<Response<MembersResponse>, Status> {
         self.check_integrity()?;
         Ok(Response::new(calls::members(&self.node)))
     }
 
-    async fn rejoin(&self, request: Request<RejoinRequest>) -> Result<Response<RejoinResponse>, Status> {
+    async fn rejoin(
+        &self,
+        request: Request<RejoinRequest>,
+    ) -> Result<Response<RejoinResponse>, Status> {
         let id = self.check(request.into_inner().sender.as_ref()).await?;
         if !self.node.local.is_leader() {
             return Err(EtcdError::NotLeader.into());
@@ -322,14 +422,28 @@ impl Peer for PeerService {
         if self.peers.is_active(id) {
             // If the running member confirms that it is outdated, the link closes.
             self.peers.compare_logs_again();
-            return Err(Status::unavailable("stentor: a member with this id is still running"));
+            return Err(Status::unavailable(
+                "stentor: a member with this id is still running",
+            ));
         }
         // The driver drops the request if it can't commit the floor as the leader.
-        let floor = self.peers.context.ask(|reply| Event::Rejoin(id, reply)).await;
+        let floor = self
+            .peers
+            .context
+            .ask(|reply| Event::Rejoin(id, reply))
+            .await;
         let floor = floor.map_err(|_| EtcdError::LeaderChanged)?;
-        info!(floor = floor.index, "{} has lost its data, and rejoins the cluster", self.node.local.name_of(id));
+        info!(
+            floor = floor.index,
+            "{} has lost its data, and rejoins the cluster",
+            self.node.local.name_of(id)
+        );
         let members = self.node.view().members().iter().cloned().collect();
-        Ok(Response::new(RejoinResponse { floor_term: floor.term, floor_index: floor.index, members }))
+        Ok(Response::new(RejoinResponse {
+            floor_term: floor.term,
+            floor_index: floor.index,
+            members,
+        }))
     }
 
     async fn compare_logs(
@@ -338,8 +452,11 @@ impl Peer for PeerService {
     ) -> Result<Response<CompareLogsResponse>, Status> {
         let request = request.into_inner();
         let id = self.check(request.sender.as_ref()).await?;
-        let report =
-            self.peers.context.ask(|reply| Event::CompareLogs(id, request.log.unwrap_or_default(), reply)).await?;
+        let report = self
+            .peers
+            .context
+            .ask(|reply| Event::CompareLogs(id, request.log.unwrap_or_default(), reply))
+            .await?;
         Ok(Response::new(report))
     }
 

@@ -79,12 +79,17 @@ impl Changes {
             progress_notify: true,
             ..Default::default()
         };
-        let request = WatchRequest { request_union: Some(RequestUnion::CreateRequest(create)) };
+        let request = WatchRequest {
+            request_union: Some(RequestUnion::CreateRequest(create)),
+        };
         let mut message = Vec::new();
-        framing::append(&mut message, |to| request.encode(to)).map_err(|error| Status::internal(error.to_string()))?;
+        framing::append(&mut message, |to| request.encode(to))
+            .map_err(|error| Status::internal(error.to_string()))?;
         let mut request = call::request(self.request.clone(), WATCH, Body::from(message))?;
         // A member without a leader would be silent.
-        request.headers_mut().insert(HAS_LEADER, HeaderValue::from_static("true"));
+        request
+            .headers_mut()
+            .insert(HAS_LEADER, HeaderValue::from_static("true"));
         let mut responses = Responses::of(self.grpc.clone(), request).await?;
         let mut created = WatchResponse::default();
         responses.begin().await?.ok_or_else(ended)?;
@@ -141,7 +146,11 @@ impl Changes {
             && let Some(responses) = &mut self.responses
             && responses.merge_field(&mut self.response).await?
         {}
-        Ok(self.response.events.first().map(|event| event.kv.as_ref().map_or(0, |pair| pair.mod_revision)))
+        Ok(self
+            .response
+            .events
+            .first()
+            .map(|event| event.kv.as_ref().map_or(0, |pair| pair.mod_revision)))
     }
 
     /// Processes a complete response, whose events were taken.
@@ -154,7 +163,8 @@ impl Changes {
             let wanted = self.next;
             let available = response.compact_revision;
             self.next = available;
-            self.pending.push_back(ChangesItem::Compacted { wanted, available });
+            self.pending
+                .push_back(ChangesItem::Compacted { wanted, available });
         }
         let position = response.header.unwrap_or_default().revision;
         // Only a response without events reports progress. The header of others has the store's revision, which may be
@@ -173,7 +183,9 @@ fn ended() -> Status {
 
 /// Returns the status that the server has written into the reason of a cancellation.
 fn refusal(reason: &str) -> Status {
-    let status = reason.strip_prefix("rpc error: code = ").and_then(|status| status.split_once(" desc = "));
+    let status = reason
+        .strip_prefix("rpc error: code = ")
+        .and_then(|status| status.split_once(" desc = "));
     let (code, message) = status.unwrap_or(("", reason));
     let code = match code {
         "PermissionDenied" => Code::PermissionDenied,

@@ -33,15 +33,20 @@ const HEARTBEAT: Duration = Duration::from_secs(15);
 
 /// Handles a request for `/watch`.
 pub(super) async fn serve(State(gateway): State<Arc<Gateway>>, request: Request<Body>) -> Response {
-    handle(&gateway, request.into_parts().0).await.unwrap_or_else(|status| error::response(&status))
+    handle(&gateway, request.into_parts().0)
+        .await
+        .unwrap_or_else(|status| error::response(&status))
 }
 
 async fn handle(gateway: &Gateway, request: Parts) -> Result<Response, Status> {
     if request.method != Method::GET {
         return Err(Status::unimplemented("Method Not Allowed"));
     }
-    let query = Query::parse(request.uri.query().unwrap_or_default(), request.headers.get("last-event-id"))
-        .map_err(|error| Status::invalid_argument(error.to_string()))?;
+    let query = Query::parse(
+        request.uri.query().unwrap_or_default(),
+        request.headers.get("last-event-id"),
+    )
+    .map_err(|error| Status::invalid_argument(error.to_string()))?;
     let mut changes = Changes::new(gateway.grpc(&request)?, request, query.range, query.start);
     if query.waits {
         return poll(changes, query.encoding).await;
@@ -75,12 +80,17 @@ async fn poll(mut changes: Changes, encoding: Encoding) -> Result<Response, Stat
                 let first = writer.piece(&mut changes).await?;
                 let body = match writer.is_complete {
                     true => Body::from(first),
-                    false => Body::from_stream(stream::iter([Ok(first)]).chain(writer.rest(changes))),
+                    false => {
+                        Body::from_stream(stream::iter([Ok(first)]).chain(writer.rest(changes)))
+                    }
                 };
                 break (StatusCode::OK, body);
             }
             ChangesItem::Compacted { wanted, available } => {
-                break (StatusCode::GONE, Body::from(compacted(wanted, available) + "\n"));
+                break (
+                    StatusCode::GONE,
+                    Body::from(compacted(wanted, available) + "\n"),
+                );
             }
             ChangesItem::Position(_) => {}
         }
@@ -90,7 +100,10 @@ async fn poll(mut changes: Changes, encoding: Encoding) -> Result<Response, Stat
 
 /// Returns a stream of server-sent events, one for each revision. The id of an event is its revision, where the browser
 /// continues after an interruption. The stream ends with the first failure, so that the browser reconnects.
-fn events(mut changes: Changes, encoding: Encoding) -> impl Stream<Item = Result<Bytes, Status>> + Send {
+fn events(
+    mut changes: Changes,
+    encoding: Encoding,
+) -> impl Stream<Item = Result<Bytes, Status>> + Send {
     async_stream::stream! {
         loop {
             let text = match timeout(HEARTBEAT, changes.next()).await {
@@ -136,7 +149,12 @@ impl RevisionWriter {
     /// Creates a writer that puts the JSON between `head` and `tail`.
     fn new(head: &str, revision: i64, tail: &'static str, encoding: Encoding) -> RevisionWriter {
         let head = format!(r#"{head}{{"revision":{revision},"changes":["#).into_bytes();
-        RevisionWriter { head: Some(head), tail, encoding, is_complete: false }
+        RevisionWriter {
+            head: Some(head),
+            tail,
+            encoding,
+            is_complete: false,
+        }
     }
 
     /// Returns the next piece.
@@ -173,7 +191,11 @@ impl RevisionWriter {
 fn change(event: &Event, encoding: Encoding, json: &mut Vec<u8>) {
     let Some(pair) = &event.kv else { return };
     let is_put = event.r#type() == EventType::Put;
-    json.extend_from_slice(if is_put { br#"{"type":"put","# } else { br#"{"type":"delete","# });
+    json.extend_from_slice(if is_put {
+        br#"{"type":"put","#
+    } else {
+        br#"{"type":"delete","#
+    });
     member("key", &pair.key, encoding, json);
     if is_put {
         json.push(b',');

@@ -13,7 +13,11 @@ pub(super) enum QueryError {
     #[error("say what to watch: key=KEY, key=KEY&range_end=KEY, or prefix=PREFIX")]
     NoRange,
     #[error("{name} can't be {value:?}: use {expected}")]
-    Invalid { name: &'static str, value: String, expected: &'static str },
+    Invalid {
+        name: &'static str,
+        value: String,
+        expected: &'static str,
+    },
 }
 
 /// Encoding of keys and values in the response.
@@ -36,7 +40,10 @@ pub(super) struct Query {
 impl Query {
     /// Parses the query of a request. `last_event` is the id of the last event that a browser has received, and takes
     /// precedence over the first revision in the query.
-    pub(super) fn parse(query: &str, last_event: Option<&HeaderValue>) -> Result<Query, QueryError> {
+    pub(super) fn parse(
+        query: &str,
+        last_event: Option<&HeaderValue>,
+    ) -> Result<Query, QueryError> {
         let mut key = None;
         let mut end = None;
         let mut prefix = None;
@@ -69,7 +76,12 @@ impl Query {
         if let Some(last) = last_event.filter(|last| !last.is_empty()) {
             start = revision("Last-Event-ID", last.as_bytes())?.saturating_add(1);
         }
-        Ok(Query { range, start, waits, encoding })
+        Ok(Query {
+            range,
+            start,
+            waits,
+            encoding,
+        })
     }
 }
 
@@ -79,12 +91,20 @@ fn decoded(value: &str) -> Bytes {
 }
 
 fn invalid(name: &'static str, value: &[u8], expected: &'static str) -> QueryError {
-    QueryError::Invalid { name, value: String::from_utf8_lossy(value).into_owned(), expected }
+    QueryError::Invalid {
+        name,
+        value: String::from_utf8_lossy(value).into_owned(),
+        expected,
+    }
 }
 
 fn revision(name: &'static str, value: &[u8]) -> Result<i64, QueryError> {
-    let number = std::str::from_utf8(value).ok().and_then(|text| text.parse().ok());
-    number.filter(|revision| *revision >= 0).ok_or_else(|| invalid(name, value, "a revision"))
+    let number = std::str::from_utf8(value)
+        .ok()
+        .and_then(|text| text.parse().ok());
+    number
+        .filter(|revision| *revision >= 0)
+        .ok_or_else(|| invalid(name, value, "a revision"))
 }
 
 #[cfg(test)]
@@ -97,8 +117,14 @@ mod tests {
 
     #[test]
     fn ranges_have_the_three_forms_of_the_client() {
-        assert_eq!(parse("key=a%2Fb+c").unwrap().range, KeyInterval::key("a/b c"));
-        assert_eq!(parse("key=a&range_end=%00").unwrap().range, KeyInterval::from_key("a"));
+        assert_eq!(
+            parse("key=a%2Fb+c").unwrap().range,
+            KeyInterval::key("a/b c")
+        );
+        assert_eq!(
+            parse("key=a&range_end=%00").unwrap().range,
+            KeyInterval::from_key("a")
+        );
         assert_eq!(parse("prefix=").unwrap().range, KeyInterval::all());
         for query in ["", "rev=1", "range_end=b", "key=a&prefix=b"] {
             assert_eq!(parse(query), Err(QueryError::NoRange), "{query}");
@@ -115,9 +141,20 @@ mod tests {
     /// A misspelt parameter would otherwise lose events without notice.
     #[test]
     fn unknown_parameters_and_values_are_refused() {
-        assert_eq!(parse("key=a&revision=7"), Err(QueryError::Unknown("revision".to_owned())));
-        for query in ["key=a&rev=x", "key=a&rev=-1", "key=a&wait", "key=a&encoding=hex"] {
-            assert!(matches!(parse(query), Err(QueryError::Invalid { .. })), "{query}");
+        assert_eq!(
+            parse("key=a&revision=7"),
+            Err(QueryError::Unknown("revision".to_owned()))
+        );
+        for query in [
+            "key=a&rev=x",
+            "key=a&rev=-1",
+            "key=a&wait",
+            "key=a&encoding=hex",
+        ] {
+            assert!(
+                matches!(parse(query), Err(QueryError::Invalid { .. })),
+                "{query}"
+            );
         }
     }
 }
