@@ -65,8 +65,8 @@ pub mod journal {
 }
 
 pub use admission::{
-    Backpressure, Delivery, FADE, FairThreads, Growth, Lateness, MAX_BACKLOG_BYTES, MEDIUM_BYTES,
-    ReadAdmission, SMALL_BYTES, Share, TICK,
+    Backlog, Backpressure, Delivery, FADE, FairThreads, FanOut, Growth, Lateness,
+    MAX_BACKLOG_BYTES, MEDIUM_BYTES, ReadAdmission, SMALL_BYTES, Share, TICK,
 };
 pub use auth::{Accounts, Attempt, KeyError, LoginClient, LoginThrottle, Outcome, TokenError};
 #[cfg(feature = "jwt")]

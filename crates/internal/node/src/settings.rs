@@ -54,6 +54,8 @@ pub struct Settings {
     pub max_txn_ops: usize,
     /// Maximum size of a write in bytes.
     pub max_request_bytes: usize,
+    /// Longest time that a write waits for watchers or for compaction; zero turns backpressure off.
+    pub max_backpressure_wait: Duration,
     /// Sizes of caches and buffers.
     pub memory: Memory,
     /// Memory for the summary of compacted deletes, in bytes. Only tests change it.
@@ -266,6 +268,7 @@ mod tests {
                 quota: Quota::Bytes(8 << 30),
                 max_txn_ops: 128,
                 max_request_bytes: 3 << 19,
+                max_backpressure_wait: Duration::from_secs(1),
                 memory: Memory::of(4 << 30),
                 delete_summary_bytes: 4 << 20,
                 auto_compaction: AutoCompaction::Off,

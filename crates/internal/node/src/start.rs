@@ -18,7 +18,6 @@
 //!    - `leadership` reacts to leader changes, and `stalls` lets another member lead if this one can't apply writes.
 //!    - `watchdog` ends the streams that require a leader if the driver or the applier hangs.
 //!    - `checksums` and `corruption` compare the members, and `peer-metrics` measures them and keeps the cluster time.
-//!    - `backpressure` sends this member's backlogs to the others.
 //!    - `scrub` reads the store to find damage, and `fetch` asks the others for a store while this member lacks one.
 //!      `disk-space` reacts if a store that they send doesn't fit on the disk.
 //!    - `publish` begins the lineage of a new cluster, and announces this member and how far its log reaches.
@@ -244,7 +243,7 @@ impl Node {
             source: OnceLock::new(),
             is_hung: watch::Sender::default(),
             lacks_source: watch::Sender::default(),
-            backpressure: Backpressure::default(),
+            backpressure: Backpressure::new(settings.max_backpressure_wait),
         });
         let LocalState {
             store,
@@ -383,10 +382,6 @@ impl Node {
             (
                 "peer-metrics",
                 self.membership.clone().measure_others().boxed(),
-            ),
-            (
-                "backpressure",
-                self.membership.clone().broadcast_backlogs().boxed(),
             ),
         ];
         tasks.extend(backend_tasks);

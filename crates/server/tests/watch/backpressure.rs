@@ -3,17 +3,17 @@
 use std::time::Duration;
 
 use futures::future::join_all;
+use stentor_harness::cluster::Cluster as _;
 use stentor_harness::in_process::TestCluster;
-use stentor_node::{FADE, TICK};
+use stentor_node::{Backlog, FADE, FanOut, TICK};
 use stentor_proto::etcdserverpb::kv_client::KvClient;
 use stentor_proto::etcdserverpb::lease_client::LeaseClient;
-use stentor_proto::etcdserverpb::{LeaseGrantRequest, LeaseRevokeRequest, PutRequest};
-use stentor_proto::peerpb::{Backlog, FanOut};
+use stentor_proto::etcdserverpb::{LeaseGrantRequest, LeaseRevokeRequest};
 use tokio::time::{Instant, sleep};
 use tonic::transport::Channel;
 
 use super::client::{Watching, key};
-use crate::harness::TestMember;
+use crate::harness::{TestMember, put};
 
 #[tokio::test(start_paused = true)]
 async fn a_slow_reader_slows_no_write() {
@@ -32,43 +32,64 @@ async fn a_slow_reader_slows_no_write() {
     );
 }
 
-#[tokio::test(start_paused = true)]
-async fn the_backlog_of_a_follower_slows_puts_at_the_leader_while_it_lasts() {
-    let cluster = TestCluster::start(3, &[]).await;
-    let leader = cluster.until_leader(&[1, 2, 3]).await;
-    let follower = &cluster.member(leader % 3 + 1).node.local;
-    let connect = || {
-        let port = cluster.port(leader);
-        stentor_harness::in_process::channel(Box::new(move || port.connect()))
-    };
-    let (flooder, other) = (connect(), connect());
-    let puts = async |channel: &Channel, key: &'static str, count| {
-        let begun = Instant::now();
-        let request = PutRequest {
-            key: key.into(),
-            ..Default::default()
-        };
-        join_all((0..count).map(async |_| {
-            KvClient::new(channel.clone())
-                .put(request.clone())
-                .await
-                .unwrap()
-        }))
-        .await;
-        begun.elapsed()
-    };
-    let fan_out = vec![FanOut {
-        from: "hot".into(),
-        puts: 1,
-        deletes: 1,
-    }];
-    follower.backpressure.report(Backlog {
+/// Returns the time that `count` concurrent puts take.
+async fn puts(channel: &Channel, key: &str, count: usize) -> Duration {
+    let begun = Instant::now();
+    join_all((0..count).map(async |_| {
+        KvClient::new(channel.clone())
+            .put(put(key, ""))
+            .await
+            .unwrap()
+    }))
+    .await;
+    begun.elapsed()
+}
+
+/// Returns the backlog of a stream that needs 10 ms for each put of `hot`.
+fn hot_backlog() -> Backlog {
+    Backlog {
         stream: Some(1),
         nanos_per_event: 10_000_000,
         late_millis: 0,
-        fan_out,
+        fan_out: vec![FanOut {
+            from: "hot".into(),
+            puts: 1,
+            deletes: 1,
+        }],
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_flag_sets_the_longest_wait() {
+    for (limit, millis) in [("0", 0), ("5ms", 5), ("200ms", 200)] {
+        let server = TestMember::start(&[&format!("--max-backpressure-wait={limit}")]).await;
+        server.node.local.backpressure.report(hot_backlog());
+        assert_eq!(puts(&server.channel(), "hot", 50).await.as_millis(), millis);
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_backlog_slows_puts_only_at_its_member_and_while_it_lasts() {
+    let cluster = TestCluster::start(3, &[]).await;
+    let leader = cluster.until_leader(&[1, 2, 3]).await;
+    let follower = leader % 3 + 1;
+    let [flooder, other] = [(); 2].map(|()| {
+        let port = cluster.port(follower);
+        stentor_harness::in_process::channel(Box::new(move || port.connect()))
     });
+
+    cluster
+        .member(follower)
+        .node
+        .local
+        .backpressure
+        .report(hot_backlog());
     sleep(TICK).await;
+    assert_eq!(
+        puts(&cluster.channel(leader), "hot", 50).await,
+        Duration::ZERO
+    );
+
     let meanwhile = async {
         sleep(TICK).await;
         let begun = Instant::now();
@@ -92,8 +113,8 @@ async fn the_backlog_of_a_follower_slows_puts_at_the_leader_while_it_lasts() {
     assert!((400..500).contains(&slowed.as_millis()), "{slowed:?}");
     assert!(
         cluster.metric(
-            leader,
-            "stentor_backpressure_seconds_total{reason=\"other_member\"}"
+            follower,
+            "stentor_backpressure_seconds_total{reason=\"watchers\"}"
         ) > Some(0.0)
     );
     sleep(FADE).await;

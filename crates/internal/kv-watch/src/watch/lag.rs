@@ -3,8 +3,7 @@
 use std::mem;
 use std::time::Duration;
 
-use stentor_node::{Delivery, FADE, Lateness, MAX_BACKLOG_BYTES, TICK};
-use stentor_proto::peerpb::{Backlog, FanOut};
+use stentor_node::{Backlog, Delivery, FADE, FanOut, Lateness, MAX_BACKLOG_BYTES, TICK};
 use stentor_transport::WorkAccount;
 use stentor_watch::engine::WatchStream;
 use tokio::time::Instant;

@@ -17,7 +17,9 @@ mod quota;
 mod threads;
 mod turns;
 
-pub use self::backpressure::{Backpressure, Delivery, FADE, Lateness, MAX_BACKLOG_BYTES, TICK};
+pub use self::backpressure::{
+    Backlog, Backpressure, Delivery, FADE, FanOut, Lateness, MAX_BACKLOG_BYTES, TICK,
+};
 pub use self::large_reads::{MEDIUM_BYTES, ReadAdmission, SMALL_BYTES, Share};
 pub use self::quota::Growth;
 pub use self::threads::FairThreads;

@@ -10,7 +10,6 @@ use stentor_mvcc::internal::{CompactionLead, ProgressLog};
 use stentor_proto::bug;
 use stentor_proto::etcdserverpb::CompactionRequest;
 use stentor_proto::etcdserverpb::alarm_request::AlarmAction;
-use stentor_proto::peerpb::Backlog;
 use stentor_proto::storagepb::log_entry::Op;
 use stentor_proto::{EtcdError, Revision};
 use stentor_state::{ApplyResponse, Caller};
@@ -20,6 +19,7 @@ use tokio::time::{Instant, MissedTickBehavior, interval, sleep};
 use tokio_util::sync::CancellationToken;
 use tracing::{error, info, warn};
 
+use crate::admission::Backlog;
 use crate::admission::TICK;
 use crate::backend::Backend;
 use crate::effects::{Effect, Signal};
@@ -168,7 +168,8 @@ impl Compactor {
         });
     }
 
-    /// Limits the writes of the cluster to `rate` revisions per second. Each member gets an equal part.
+    /// Limits the writes of this member's clients to an equal part of `rate` revisions per second.
+    /// If all members fall behind, the cluster then writes at that rate at most.
     fn slow_writes(&self, rate: f64) {
         let members = self.local.other_members().len() + 1;
         let nanos_per_event = (1e9 * members as f64 / rate) as u64;

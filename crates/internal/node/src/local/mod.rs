@@ -48,7 +48,7 @@ pub struct LocalState {
     pub environment: Environment,
     /// Metrics of the member.
     pub metrics: Metrics,
-    /// Slows writes down while this member or another one falls behind.
+    /// Slows the writes of this member's clients down while its watchers or its compaction fall behind.
     pub backpressure: Backpressure,
     pub(crate) clock: Arc<Clock>,
     /// Closed when the driver has ended.

@@ -2,7 +2,6 @@
 //!
 //! [`cluster`] has the safety rules for changes, and what a member does before it has started.
 
-mod backlogs;
 mod peer_metrics;
 mod progress;
 mod queries;

@@ -63,7 +63,7 @@ pub struct Handles {
     pub requests: RequestMetrics,
     pub(crate) history: HistoryMetrics,
     /// Total wait of writes, indexed by [`BacklogKind`].
-    pub(crate) slowed_seconds: [Counter<f64>; 3],
+    pub(crate) slowed_seconds: [Counter<f64>; 2],
     pub(crate) journal: JournalMetrics,
     pub(crate) clock_offset_seconds: Gauge<f64, AtomicU64>,
 }
@@ -123,8 +123,9 @@ impl Metrics {
     }
 }
 
-fn slowed_seconds(registry: &mut Registry) -> [Counter<f64>; 3] {
-    let help = "Sum of the times for which writes waited, because watchers, compaction or another member fell behind";
+fn slowed_seconds(registry: &mut Registry) -> [Counter<f64>; 2] {
+    let help =
+        "Sum of the times for which writes waited, because watchers or compaction fell behind";
     let family: Family<_, _> = registry.add("stentor_backpressure_seconds", help);
     BacklogKind::LABELS.map(|reason| family.get_or_create_owned(&[("reason", reason)]))
 }
@@ -470,11 +471,10 @@ fn network(registry: &mut Registry) -> NetworkMetrics {
 pub(crate) enum BacklogKind {
     Watchers,
     Compaction,
-    OtherMember,
 }
 
 impl BacklogKind {
-    pub(crate) const LABELS: [&str; 3] = ["watchers", "compaction", "other_member"];
+    pub(crate) const LABELS: [&str; 2] = ["watchers", "compaction"];
 }
 
 #[cfg(test)]

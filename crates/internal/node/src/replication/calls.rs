@@ -78,10 +78,6 @@ pub(super) async fn serve(node: &Node, request: Option<Request>) -> Result<PeerR
             )
         }
         Request::Ask(question) => Response::Ask(node.membership.handle_query(question).await?),
-        Request::Backlogs(backlogs) => {
-            node.local.backpressure.receive(backlogs);
-            Response::Done(Empty {})
-        }
     };
     Ok(PeerReply {
         response: Some(response),

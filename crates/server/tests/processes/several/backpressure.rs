@@ -9,7 +9,6 @@ use tokio::task::JoinSet;
 
 use super::*;
 use crate::http_get;
-use crate::resources::metric;
 
 /// Watches `hot` with many ranges, for each of which the server encodes the events again. Discarding them takes far less time.
 async fn watch_and_discard(address: String) {
@@ -46,32 +45,42 @@ async fn watch_and_discard(address: String) {
     tokio::join!(connection, reading).0.unwrap();
 }
 
+/// Returns the time for which writes at a member have waited, for any reason.
+fn waited_seconds(member: &Server) -> f64 {
+    http_get(member.port, "/metrics")
+        .lines()
+        .filter(|line| line.starts_with("stentor_backpressure_seconds_total"))
+        .map(|line| line.rsplit_once(' ').unwrap().1.parse::<f64>().unwrap())
+        .sum()
+}
+
+/// Returns whether any of some concurrent puts at a member had to wait.
+async fn puts_wait(three: &Processes, member: usize, key: &str) -> bool {
+    let before = waited_seconds(&three[member]);
+    let puts = (0..10).map(async |_| put_until_done(&mut three.kv(member), key, "").await);
+    futures::future::join_all(puts).await;
+    waited_seconds(&three[member]) > before
+}
+
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn watchers_on_a_follower_slow_only_the_writes_of_their_keys() {
+async fn watchers_on_a_follower_slow_only_its_own_writes_of_their_keys() {
     let three = start_three(&[]);
     let leader = three.leader(ALL).await.unwrap();
+    let follower = (leader + 1) % 3;
     let mut tasks = JoinSet::new();
-    tasks.spawn(watch_and_discard(three[(leader + 1) % 3].address()));
-    // Returns whether any of some puts had to wait.
-    let waits = async |key| {
-        let name = "stentor_backpressure_seconds_total{reason=\"other_member\"}";
-        let waited = || metric(&http_get(three[leader].port, "/metrics"), name);
-        let before = waited();
-        futures::future::join_all(
-            (0..10).map(async |_| put_until_done(&mut three.kv(leader), key, "").await),
-        )
-        .await;
-        waited() > before
-    };
+    tasks.spawn(watch_and_discard(three[follower].address()));
+
+    // Between two rounds in which puts at the follower have waited, it has had a backlog.
     let due = Instant::now() + TIMEOUT;
     let mut slowed_in_a_row = 0;
     while slowed_in_a_row < 2 {
         assert!(Instant::now() < due, "no write was slowed");
-        assert!(!waits("cold").await);
-        slowed_in_a_row = if waits("hot").await {
-            slowed_in_a_row + 1
+        assert!(!puts_wait(&three, leader, "hot").await);
+        assert!(!puts_wait(&three, follower, "cold").await);
+        if puts_wait(&three, follower, "hot").await {
+            slowed_in_a_row += 1;
         } else {
-            0
-        };
+            slowed_in_a_row = 0;
+        }
     }
 }

@@ -5,7 +5,8 @@ use std::collections::VecDeque;
 use std::time::Duration;
 
 use stentor_proto::Revision;
-use stentor_proto::peerpb::Backlog;
+
+use super::Backlog;
 
 /// Interval at which backlogs are measured. A shorter lag goes unnoticed.
 pub const TICK: Duration = Duration::from_millis(20);
@@ -116,8 +117,8 @@ impl Lateness {
     fn set_late(&mut self, late: Duration) -> Option<Backlog> {
         let was_late = self.is_late();
         self.late = late;
-        // A factor above 1 slows writes enough to shrink the backlog, even if several members admit writes. A factor
-        // below 1 lets them speed up again after a brief stall. A steeper curve than the square root would oscillate.
+        // A factor above 1 slows writes enough to shrink the backlog. A factor below 1 lets them
+        // speed up again after a brief stall. A steeper curve than the square root would oscillate.
         let factor = (late + TICK).div_duration_f64(2 * TICK).sqrt();
         // The cost needs two intervals. Until then, an earlier report stays in force.
         let cost = self.costs[0].min(self.costs[1])?;

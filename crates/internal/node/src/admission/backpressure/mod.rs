@@ -1,47 +1,45 @@
-//! Makes a write wait for the backlogs that it adds to, on any member; see docs/design/watch.md#backpressure.
+//! Makes a write wait for the backlogs that it adds to on the member that has received it; see
+//! docs/design/watch.md#backpressure.
 
+mod backlog;
 mod lateness;
 mod schedule;
 #[cfg(test)]
 mod tests;
 
 use std::collections::BTreeMap;
+use std::time::Duration;
 
 use parking_lot::Mutex;
-use stentor_proto::peerpb::{Backlog, Backlogs};
 use stentor_proto::storagepb::log_entry::Op;
 use stentor_transport::{ClientId, WorkAccount};
-use tokio::sync::Notify;
 use tokio::time::{Instant, sleep};
 
+pub use self::backlog::{Backlog, FanOut, MAX_BACKLOG_BYTES};
 pub use self::lateness::{Delivery, Lateness, TICK};
+pub use self::schedule::FADE;
 use self::schedule::Schedule;
-pub use self::schedule::{FADE, MAX_BACKLOG_BYTES};
 use crate::metrics::Metrics;
 
 /// Collects the reports of backlogs, and delays writes accordingly.
-#[derive(Default)]
 pub struct Backpressure {
     /// Number of waiting writes of each client that has any. Locked before `schedule`.
     waiting: Mutex<BTreeMap<ClientId, usize>>,
     schedule: Mutex<Schedule>,
-    reported: Notify,
 }
 
 impl Backpressure {
-    /// Adds or updates a backlog. Repeat it at each [`TICK`] while the backlog lasts.
-    pub fn report(&self, backlog: Backlog) {
-        self.schedule.lock().report(Instant::now(), None, backlog);
-        self.reported.notify_one();
+    /// Creates backpressure under which no write waits longer than `max_wait`.
+    pub(crate) fn new(max_wait: Duration) -> Backpressure {
+        Backpressure {
+            waiting: Mutex::default(),
+            schedule: Mutex::new(Schedule::new(max_wait)),
+        }
     }
 
-    /// Adds or updates the backlogs of another member.
-    pub(crate) fn receive(&self, Backlogs { member, backlogs }: Backlogs) {
-        backlogs.into_iter().for_each(|backlog| {
-            self.schedule
-                .lock()
-                .report(Instant::now(), Some(member), backlog)
-        });
+    /// Adds or updates a backlog. Repeat it at each [`TICK`] while the backlog lasts.
+    pub fn report(&self, backlog: Backlog) {
+        self.schedule.lock().report(Instant::now(), backlog);
     }
 
     /// Waits until a write of the current client may be proposed. Cancel safe.
@@ -68,14 +66,5 @@ impl Backpressure {
         metrics.slowed_seconds[reason as usize].inc_by(wait.as_secs_f64());
         // Boxed, so that it doesn't enlarge the future of every write.
         Box::pin(sleep(wait)).await;
-    }
-
-    /// Waits for a report of this member, and returns its backlogs that were reported after `since`. Then sets `since`
-    /// to now. Cancel safe.
-    pub(crate) async fn next_own(&self, since: &mut Instant) -> Vec<Backlog> {
-        self.reported.notified().await;
-        self.schedule
-            .lock()
-            .own_since(std::mem::replace(since, Instant::now()))
     }
 }

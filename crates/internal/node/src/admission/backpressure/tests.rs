@@ -8,11 +8,11 @@ use stentor_proto::etcdserverpb::{
     CompactionRequest, DeleteRangeRequest, LeaseRevokeRequest, PutRequest, RequestOp, TxnRequest,
     request_op,
 };
-use stentor_proto::peerpb::FanOut;
 
-use super::schedule::MAX_WAIT;
 use super::*;
 use crate::metrics::BacklogKind;
+
+const MAX_WAIT: Duration = Duration::from_secs(1);
 
 const STEP: Duration = Duration::from_millis(1);
 
@@ -46,8 +46,7 @@ fn backlog(stream: u64, nanos_per_event: u64) -> Backlog {
 /// A stream and its writers, each of which offers one put per step. Speeds are in puts per step.
 struct Model {
     now: Instant,
-    /// The writers are spread over these members.
-    members: Vec<Schedule>,
+    schedule: Schedule,
     /// When the put of each writer will be committed.
     writers: Vec<Instant>,
     server: i64,
@@ -57,8 +56,6 @@ struct Model {
     pending: VecDeque<Instant>,
     tip: i64,
     lag: Option<(Lateness, Delivery)>,
-    /// The reports that are on their way, one for each step of delay.
-    reports: VecDeque<Option<Backlog>>,
 }
 
 #[derive(Debug, Default)]
@@ -73,7 +70,7 @@ impl Model {
         let now = Instant::now();
         Model {
             now,
-            members: vec![Schedule::default()],
+            schedule: Schedule::new(MAX_WAIT),
             writers: vec![now; writers],
             server,
             client: i64::MAX,
@@ -81,7 +78,6 @@ impl Model {
             pending: VecDeque::new(),
             tip: 1,
             lag: None,
-            reports: VecDeque::new(),
         }
     }
 
@@ -91,21 +87,15 @@ impl Model {
         for _ in 0..steps {
             self.now += STEP;
             outcome.longest_wait = outcome.longest_wait.max(self.write());
-            let report = self
-                .deliver()
-                .map(|price| backlog(1, price.nanos_per_event));
-            self.reports.push_back(report);
-            let arrived = self.reports.pop_front().flatten();
-            for member in &mut self.members {
-                arrived
-                    .iter()
-                    .for_each(|backlog| member.report(self.now, None, backlog.clone()));
-                assert_eq!(
-                    member.book(self.now, &put("other"), 1_000),
-                    None,
-                    "an unrelated write waits"
-                );
+            if let Some(price) = self.deliver() {
+                self.schedule
+                    .report(self.now, backlog(1, price.nanos_per_event));
             }
+            assert_eq!(
+                self.schedule.book(self.now, &put("other"), 1_000),
+                None,
+                "an unrelated write waits"
+            );
             let lag = self
                 .pending
                 .front()
@@ -120,18 +110,12 @@ impl Model {
 
     /// Returns the longest wait.
     fn write(&mut self) -> Duration {
-        let (members, writers) = (self.members.len(), self.writers.len());
+        let writers = self.writers.len();
         let mut longest = Duration::ZERO;
-        for (writer, due) in self
-            .writers
-            .iter_mut()
-            .enumerate()
-            .filter(|(_, due)| **due <= self.now)
-        {
+        for due in self.writers.iter_mut().filter(|due| **due <= self.now) {
             self.tip += 1;
             self.pending.push_back(self.now);
-            let booked =
-                self.members[writer % members].book(self.now, &put("hot"), writers / members);
+            let booked = self.schedule.book(self.now, &put("hot"), writers);
             let wait = booked.map_or(Duration::ZERO, |(wait, _)| wait);
             *due = self.now + wait;
             longest = longest.max(wait);
@@ -183,29 +167,21 @@ fn no_write_waits_while_watchers_keep_up() {
 
 #[test]
 fn it_settles_near_the_speed_of_delivery() {
-    // Members with writers, steps until they learn of a report, and the longest lag in steps.
-    for (members, delay, lag) in [(1, 0, 80), (1, 100, 150), (3, 100, 450)] {
-        for writers in [12, 30, 90] {
-            let mut model = Model::new(writers, 10);
-            model.members.resize_with(members, Schedule::default);
-            model.reports.resize(delay, None);
-            model.run(10_000);
-            for _ in 0..10 {
-                let second = model.run(1_000);
-                let is_settled = second.puts_per_step > 8.5 && second.longest_lag <= lag * STEP;
-                assert!(
-                    is_settled,
-                    "{writers} writers, {members} members, delay {delay}: {second:?}"
-                );
-            }
-            model.server = 1_000;
-            model.run(2_500);
-            assert_eq!(
-                model.run(100).longest_wait,
-                Duration::ZERO,
-                "it ends with the overload"
-            );
+    for writers in [12, 30, 90] {
+        let mut model = Model::new(writers, 10);
+        model.run(10_000);
+        for _ in 0..10 {
+            let second = model.run(1_000);
+            let is_settled = second.puts_per_step > 8.5 && second.longest_lag <= 80 * STEP;
+            assert!(is_settled, "{writers} writers: {second:?}");
         }
+        model.server = 1_000;
+        model.run(2_500);
+        assert_eq!(
+            model.run(100).longest_wait,
+            Duration::ZERO,
+            "it ends with the overload"
+        );
     }
 }
 
@@ -312,8 +288,8 @@ fn a_stream_whose_turns_are_far_apart_is_late() {
 #[test]
 fn no_watchers_drive_a_wait_beyond_the_bound() {
     let now = Instant::now();
-    let mut schedule = Schedule::default();
-    (0..1_000).for_each(|stream| schedule.report(now, Some(stream % 3), backlog(stream, u64::MAX)));
+    let mut schedule = Schedule::new(MAX_WAIT);
+    (0..1_000).for_each(|stream| schedule.report(now, backlog(stream, u64::MAX)));
     let (longest, _) = (0..100)
         .filter_map(|_| schedule.book(now, &put("hot"), 1 << 20))
         .last()
@@ -335,8 +311,8 @@ fn no_watchers_drive_a_wait_beyond_the_bound() {
 #[test]
 fn a_write_waits_in_proportion_to_its_events() {
     let now = Instant::now();
-    let mut schedule = Schedule::default();
-    schedule.report(now, None, backlog(1, 1_000));
+    let mut schedule = Schedule::new(MAX_WAIT);
+    schedule.report(now, backlog(1, 1_000));
     (0..1_000).for_each(|_| _ = schedule.book(now, &put("hot"), 1));
     let put_op = |key: &'static str| {
         request_op::Request::RequestPut(PutRequest {
@@ -386,14 +362,14 @@ fn a_write_waits_in_proportion_to_its_events() {
 #[test]
 fn a_compaction_slows_all_puts_and_is_not_crowded_out() {
     let now = Instant::now();
-    let mut schedule = Schedule::default();
+    let mut schedule = Schedule::new(MAX_WAIT);
     let compaction = Backlog {
         nanos_per_event: 100_000_000,
         late_millis: u64::MAX,
         ..Backlog::default()
     };
-    schedule.report(now, None, compaction.clone());
-    (0..1_000).for_each(|stream| schedule.report(now, Some(2), backlog(stream, 1)));
+    schedule.report(now, compaction);
+    (0..1_000).for_each(|stream| schedule.report(now, backlog(stream, 1)));
     assert_eq!(schedule.book(now, &put("other"), 1), None);
     assert!(matches!(
         schedule.book(now, &put("other"), 1),
@@ -402,10 +378,5 @@ fn a_compaction_slows_all_puts_and_is_not_crowded_out() {
     assert_eq!(
         schedule.book(now, &Op::DeleteRange(DeleteRangeRequest::default()), 1),
         None
-    );
-    assert_eq!(
-        schedule.own_since(now),
-        [compaction],
-        "the reports of others aren't passed on"
     );
 }
