@@ -43,6 +43,11 @@ pub(crate) trait Backend: Subscriber + Any {
     /// Returns whether a member is known to be running and reachable. This member counts as active.
     fn is_active(&self, id: u64) -> bool;
 
+    /// Returns whether a member, which may be this one, is known to wait for the disk of its log.
+    fn is_log_stalled(&self, _id: u64) -> bool {
+        false
+    }
+
     /// Returns the clocks of another member, and bounds on the time at which it read them. The caller sets the timeout.
     async fn clocks(&self, of: u64) -> Option<(Clocks, Range<Instant>)>;
 

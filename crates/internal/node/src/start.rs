@@ -242,6 +242,7 @@ impl Node {
             removed: CancellationToken::new(),
             source: OnceLock::new(),
             is_hung: watch::Sender::default(),
+            is_cluster_stalled: watch::Sender::default(),
             lacks_source: watch::Sender::default(),
             backpressure: Backpressure::new(settings.max_backpressure_wait),
         });

@@ -133,7 +133,11 @@ pub struct MessagesRequest {
     pub checksum: u64,
 }
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct MessagesResponse {}
+pub struct MessagesResponse {
+    /// the member waits for the disk of its log, and can neither vote nor acknowledge entries
+    #[prost(bool, tag = "1")]
+    pub is_log_stalled: bool,
+}
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct SnapshotRequest {
     /// only in the first message of a stream
@@ -585,7 +589,7 @@ pub mod peer_client {
             self
         }
         /// Sends Raft messages from one member to another, in order. The response stream opens when the receiver has accepted the
-        /// sender. Its messages only show that the receiver is alive.
+        /// sender. Its messages show that the receiver is alive, and whether its log has stalled.
         pub async fn messages(
             &mut self,
             request: impl tonic::IntoStreamingRequest<Message = super::MessagesRequest>,
@@ -778,7 +782,7 @@ pub mod peer_server {
             + std::marker::Send
             + 'static;
         /// Sends Raft messages from one member to another, in order. The response stream opens when the receiver has accepted the
-        /// sender. Its messages only show that the receiver is alive.
+        /// sender. Its messages show that the receiver is alive, and whether its log has stalled.
         async fn messages(
             &self,
             request: tonic::Request<tonic::Streaming<super::MessagesRequest>>,

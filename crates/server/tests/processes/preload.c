@@ -4,6 +4,7 @@
 #include <errno.h>
 #include <fcntl.h>
 #include <netdb.h>
+#include <stdlib.h>
 #include <string.h>
 #include <sys/file.h>
 #include <sys/stat.h>
@@ -30,6 +31,27 @@ ssize_t pread(int fd, void *to, size_t len, off_t offset) {
 
 ssize_t pread64(int fd, void *to, size_t len, off64_t offset) {
     return is_bad(fd, offset) ? -1 : REAL(pread64)(fd, to, len, offset);
+}
+
+static void wait_while_frozen(void) {
+    const char *marker = getenv("FROZEN_MARKER");
+    while (marker && access(marker, F_OK) == 0) usleep(10000);
+}
+
+// The log's direct writes need no separate sync.
+ssize_t pwrite64(int fd, const void *from, size_t len, off64_t offset) {
+    wait_while_frozen();
+    return REAL(pwrite64)(fd, from, len, offset);
+}
+
+int fsync(int fd) {
+    wait_while_frozen();
+    return REAL(fsync)(fd);
+}
+
+int fdatasync(int fd) {
+    wait_while_frozen();
+    return REAL(fdatasync)(fd);
 }
 
 int flock(int fd, int operation) {

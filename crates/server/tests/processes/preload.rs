@@ -1,6 +1,7 @@
 //! Gives a server surroundings that a test can't create without privileges, by loading `preload.c` into it:
 //!
 //! - The first sector of a file with the sticky bit can't be read.
+//! - Syncs wait while the disk is [frozen](freeze).
 //! - Locks follow the rules of NFS, as flock(2) describes them.
 //! - Host names under `.test` resolve to 127.0.0.1.
 
@@ -24,10 +25,21 @@ pub(super) fn add_to(servers: &mut [Server]) {
             .arg(&library)
             .status();
         assert!(built.unwrap().success());
-        servers
-            .iter_mut()
-            .for_each(|server| server.set_variable("LD_PRELOAD", library.to_str()));
+        for server in servers {
+            server.set_variable("LD_PRELOAD", library.to_str());
+            server.set_variable("FROZEN_MARKER", server.path("frozen").to_str());
+        }
     }
+}
+
+/// Makes all syncs of a server wait.
+pub(super) fn freeze(server: &Server) {
+    fs::write(server.path("frozen"), "").unwrap();
+}
+
+/// Undoes [`freeze`].
+pub(super) fn thaw(server: &Server) {
+    fs::remove_file(server.path("frozen")).unwrap();
 }
 
 /// Makes reads of the first sector fail with EIO, also if the file is open already.

@@ -3,6 +3,7 @@
 mod backpressure;
 mod encrypted;
 mod forced;
+mod frozen;
 mod restored;
 mod shrunk;
 mod strangers;

@@ -7,7 +7,7 @@ use stentor_raft::{RaftStatus, Role};
 use tokio::time::{Instant, sleep, sleep_until};
 use tracing::{info, warn};
 
-use super::Leadership;
+use super::{FAILOVER_TIME, Leadership};
 use crate::leases::Lessor;
 
 /// Election timeouts without a leader after which streams end if their client requires a leader.
@@ -22,7 +22,9 @@ impl Leadership {
             role: Role::Follower,
             ..*raft_status.borrow()
         };
+        let mut cluster_stall = self.local.is_cluster_stalled.subscribe();
         let mut since = Instant::now();
+        let mut stall_changed = since;
         loop {
             let now = *raft_status.borrow_and_update();
             let leader = last.leader;
@@ -43,7 +45,14 @@ impl Leadership {
                 lessor.demote();
             }
             let needs_promotion = now.role == Role::Leader && lessor.term() != Some(now.term);
-            let leaderless_at = since + self.local.settings.election_timeout * LEADERLESS_AFTER;
+
+            // Votes need the disks, so the time for an election begins only when a stall has ended.
+            let election_time = self.local.settings.election_timeout * LEADERLESS_AFTER;
+            let mut leaderless_at = since + election_time.max(FAILOVER_TIME);
+            if !*cluster_stall.borrow() {
+                leaderless_at = leaderless_at.min(since.max(stall_changed) + election_time);
+            }
+            let awaits_election = now.leader.is_none() && !*self.leaderless.borrow();
             tokio::select! {
                 biased;
                 changed = raft_status.changed() => if changed.is_err() {
@@ -56,7 +65,8 @@ impl Leadership {
                     Ok(()) => lessor.promote(now.term, || self.local.view(), self.local.settings.election_timeout),
                     Err(_) => sleep(self.local.settings.election_timeout / 10).await,
                 },
-                () = sleep_until(leaderless_at), if now.leader.is_none() && !*self.leaderless.borrow() => {
+                Ok(()) = cluster_stall.changed(), if awaits_election => stall_changed = Instant::now(),
+                () = sleep_until(leaderless_at), if awaits_election => {
                     warn!("no leader: {}, writes wait", self.backend.outage().unwrap_or_else(|| self.describe_voters()));
                     self.leaderless.send_replace(true);
                 }

@@ -24,8 +24,9 @@ use crate::local::{LineageStatus, LocalState};
 use crate::read_barrier::Barrier;
 use crate::wait::until;
 
-/// Time for which watches stay open while a journal's database or a relay's source is unreachable. Managed databases
-/// take 30 s or more to fail over, and Kubernetes lists all keys again when a watch ends.
+/// Time for which watches stay open while a journal's database or a relay's source is unreachable, or while the disks
+/// of the cluster stall. Managed databases and volumes take 30 s or more to fail over, and Kubernetes lists all keys
+/// again when a watch ends.
 pub const FAILOVER_TIME: Duration = Duration::from_secs(60);
 
 /// Minimum time that a member gets to take over the leadership before the next one is asked. On a slow network,
@@ -64,7 +65,7 @@ impl LeaderWatch {
             && !*self.lacks_source.borrow()
     }
 
-    /// Returns once there has been no leader for three election timeouts, this member has hung for as long, or a relay has
+    /// Returns once there has been no leader for three election timeouts, this member counts as hung, or a relay has
     /// lost its source. Cancel safe.
     pub async fn lost(self) {
         tokio::select! {

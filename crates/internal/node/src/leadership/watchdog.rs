@@ -1,91 +1,209 @@
-//! Notices that this member hangs, for example on its disk, while its cluster may go on without it.
+//! Decides whether the clients of a member that makes no progress should leave it.
 //!
-//! A task that hangs can't report it, so the member must keep proving that it is alive: either it applies entries, or
-//! its driver ticks and there is nothing to apply. A slow entry counts as a hang only once another member has applied
-//! it. Until then, clients would gain nothing by switching members.
+//! They should if the cluster has gone on without the member, or if the member is cut off and can't
+//! tell. A fault that all members share is no reason to leave one, until it has lasted for
+//! [`FAILOVER_TIME`].
+//!
+//! A task that hangs can't report it, so a separate task samples the driver and the applier.
 
 use std::sync::Arc;
+use std::time::Duration;
 
+use tokio::sync::watch;
 use tokio::time::sleep;
 use tracing::{info, warn};
 
-use super::Leadership;
+use super::{FAILOVER_TIME, Leadership};
 
-/// Election timeouts without progress after which the member counts as hung. Being leaderless has the same limit.
-const EXPIRY: u32 = 3;
+/// Number of checks in an election timeout. With fewer, a member could give up on an election
+/// before it has heard that the disks of the others have stalled.
+const CHECKS_PER_ELECTION: u32 = 2;
+
+/// Number of checks in a row at which a member must have been left behind to count as hung. Being
+/// leaderless has the same limit of three election timeouts.
+const EXPIRY: u32 = 3 * CHECKS_PER_ELECTION;
 
 impl Leadership {
-    /// Checks the member once in each election timeout, until stopped.
+    /// Checks the member until stopped.
     pub(crate) async fn run_watchdog(self: Arc<Self>) {
         let local = &self.local;
-        let mut watchdog = Watchdog::default();
+        let interval = local.settings.election_timeout / CHECKS_PER_ELECTION;
+        let mut watchdog = Watchdog::new(interval);
         loop {
             // Counting checks instead of time keeps a pause of the whole process from looking like a hang.
-            sleep(local.settings.election_timeout).await;
-            let has_other_voters = local
-                .view()
-                .members()
-                .voters()
-                .any(|voter| voter != local.id());
-            let is_hung = watchdog.is_hung(Sample {
-                ticks: (has_other_voters && !local.is_on_journal()).then(|| local.progress.ticks()),
+            let ticks = local.progress.ticks();
+            sleep(interval).await;
+            let is_log_stalled = self.needs_ticks() && local.progress.ticks() == ticks;
+            local.progress.set_log_stalled(is_log_stalled);
+
+            let liveness = watchdog.check(Sample {
+                is_log_stalled,
                 committed: local.progress.committed(),
                 applied: local.progress.applied(),
                 applied_elsewhere: self.checker.integrity.checksums.applied_elsewhere(),
+                quorum: self.quorum(),
             });
+
             // Publish before logging, which may block on the same disk.
-            if !local
-                .is_hung
-                .send_if_modified(|was_hung| std::mem::replace(was_hung, is_hung) != is_hung)
-            {
+            publish(
+                &local.is_cluster_stalled,
+                liveness == Liveness::ClusterStalled,
+            );
+            if !publish(&local.is_hung, liveness == Liveness::Hung) {
                 continue;
             }
-            if is_hung {
+            if liveness == Liveness::Hung {
                 warn!(
-                    "this member makes no progress, so it refuses calls that require a leader: check its disk"
+                    "this member makes no progress, so it refuses calls that require a leader: check its disk, and those of the others"
                 );
             } else {
                 info!("this member makes progress again");
             }
         }
     }
+
+    /// Returns whether the driver must tick. Nothing can be committed behind the back of the only
+    /// voter, and the driver of a journal uses no disk.
+    fn needs_ticks(&self) -> bool {
+        let view = self.local.view();
+        let has_other_voters = view
+            .members()
+            .voters()
+            .any(|voter| voter != self.local.id());
+        has_other_voters && !self.local.is_on_journal()
+    }
+
+    fn quorum(&self) -> Quorum {
+        let view = self.local.view();
+        let members = view.members();
+        let stalled = members
+            .voters()
+            .filter(|id| self.backend.is_log_stalled(*id))
+            .count();
+        let (reachable, voters) = self.reachable_voters();
+
+        if members.iter().count() <= 1 {
+            Quorum::Alone
+        } else if 2 * stalled >= voters {
+            Quorum::Stalled
+        } else if 2 * reachable <= voters {
+            Quorum::Unreachable
+        } else {
+            Quorum::Reachable
+        }
+    }
+}
+
+/// Sets a flag, and returns whether it has changed. Only then are its receivers woken.
+fn publish(flag: &watch::Sender<bool>, value: bool) -> bool {
+    flag.send_if_modified(|old| std::mem::replace(old, value) != value)
+}
+
+/// What a member knows about the majority of the voters.
+#[derive(Clone, Copy, PartialEq)]
+enum Quorum {
+    /// There is no other member to which clients could go.
+    Alone,
+    /// So many voters report a stalled log that the rest is no majority.
+    Stalled,
+    Unreachable,
+    Reachable,
 }
 
 /// The progress of the member at a check.
-#[derive(Clone, Copy, Default)]
+#[derive(Clone, Copy)]
 struct Sample {
-    /// Tick count of Raft's driver, or `None` if the driver needn't be monitored: nothing can be committed behind the
-    /// back of the only voter, and the driver of a journal uses no disk.
-    ticks: Option<u64>,
+    is_log_stalled: bool,
     committed: u64,
     applied: u64,
     applied_elsewhere: u64,
+    quorum: Quorum,
+}
+
+/// The result of a check.
+#[derive(Clone, Copy, Debug, PartialEq)]
+enum Liveness {
+    /// The member works, or nothing shows that another one would serve clients better.
+    Serving,
+    /// No member can go on, so streams wait even without a leader.
+    ClusterStalled,
+    /// The member acts as if it had no leader.
+    Hung,
 }
 
 #[derive(Default)]
 struct Watchdog {
-    last: Sample,
+    /// Time between two checks.
+    interval: Duration,
+    /// Applied index at the last check.
+    applied: u64,
     /// Commit index when the applier was first seen at its current position. Its current group ends there at the latest.
     awaited: Option<u64>,
-    /// Number of checks since the member last showed progress.
-    missed: u32,
+    /// Time for which the member has had work, and made no progress.
+    stuck_for: Duration,
+    /// Number of checks in a row at which the member was left behind.
+    left_behind: u32,
+    is_hung: bool,
 }
 
 impl Watchdog {
-    fn is_hung(&mut self, now: Sample) -> bool {
-        let last = std::mem::replace(&mut self.last, now);
-        let has_applied = now.applied != last.applied;
-        let awaited = self.awaited.filter(|_| !has_applied);
-        self.awaited = awaited.or((now.committed > now.applied).then_some(now.committed));
-        let has_ticked = now.ticks.is_none() || now.ticks != last.ticks;
-        let is_left_behind = awaited.is_some_and(|awaited| now.applied_elsewhere >= awaited);
-        let is_current = has_applied || (has_ticked && !is_left_behind);
-        self.missed = if is_current {
-            0
+    fn new(interval: Duration) -> Watchdog {
+        Watchdog {
+            interval,
+            ..Watchdog::default()
+        }
+    }
+
+    fn check(&mut self, now: Sample) -> Liveness {
+        if self.is_stuck(now) {
+            self.stuck_for += self.interval;
+            self.left_behind = if self.is_left_behind(now) {
+                self.left_behind.saturating_add(1)
+            } else {
+                0
+            };
+            self.is_hung |= self.left_behind >= EXPIRY || self.stuck_for >= self.stall_limit();
         } else {
-            self.missed.saturating_add(1)
-        };
-        self.missed >= EXPIRY
+            *self = Watchdog::new(self.interval);
+        }
+
+        self.applied = now.applied;
+        if self.awaited.is_none() && now.committed > now.applied {
+            self.awaited = Some(now.committed);
+        }
+
+        if self.is_hung {
+            Liveness::Hung
+        } else if now.quorum == Quorum::Stalled {
+            Liveness::ClusterStalled
+        } else {
+            Liveness::Serving
+        }
+    }
+
+    /// Returns whether the member has been kept from applying anything since the last check.
+    fn is_stuck(&self, now: Sample) -> bool {
+        if now.applied != self.applied || now.quorum == Quorum::Alone {
+            return false;
+        }
+        now.is_log_stalled || self.awaited.is_some() || now.quorum == Quorum::Stalled
+    }
+
+    fn is_left_behind(&self, now: Sample) -> bool {
+        match now.quorum {
+            // Another member may be a few entries ahead, but it gets no further either.
+            Quorum::Alone | Quorum::Stalled => false,
+            // A driver that runs would notice by itself that it has lost the leader.
+            Quorum::Unreachable if now.is_log_stalled => true,
+            Quorum::Unreachable | Quorum::Reachable => {
+                now.applied_elsewhere >= self.awaited.unwrap_or(now.applied + 1)
+            }
+        }
+    }
+
+    /// Returns how long a stall may last although the member isn't known to be left behind.
+    fn stall_limit(&self) -> Duration {
+        FAILOVER_TIME.max(self.interval * EXPIRY)
     }
 }
 
@@ -93,58 +211,108 @@ impl Watchdog {
 mod tests {
     use super::*;
 
-    /// Returns the checks, out of ten, at which the member counts as hung.
-    fn hung_at(sample: impl Fn(u64) -> Sample) -> Vec<u64> {
-        let mut watchdog = Watchdog::default();
-        (0..10)
-            .filter(|check| watchdog.is_hung(sample(*check)))
-            .collect()
-    }
+    const INTERVAL: Duration = Duration::from_millis(500);
 
-    fn idle(check: u64) -> Sample {
-        Sample {
-            ticks: Some(check),
-            committed: 5,
-            applied: 5,
-            applied_elsewhere: 5,
-        }
-    }
+    const IDLE: Sample = Sample {
+        is_log_stalled: false,
+        committed: 5,
+        applied: 5,
+        applied_elsewhere: 5,
+        quorum: Quorum::Reachable,
+    };
 
-    #[test]
-    fn a_member_hangs_while_its_driver_or_its_applier_does() {
-        assert_eq!(hung_at(|n| idle(n / 6)), [3, 4, 5, 9]);
-        let left_behind = |n| Sample {
-            committed: 6 + n,
-            applied_elsewhere: 6 + n,
-            applied: 5 + n / 7,
-            ..idle(n)
-        };
-        assert_eq!(hung_at(left_behind), [3, 4, 5, 6]);
+    const STALLED: Sample = Sample {
+        is_log_stalled: true,
+        ..IDLE
+    };
+
+    /// Returns the seconds after which the member counts as hung, if it does within 100.
+    fn hung_after(sample: impl Fn(u64) -> Sample) -> Option<u64> {
+        let mut watchdog = Watchdog::new(INTERVAL);
+        let check = (0..200).find(|check| watchdog.check(sample(*check)) == Liveness::Hung)?;
+        assert_eq!(
+            watchdog.check(Sample { applied: 6, ..IDLE }),
+            Liveness::Serving
+        );
+        Some(check / 2)
     }
 
     #[test]
-    fn an_idle_or_busy_member_does_not_hang() {
-        let alone = |_| Sample {
-            ticks: None,
-            ..idle(0)
-        };
-        let far_behind = |n| Sample {
-            committed: 900 * n,
-            applied_elsewhere: 900 * n,
-            applied: n / 2,
-            ..idle(n)
-        };
-        let all_at_a_slow_entry = |n| Sample {
-            committed: 7 + n,
+    fn a_member_that_is_left_behind_or_cut_off_hangs_within_seconds() {
+        let log = Sample {
             applied_elsewhere: 6,
-            ..idle(n)
+            ..STALLED
         };
-        let forged_claim = |n| Sample {
-            applied_elsewhere: u64::MAX,
-            ..idle(n)
+        let store = Sample {
+            committed: 6,
+            applied_elsewhere: 6,
+            ..IDLE
         };
-        for sample in [idle, alone, far_behind, all_at_a_slow_entry, forged_claim] {
-            assert!(hung_at(sample).is_empty());
+        let cut_off = Sample {
+            quorum: Quorum::Unreachable,
+            ..STALLED
+        };
+        for sample in [log, store, cut_off] {
+            assert_eq!(hung_after(|_| sample), Some(3));
         }
+    }
+
+    #[test]
+    fn any_other_stall_may_last_a_minute() {
+        let all_disks = Sample {
+            quorum: Quorum::Stalled,
+            applied_elsewhere: 6,
+            ..STALLED
+        };
+        let other_disks = Sample {
+            quorum: Quorum::Stalled,
+            ..IDLE
+        };
+        let slow_entry = Sample {
+            committed: 7,
+            applied_elsewhere: 6,
+            ..IDLE
+        };
+        for sample in [STALLED, all_disks, other_disks, slow_entry] {
+            assert_eq!(hung_after(|_| sample), Some(60));
+        }
+    }
+
+    #[test]
+    fn a_member_has_time_to_follow_the_others_out_of_a_shared_stall() {
+        let hung = hung_after(|check| Sample {
+            quorum: if check <= 20 {
+                Quorum::Stalled
+            } else {
+                Quorum::Reachable
+            },
+            applied_elsewhere: 6,
+            ..STALLED
+        });
+        assert_eq!(hung, Some(13));
+    }
+
+    #[test]
+    fn an_idle_busy_or_single_member_does_not_hang() {
+        let alone = Sample {
+            committed: 6,
+            quorum: Quorum::Alone,
+            ..IDLE
+        };
+        let forged_claim = Sample {
+            applied_elsewhere: u64::MAX,
+            ..IDLE
+        };
+        for sample in [IDLE, alone, forged_claim] {
+            assert_eq!(hung_after(|_| sample), None);
+        }
+
+        let far_behind = hung_after(|check| Sample {
+            committed: 900 * check,
+            applied_elsewhere: 900 * check,
+            applied: check / 4,
+            ..IDLE
+        });
+        assert_eq!(far_behind, None);
     }
 }

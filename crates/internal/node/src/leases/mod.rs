@@ -161,10 +161,26 @@ impl Leases {
     /// # Errors
     /// Returns `Timeout` if no leader responds in time, or the failure of this member if it can't continue.
     pub fn renew<'a>(&'a self, ids: &'a [i64]) -> BoxFuture<'a, Result<Vec<i64>, ProposeError>> {
-        Box::pin(self.by_leader(
-            move || self.renew_here(ids),
-            move |leader| self.backend.renew_leases(leader, ids),
-        ))
+        Box::pin(async move {
+            loop {
+                let cluster_stall = self.local.is_cluster_stalled.subscribe();
+                let renewed = self
+                    .by_leader(
+                        move || self.renew_here(ids),
+                        move |leader| self.backend.renew_leases(leader, ids),
+                    )
+                    .await;
+
+                // A timeout ends the client's stream. That gains it nothing if the whole cluster
+                // has stalled at some point of this attempt.
+                let has_timed_out = matches!(renewed, Err(ProposeError::Etcd(EtcdError::Timeout)));
+                let stall = cluster_stall.borrow();
+                let has_stalled = *stall || stall.has_changed();
+                if !(has_timed_out && has_stalled) {
+                    return renewed;
+                }
+            }
+        })
     }
 
     /// Returns the remaining time of a lease, or `None` if it doesn't exist.

@@ -63,6 +63,9 @@ pub struct LocalState {
     pub(crate) source: OnceLock<Weak<dyn SourceStatus>>,
     /// True while this member counts as having no leader, because its log or its store hangs.
     pub(crate) is_hung: watch::Sender<bool>,
+    /// True while so many voters wait for their disks that the rest is no majority. Streams wait
+    /// then, since no other member would serve them better.
+    pub(crate) is_cluster_stalled: watch::Sender<bool>,
     /// True while a relay counts as having no leader, because its source is lost.
     pub(crate) lacks_source: watch::Sender<bool>,
 }

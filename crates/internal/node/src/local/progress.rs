@@ -1,6 +1,6 @@
 //! How far the log is committed and applied.
 
-use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
 
 use tokio::sync::Notify;
 
@@ -41,6 +41,7 @@ pub(crate) struct Progress {
     compacted_unix_ms: AtomicU64,
     /// Number of ticks that Raft's driver has handled.
     ticks: AtomicU64,
+    is_log_stalled: AtomicBool,
     /// Size in bytes of the committed entries that wait for the applier.
     waiting_bytes: AtomicUsize,
     /// Entry that the driver waits for.
@@ -93,6 +94,15 @@ impl Progress {
 
     pub(crate) fn count_tick(&self) {
         self.ticks.fetch_add(1, Ordering::Relaxed);
+    }
+
+    /// Returns whether Raft's driver was stuck at the watchdog's last check.
+    pub(crate) fn is_log_stalled(&self) -> bool {
+        self.is_log_stalled.load(Ordering::Relaxed)
+    }
+
+    pub(crate) fn set_log_stalled(&self, is_stalled: bool) {
+        self.is_log_stalled.store(is_stalled, Ordering::Relaxed);
     }
 
     pub(crate) fn waiting_bytes(&self) -> usize {

@@ -74,6 +74,13 @@ impl Backend for Peers {
         id == self.local.id() || self.links.lock().get(&id).is_some_and(Link::is_active)
     }
 
+    fn is_log_stalled(&self, id: u64) -> bool {
+        if id == self.local.id() {
+            return self.local.progress.is_log_stalled();
+        }
+        self.links.lock().get(&id).is_some_and(Link::is_log_stalled)
+    }
+
     async fn clocks(&self, of: u64) -> Option<(Clocks, Range<Instant>)> {
         let local = &self.local;
         let begun = Instant::now();

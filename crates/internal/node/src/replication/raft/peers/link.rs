@@ -42,6 +42,8 @@ struct Remote {
     is_open: AtomicBool,
     /// True if the stream is open, but the member has stopped sending keepalives. It may only be cut off for a moment.
     is_silent: AtomicBool,
+    /// What the member has said in its last keepalive.
+    is_log_stalled: AtomicBool,
     unary: Mutex<UnaryChannel>,
     metrics: Outgoing,
 }
@@ -63,6 +65,7 @@ impl Link {
             urls,
             is_open: false.into(),
             is_silent: false.into(),
+            is_log_stalled: false.into(),
             unary,
             metrics,
         });
@@ -97,6 +100,10 @@ impl Link {
     pub(super) fn is_active(&self) -> bool {
         self.remote.is_open.load(Ordering::Relaxed)
             && !self.remote.is_silent.load(Ordering::Relaxed)
+    }
+
+    pub(super) fn is_log_stalled(&self) -> bool {
+        self.is_active() && self.remote.is_log_stalled.load(Ordering::Relaxed)
     }
 }
 
@@ -230,11 +237,13 @@ impl LinkTask {
                 remote
                     .is_silent
                     .store(keepalive.is_err(), Ordering::Relaxed);
-                if let Ok(response) = keepalive
-                    && response?.is_none()
-                {
+                let Ok(response) = keepalive else { continue };
+                let Some(response) = response? else {
                     return Ok(());
-                }
+                };
+                remote
+                    .is_log_stalled
+                    .store(response.is_log_stalled, Ordering::Relaxed);
             }
         };
         let sending = async {

@@ -38,6 +38,7 @@ use crate::cluster;
 use crate::environment::KEEPALIVE;
 use crate::error::ProposeError;
 use crate::integrity::Mark;
+use crate::local::Progress;
 use crate::node::Node;
 use crate::replication::{calls, snapshot};
 use crate::status::{internal, store_status};
@@ -226,13 +227,17 @@ impl PeerService {
     }
 }
 
-/// Sends empty responses until the stream ends, so that the sender never needs a keepalive ping. On a slow network, its
+/// Sends responses until the stream ends, so that the sender never needs a keepalive ping. On a slow network, its
 /// ping would queue behind its own entries, and time out.
-async fn send_keepalives(responses: &mpsc::Sender<Result<MessagesResponse, Status>>) {
+async fn send_keepalives(
+    progress: &Progress,
+    responses: &mpsc::Sender<Result<MessagesResponse, Status>>,
+) {
     while !responses.is_closed() {
         sleep(KEEPALIVE / 4).await;
+        let is_log_stalled = progress.is_log_stalled();
         // If the last response is still waiting, another one adds nothing.
-        let _ = responses.try_send(Ok(MessagesResponse {}));
+        let _ = responses.try_send(Ok(MessagesResponse { is_log_stalled }));
     }
 }
 
@@ -255,7 +260,7 @@ impl Peer for PeerService {
                 result = service.receive_messages(from, sender.and_then(|sender| sender.lineage), requests) => result,
                 () = service.stop.cancelled() => Err(EtcdError::Stopped.into()),
                 () = end.closed() => Ok(()),
-                () = send_keepalives(&end) => Ok(()),
+                () = send_keepalives(&service.node.local.progress, &end) => Ok(()),
             };
             if let Err(status) = result {
                 // The sender may be gone.

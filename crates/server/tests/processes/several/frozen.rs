@@ -1,0 +1,171 @@
+//! Streams that require a leader, on members whose disks freeze.
+
+use futures::{StreamExt as _, stream};
+use stentor_proto::EtcdError;
+use stentor_proto::etcdserverpb::lease_client::LeaseClient;
+use stentor_proto::etcdserverpb::watch_client::WatchClient;
+use stentor_proto::etcdserverpb::watch_request::RequestUnion;
+use stentor_proto::etcdserverpb::{
+    LeaseGrantRequest, LeaseKeepAliveRequest, LeaseKeepAliveResponse, WatchCreateRequest,
+    WatchRequest, WatchResponse,
+};
+use tokio::sync::mpsc;
+use tokio_stream::wrappers::UnboundedReceiverStream;
+use tonic::{Request, Status, Streaming};
+
+use super::*;
+use crate::preload;
+
+const LEASE: LeaseGrantRequest = LeaseGrantRequest { id: 7, ttl: 600 };
+
+/// A watch of the key `watched`, and a keep-alive stream for [`LEASE`].
+struct Streams {
+    events: Streaming<WatchResponse>,
+    renewals: mpsc::UnboundedSender<LeaseKeepAliveRequest>,
+    renewed: Streaming<LeaseKeepAliveResponse>,
+}
+
+impl Streams {
+    async fn open(channel: Channel) -> Result<Streams, Status> {
+        let create = WatchRequest {
+            request_union: Some(RequestUnion::CreateRequest(WatchCreateRequest {
+                key: "watched".into(),
+                ..Default::default()
+            })),
+        };
+        let requests = requiring_leader(stream::iter([create]).chain(stream::pending()));
+        let mut events = WatchClient::new(channel.clone())
+            .watch(requests)
+            .await?
+            .into_inner();
+        assert!(next(&mut events).await?.created);
+
+        let (renewals, requests) = mpsc::unbounded_channel();
+        let requests = requiring_leader(UnboundedReceiverStream::new(requests));
+        let renewed = LeaseClient::new(channel)
+            .lease_keep_alive(requests)
+            .await?
+            .into_inner();
+        Ok(Streams {
+            events,
+            renewals,
+            renewed,
+        })
+    }
+
+    fn renew(&self) {
+        self.renewals
+            .send(LeaseKeepAliveRequest { id: LEASE.id })
+            .expect("the keep-alive stream has ended");
+    }
+
+    /// Waits for an event and for the response to a renewal.
+    async fn assert_served(&mut self) {
+        assert!(!next(&mut self.events).await.unwrap().events.is_empty());
+        assert_eq!(next(&mut self.renewed).await.unwrap().ttl, LEASE.ttl);
+    }
+}
+
+fn requiring_leader<T>(message: T) -> Request<T> {
+    let mut request = Request::new(message);
+    request
+        .metadata_mut()
+        .insert("hasleader", "true".parse().unwrap());
+    request
+}
+
+async fn next<T>(responses: &mut Streaming<T>) -> Result<T, Status> {
+    let response = timeout(TIMEOUT, responses.message()).await.unwrap()?;
+    Ok(response.unwrap())
+}
+
+/// Starts three members whose disks can freeze, and opens streams to each.
+async fn start_or_skip() -> Option<(Processes, Vec<Streams>)> {
+    if !preload::WORKS {
+        stentor_harness::skip("there is no LD_PRELOAD");
+        return None;
+    }
+    let mut three = unstarted_three(&[]);
+    preload::add_to(&mut three.servers);
+    let three = three.start().unwrap();
+    LeaseClient::new(three.channel(0))
+        .lease_grant(LEASE)
+        .await
+        .unwrap();
+
+    let mut streams = Vec::new();
+    for &member in ALL {
+        retry(async || three.get(member, "watched").await).await;
+        streams.push(retry(async || Streams::open(three.channel(member)).await).await);
+    }
+    Some((three, streams))
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn no_stream_ends_while_the_disks_of_all_members_are_frozen() {
+    let Some((three, mut streams)) = start_or_skip().await else {
+        return;
+    };
+    let leader = three.leader(ALL).await.unwrap();
+
+    // Each put lasts until the server's time limit, which renewals have too.
+    three.servers.iter().for_each(preload::freeze);
+    three.put(leader, "k", "v").await.unwrap_err();
+    streams.iter().for_each(Streams::renew);
+    three.put(leader, "k", "v").await.unwrap_err();
+    three.servers.iter().for_each(preload::thaw);
+
+    put_until_done(&mut three.kv(leader), "watched", "v").await;
+    for streams in &mut streams {
+        streams.assert_served().await;
+    }
+}
+
+/// The leader steps down, since nobody responds to it.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn no_stream_ends_while_an_election_waits_for_frozen_disks() {
+    let Some((three, mut streams)) = start_or_skip().await else {
+        return;
+    };
+    let leader = three.leader(ALL).await.unwrap();
+
+    for follower in three.others(leader) {
+        preload::freeze(&three[follower]);
+    }
+    three.put(leader, "k", "v").await.unwrap_err();
+    for follower in three.others(leader) {
+        preload::thaw(&three[follower]);
+    }
+
+    three.leader(ALL).await.unwrap();
+    put_until_done(&mut three.kv(leader), "watched", "v").await;
+    for streams in &mut streams {
+        streams.renew();
+        streams.assert_served().await;
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_leader_whose_disk_alone_is_frozen_ends_its_streams() {
+    let Some((three, mut streams)) = start_or_skip().await else {
+        return;
+    };
+    let leader = three.leader(ALL).await.unwrap();
+
+    preload::freeze(&three[leader]);
+    let begun = Instant::now();
+    let _put = tokio::spawn(three.put(leader, "k", "v"));
+
+    let Streams {
+        events, renewed, ..
+    } = &mut streams[leader];
+    assert_eq!(
+        next(events).await.unwrap_err().message(),
+        EtcdError::NoLeader.text()
+    );
+    assert_eq!(
+        next(renewed).await.unwrap_err().message(),
+        EtcdError::NoLeader.text()
+    );
+    assert!(begun.elapsed() < stentor_node::FAILOVER_TIME);
+}
