@@ -105,7 +105,7 @@ pub(crate) fn build(values: &Values, warnings: &mut Vec<String>) -> Result<Confi
         client_tls,
         peer_tls,
         listen_peer_urls,
-        listens_for_peers: values.is_given("listen-peer-urls"),
+        needs_peer_sockets: values.is_given("listen-peer-urls"),
         compacted_start: match values.bool("watch-survives-compaction") {
             true => CompactedStart::AcceptUnchanged,
             false => CompactedStart::Cancel,

@@ -88,8 +88,9 @@ pub struct Config {
     pub peer_tls: Option<TlsConfig>,
     /// Addresses that serve other members.
     pub listen_peer_urls: Vec<Url>,
-    /// False if the peer URLs are only defaults: a single member then runs without them if the port is taken.
-    pub listens_for_peers: bool,
+    /// True if the peer URLs were chosen, or once a start has found other members. Otherwise the
+    /// member runs without them if the default port is taken.
+    pub needs_peer_sockets: bool,
     /// Whether watchers that have missed nothing can start below the compacted revision.
     pub compacted_start: CompactedStart,
     /// Lets a learner serve watches and serializable reads.

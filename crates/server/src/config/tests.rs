@@ -366,7 +366,7 @@ fn the_members_of_a_cluster_are_read_by_name() {
         ),
         ("etcd-cluster", 3)
     );
-    assert!(config.node.strict_reconfig_check && !config.listens_for_peers);
+    assert!(config.node.strict_reconfig_check && !config.needs_peer_sockets);
 }
 
 #[test]

@@ -16,6 +16,10 @@ pub(super) trait Data: Send + Sync {
     /// Returns whether nothing of a member exists. Changes nothing.
     fn is_new(&self, config: &Config) -> Result<bool, Failure>;
 
+    /// Returns the peer URLs of the other members, or `None` if none are recorded or they can't be
+    /// read. Changes nothing.
+    fn other_peer_urls(&self, config: &Config) -> Option<Vec<String>>;
+
     /// Opens the data. `is_joining` is true if a cluster has admitted this member without data.
     async fn open(
         &mut self,
@@ -103,6 +107,10 @@ impl<'a> Memory<'a> {
 
 #[async_trait]
 impl Data for Memory<'_> {
+    fn other_peer_urls(&self, _: &Config) -> Option<Vec<String>> {
+        Some(self.remembered.as_ref()?.peer_urls.clone())
+    }
+
     fn is_new(&self, _: &Config) -> Result<bool, Failure> {
         // A restored store has data, even if it belongs to no member yet.
         Ok(self.remembered.is_none()

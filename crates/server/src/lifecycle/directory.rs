@@ -32,6 +32,12 @@ impl Data for Directory {
         Ok(Contents::of(&config.data_dir, &config.wal_dir)?.is_new())
     }
 
+    fn other_peer_urls(&self, config: &Config) -> Option<Vec<String>> {
+        // Opening the directory reports the error.
+        let contents = Contents::of(&config.data_dir, &config.wal_dir).ok()?;
+        Some(contents.ownership()?.others.clone())
+    }
+
     async fn open(
         &mut self,
         config: &Config,

@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use stentor_node::Dialer;
 use stentor_transport::tls_config::TlsConfig;
-use stentor_transport::{App, Limited, Metrics, Server, SocketAcceptor};
+use stentor_transport::{App, Limited, Metrics, Server, SocketAcceptor, Url};
 use tokio::task::JoinSet;
 
 use super::Host;
@@ -26,7 +26,7 @@ pub(super) fn for_peers(config: &Config, _: &Host) -> Result<Option<Acceptor>, T
     refuse(config.peer_tls.as_ref())
 }
 
-pub(super) fn dialer(config: &Config) -> Result<Option<Dialer>, TlsError> {
+pub(super) fn dialer(config: &Config, _: &[Url]) -> Result<Option<Dialer>, TlsError> {
     refuse(config.peer_tls.as_ref())
 }
 

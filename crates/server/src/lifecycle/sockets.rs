@@ -64,7 +64,7 @@ impl ClientSockets {
 
 /// Binds the peer sockets. A single member without explicit peer URLs runs without them if the default ports are taken.
 pub(super) async fn bind_peers(config: &Config) -> io::Result<Vec<Bound>> {
-    let is_optional = !config.listens_for_peers && config.node.initial_cluster.len() == 1;
+    let is_optional = !config.needs_peer_sockets;
     // The client ports were free, and the kernel releases all ports of a killed process together, so there is no need
     // to wait.
     let retry_time = if is_optional {

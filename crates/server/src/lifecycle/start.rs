@@ -6,6 +6,7 @@ use std::sync::Arc;
 use futures::future::{BoxFuture, Either};
 use stentor_mvcc::engine::memory::{Disk, MemoryEngine};
 use stentor_node::{Damage, Disks, Environment, Joined, StartError, Storage};
+use stentor_transport::Url;
 use tokio::time::Instant;
 
 use super::data::{Data, Memory, Opened};
@@ -104,10 +105,14 @@ pub(super) async fn start(
     if config.relay.is_some() {
         return attempt(config, data, &environment, host, None).await;
     }
+
+    let others = other_peer_urls(config, data);
+    config.needs_peer_sockets |= !others.is_empty();
     // The dialer is set up first, since a repair also calls the other members.
-    if let Some(dialer) = tls::dialer(config)? {
+    if let Some(dialer) = tls::dialer(config, &others)? {
         environment.dialer = dialer;
     }
+
     let damage = match damage {
         Some(damage) => damage,
         None => match attempt(config, data, &environment, host, None).await {
@@ -121,6 +126,20 @@ pub(super) async fn start(
         started = repair(config, data, &environment, host, damage) => started,
         never = delay => match never {},
     }
+}
+
+/// Returns the peer URLs of the other members. `--initial-cluster` counts only until the data has them.
+fn other_peer_urls(config: &Config, data: &dyn Data) -> Vec<Url> {
+    if config.node.force_new_cluster {
+        return Vec::new();
+    }
+    if let Some(recorded) = data.other_peer_urls(config) {
+        return recorded.iter().flat_map(|url| Url::parse(url)).collect();
+    }
+
+    let mut initial = config.node.initial_cluster.clone();
+    initial.remove(&config.node.name);
+    initial.into_values().flatten().collect()
 }
 
 /// Starts a member once its data is replaced, or has become readable again.

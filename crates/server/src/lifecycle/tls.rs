@@ -48,23 +48,15 @@ pub(super) fn for_peers(config: &Config, host: &Host) -> Result<Option<Acceptor>
     })))
 }
 
-/// Creates the dialer for connections to other members, if they may need TLS. Whether certificates are loaded depends
-/// only on the settings of this member, since other members may change their URLs.
-pub(super) fn dialer(config: &Config) -> Result<Option<Dialer>, TlsError> {
-    let urls = config
-        .node
-        .initial_cluster
-        .values()
-        .flatten()
-        .chain(&config.listen_peer_urls);
-    let is_secure = urls.into_iter().any(Url::is_secure);
-    let Some(tls) = config.peer_tls.as_ref().filter(|_| is_secure) else {
+/// Creates the dialer for connections to other members, if this one has certificates for them.
+/// Their present URLs, `others`, needn't use TLS, since that may change while this member runs.
+pub(super) fn dialer(config: &Config, others: &[Url]) -> Result<Option<Dialer>, TlsError> {
+    let Some(tls) = &config.peer_tls else {
         return Ok(None);
     };
     Ok(Some(match PeerConnector::load(tls) {
-        // A single-member cluster makes no outgoing connections yet.
-        Err(error @ TlsError::NoAuthority) if config.node.initial_cluster.len() == 1 => {
-            warn!(%error, "this node can't connect to other members");
+        Err(error @ TlsError::NoAuthority) if !others.iter().any(Url::is_secure) => {
+            warn!(%error, "this member won't be able to connect to peer URLs with https");
             Dialer::without_tls(error.to_string())
         }
         loaded => Dialer::with_tls(loaded?),

@@ -99,7 +99,7 @@ fn summary(config: &Config) -> String {
 /// Checks that no two listeners need the same socket. The URLs of one flag may share one.
 fn addresses(config: &Config) -> Checked {
     // A single member does without the default peer URL if it is taken.
-    let needs_peers = config.listens_for_peers || config.node.initial_cluster.len() > 1;
+    let needs_peers = config.needs_peer_sockets || config.node.initial_cluster.len() > 1;
     let mut earlier: Vec<(&str, &Url)> = Vec::new();
     for (flag, urls) in [
         ("listen-client-urls", &config.listen_client_urls[..]),

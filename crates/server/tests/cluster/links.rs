@@ -34,6 +34,11 @@ async fn members_are_reached_through_any_working_peer_url() {
         .member_update(update)
         .await
         .unwrap();
+    // Connections that work are kept.
+    for follower in [1, 2, 3].into_iter().filter(|number| *number != leader) {
+        cluster.until_caught_up(follower, leader).await;
+        cluster.network.link(follower, leader).cut();
+    }
     sleep(Duration::from_secs(5)).await;
     for number in [1, 2, 3] {
         assert_eq!(keep_alive(&cluster, number, 7).await, 1_000);

@@ -333,7 +333,7 @@ async fn a_member_that_missed_its_removal_learns_of_it_from_the_others() {
 
 #[tokio::test(start_paused = true)]
 async fn updated_peer_urls_are_used() {
-    let cluster = TestCluster::start(3, &[]).await;
+    let mut cluster = TestCluster::start(3, &[]).await;
     let id = cluster.id(2);
     // This is the same address under another name.
     let update = MemberUpdateRequest {
@@ -360,6 +360,9 @@ async fn updated_peer_urls_are_used() {
         cluster.membership(1).member_update(taken).await,
         EtcdError::PeerURLExist,
     );
+    cluster.stop(2).await;
+    cluster.restart(2).await;
+    cluster.until_leader(&[1, 2, 3]).await;
     cluster.put(2, "k", "v").await.unwrap();
     for number in [1, 2, 3] {
         assert_eq!(

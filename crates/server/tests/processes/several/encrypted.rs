@@ -3,15 +3,15 @@
 use stentor_harness::ca::Authority;
 use stentor_harness::cluster::Cluster as _;
 use stentor_harness::process::Processes;
-use stentor_proto::etcdserverpb::MemberAddRequest;
 use stentor_proto::etcdserverpb::cluster_client::ClusterClient;
 use stentor_proto::etcdserverpb::kv_client::KvClient;
+use stentor_proto::etcdserverpb::{MemberAddRequest, MemberUpdateRequest};
 
 use super::{ALL, put_until_done, unstarted_three};
 use crate::harness::prefixed;
 use crate::harness::tls::client;
-use crate::preload;
 use crate::tls::channel;
+use crate::{preload, refusal, retry};
 
 /// Creates a cluster with `https` URLs between the members, without starting it.
 fn with_encrypted_peers(flags: &[&str]) -> Processes {
@@ -170,4 +170,76 @@ async fn members_share_a_certificate_with_a_wildcard() {
         .push("--initial-cluster-state=existing".to_owned());
     cluster[1].restart().unwrap();
     put_until_done(&mut cluster.kv(1), "k", "v").await;
+}
+
+/// The procedure in docs/guides/certificates.md. `--initial-cluster` keeps its first value.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn running_members_switch_to_https_one_by_one() {
+    let folder = tempfile::tempdir().unwrap();
+    let authority = Authority::new();
+    let ca = authority.write(folder.path(), "ca");
+    let files = authority
+        .sign("member", &["127.0.0.1"])
+        .write(folder.path(), "member");
+    let mut three = unstarted_three(&[]).start().unwrap();
+
+    for &member in ALL {
+        three.stop(member).await.unwrap();
+        three[member].flags.extend([
+            format!("--peer-cert-file={}", files.certificate.display()),
+            format!("--peer-key-file={}", files.key.display()),
+            format!("--peer-trusted-ca-file={}", ca.display()),
+        ]);
+        three[member].restart().unwrap();
+        all_members_write(&three).await;
+    }
+
+    for &member in ALL {
+        let id = three
+            .status(member)
+            .await
+            .unwrap()
+            .header
+            .unwrap()
+            .member_id;
+        let peer = three[member].peer.as_mut().unwrap();
+        peer.url = peer.url.replace("http:", "https:");
+        peer.listen_url = peer.listen_url.replace("http:", "https:");
+        let update = MemberUpdateRequest {
+            id,
+            peer_ur_ls: vec![peer.url.clone()],
+        };
+
+        let mut cluster = ClusterClient::new(three.channel((member + 1) % 3));
+        retry(async || cluster.member_update(update.clone()).await).await;
+        all_members_write(&three).await;
+
+        three.stop(member).await.unwrap();
+        three[member].restart().unwrap();
+        all_members_write(&three).await;
+    }
+}
+
+async fn all_members_write(three: &Processes) {
+    for &member in ALL {
+        put_until_done(&mut three.kv(member), "k", "v").await;
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn the_members_in_the_data_decide_whether_an_authority_is_needed() {
+    let folder = tempfile::tempdir().unwrap();
+    let files = Authority::new()
+        .sign("member", &["127.0.0.1"])
+        .write(folder.path(), "member");
+    let mut three = with_encrypted_peers(&["--peer-auto-tls"]).start().unwrap();
+    three.stop(0).await.unwrap();
+
+    three[0].flags = vec![
+        "--initial-cluster=".to_owned(),
+        format!("--peer-cert-file={}", files.certificate.display()),
+        format!("--peer-key-file={}", files.key.display()),
+    ];
+    let error = refusal(&mut three[0]).await.to_string();
+    assert!(error.contains("set --peer-trusted-ca-file"), "{error}");
 }

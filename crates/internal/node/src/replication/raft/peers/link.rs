@@ -38,7 +38,8 @@ pub(super) struct Link {
 
 /// What a link and its task know about their member.
 struct Remote {
-    urls: Vec<String>,
+    /// Locked before `unary`.
+    urls: Mutex<Vec<String>>,
     is_open: AtomicBool,
     /// True if the stream is open, but the member has stopped sending keepalives. It may only be cut off for a moment.
     is_silent: AtomicBool,
@@ -54,15 +55,23 @@ struct UnaryChannel {
     channel: Result<Channel, Status>,
 }
 
+impl UnaryChannel {
+    fn new(context: &LinkContext, url: &str) -> UnaryChannel {
+        UnaryChannel {
+            url: url.to_owned(),
+            channel: context.channel(url),
+        }
+    }
+}
+
 impl Link {
     pub(super) fn open(context: Arc<LinkContext>, to: u64, urls: Vec<String>) -> Link {
         let (queue, messages) = mpsc::channel(MAX_WAITING_MESSAGES);
         let url = urls.first().cloned().unwrap_or_default();
-        let channel = context.channel(&url);
-        let unary = Mutex::new(UnaryChannel { url, channel });
+        let unary = Mutex::new(UnaryChannel::new(&context, &url));
         let metrics = context.local.metrics.network.outgoing(to);
         let remote = Arc::new(Remote {
-            urls,
+            urls: Mutex::new(urls),
             is_open: false.into(),
             is_silent: false.into(),
             is_log_stalled: false.into(),
@@ -82,8 +91,13 @@ impl Link {
         }
     }
 
-    pub(super) fn urls(&self) -> &[String] {
-        &self.remote.urls
+    pub(super) fn urls(&self) -> Vec<String> {
+        self.remote.urls.lock().clone()
+    }
+
+    /// Sets the URLs for later connections.
+    pub(super) fn set_urls(&self, urls: Vec<String>) {
+        *self.remote.urls.lock() = urls;
     }
 
     pub(super) fn send(&self, message: RaftMessage) {
@@ -118,12 +132,7 @@ impl LinkTask {
     async fn run(mut self) {
         let mut failures = 0_usize;
         loop {
-            let url = self
-                .remote
-                .urls
-                .get(failures % self.remote.urls.len().max(1))
-                .cloned()
-                .unwrap_or_default();
+            let url = self.next_url(failures);
             let error = self
                 .connect(&url)
                 .await
@@ -156,6 +165,21 @@ impl LinkTask {
             let _ = self.context.send(Event::Unreachable(self.to)).await;
             self.pause().await;
         }
+    }
+
+    /// Returns the URL for the next attempt. Calls move there too if their URL was replaced.
+    fn next_url(&self, failures: usize) -> String {
+        let urls = self.remote.urls.lock();
+        let url = urls
+            .get(failures % urls.len().max(1))
+            .cloned()
+            .unwrap_or_default();
+
+        let mut unary = self.remote.unary.lock();
+        if !urls.contains(&unary.url) {
+            *unary = UnaryChannel::new(&self.context, &url);
+        }
+        url
     }
 
     /// Waits for the next attempt.
@@ -218,11 +242,7 @@ impl LinkTask {
         self.remote.is_silent.store(false, Ordering::Relaxed);
         self.remote.is_open.store(true, Ordering::Relaxed);
         if self.remote.unary.lock().url != url {
-            let channel = self.context.channel(url);
-            *self.remote.unary.lock() = UnaryChannel {
-                url: url.to_owned(),
-                channel,
-            };
+            *self.remote.unary.lock() = UnaryChannel::new(&self.context, url);
         }
         // This is etcd's wording, which scripts wait for.
         info!(

@@ -99,17 +99,24 @@ impl Peers {
         let view = self.local.view();
         let members = view.members();
         let own = self.local.id();
+
+        // A link that works outlasts a change of its URLs. The member listens at the new ones only
+        // after its restart, and would be cut off until then.
         let mut links = self.links.lock();
         links.retain(|id, link| {
             members
                 .get(*id)
-                .is_some_and(|member| member.peer_urls == link.urls())
+                .is_some_and(|member| link.is_active() || member.peer_urls == link.urls())
         });
         for member in members.iter().filter(|member| member.id != own) {
-            links.entry(member.id).or_insert_with(|| {
-                Link::open(self.context.clone(), member.id, member.peer_urls.clone())
-            });
+            links
+                .entry(member.id)
+                .and_modify(|link| link.set_urls(member.peer_urls.clone()))
+                .or_insert_with(|| {
+                    Link::open(self.context.clone(), member.id, member.peer_urls.clone())
+                });
         }
+
         self.snapshots
             .lock()
             .retain(|id, _| members.get(*id).is_some());
@@ -125,12 +132,7 @@ impl Peers {
 
     /// Returns the URLs of all links.
     pub(crate) fn urls(&self) -> Vec<String> {
-        self.links
-            .lock()
-            .values()
-            .flat_map(Link::urls)
-            .cloned()
-            .collect()
+        self.links.lock().values().flat_map(Link::urls).collect()
     }
 
     /// Returns whether `id` is another member of this cluster. The store may not contain a member that joined a moment
@@ -208,10 +210,7 @@ impl Peers {
         for message in messages {
             let to = message.to();
             if message.is_snapshot() {
-                let urls = links
-                    .get(&to)
-                    .map(|link| link.urls().to_vec())
-                    .unwrap_or_default();
+                let urls = links.get(&to).map(Link::urls).unwrap_or_default();
                 let sending = tokio::spawn(send_store::send_snapshot(
                     self.context.clone(),
                     to,
@@ -240,7 +239,7 @@ impl Peers {
             .links
             .lock()
             .get(&to)
-            .map(|link| link.urls().to_vec())
+            .map(Link::urls)
             .unwrap_or_default();
         send_store::send(&self.context, to, &urls, None).await
     }
