@@ -141,8 +141,7 @@ impl dyn Backend {
         }
     }
 
-    /// Asks another member to hash its data up to `revision`, after it has applied the given entry. Revision 0 stands
-    /// for all acknowledged writes.
+    /// Asks another member to hash its data up to `revision`, after it has applied the given entry.
     pub(crate) async fn hash_report(
         &self,
         of: u64,

@@ -19,7 +19,6 @@
 //!    - `watchdog` ends the streams that require a leader if the driver or the applier hangs.
 //!    - `checksums` and `corruption` compare the members, and `peer-metrics` measures them and keeps the cluster time.
 //!    - `scrub` reads the store to find damage, and `fetch` asks the others for a store while this member lacks one.
-//!      `disk-space` reacts if a store that they send doesn't fit on the disk.
 //!    - `publish` begins the lineage of a new cluster, and announces this member and how far its log reaches.
 //!    - On a journal, instead of `publish`: `membership` keeps the list of members, `messages` talks to the others,
 //!      `snapshot-writer` writes snapshots and trims the journal, and `snapshot-loader` replaces a cache that is behind.

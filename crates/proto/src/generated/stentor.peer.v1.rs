@@ -371,7 +371,7 @@ pub struct ChecksumResponse {
 }
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct HashKvRequest {
-    /// revision up to which history is hashed; 0 for all acknowledged writes
+    /// revision up to which history is hashed
     #[prost(int64, tag = "1")]
     pub revision: i64,
     /// last entry that the sender had applied at that revision; the receiver waits some time until it has applied it, too

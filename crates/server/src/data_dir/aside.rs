@@ -29,9 +29,6 @@ pub(super) const LOST_WRITES_NOTE: &str = "the cluster has continued without som
 /// Name of the folder until it is complete.
 pub(super) const MOVING: &str = "damaged.moving";
 
-/// An empty file in the folder of a repair that has yet to receive a store.
-const UNFINISHED: &str = "repair-unfinished";
-
 /// Returns the folders of earlier repairs, oldest first.
 pub(super) fn earlier(path: &Path) -> io::Result<Vec<PathBuf>> {
     let is_earlier = |name: &String| name.starts_with(PREFIX) && name != MOVING;
@@ -125,48 +122,6 @@ pub(super) fn set_stores_aside(path: &Path, stores: &[PathBuf]) -> io::Result<Op
     Ok(Some(folder))
 }
 
-/// Marks the folder of the repair that is under way, and no other. Only its stores may be deleted to make room.
-pub(super) fn mark_unfinished(path: &Path, folder: Option<&Path>) -> io::Result<()> {
-    for marked in unfinished(path)? {
-        fs::remove_file(marked.join(UNFINISHED))?;
-    }
-    folder.map_or(Ok(()), |folder| {
-        stentor_proto::durable::replace(&folder.join(UNFINISHED), &[], 0o600)
-    })
-}
-
-fn unfinished(path: &Path) -> io::Result<Vec<PathBuf>> {
-    Ok(earlier(path)?
-        .into_iter()
-        .chain(lost_writes(path)?)
-        .filter(|folder| folder.join(UNFINISHED).exists())
-        .collect())
-}
-
-/// Deletes the stores in the folder of the unfinished repair, unless they are known to differ from the cluster's. The
-/// folder and its log stay.
-pub(super) fn delete_last_stores(path: &Path) -> io::Result<()> {
-    let Some(folder) = unfinished(path)?.pop() else {
-        return Ok(());
-    };
-    let has_damage_note = matches!(
-        MemberFile::read(&folder)?,
-        Found::Valid(MemberFile {
-            damage: Some(_),
-            ..
-        })
-    );
-    if has_damage_note || lost_writes(path)?.contains(&folder) {
-        tracing::warn!(folder = %folder.display(), "this folder is kept: to make room, move it to another disk");
-        return Ok(());
-    }
-    for store in stores::complete(&folder)? {
-        fs::remove_dir_all(&store)?;
-        tracing::warn!(store = %store.display(), "deleted the damaged store to make room, since a majority has intact ones");
-    }
-    Ok(())
-}
-
 fn new_name(prefix: &str) -> String {
     format!(
         "{prefix}{}",
@@ -250,36 +205,6 @@ mod tests {
                 "other files stay"
             );
             assert!(Contents::of(path, log).unwrap().is_new());
-        }
-    }
-
-    #[test]
-    fn only_the_last_store_makes_room_and_never_one_with_other_writes() {
-        for damage in [None, Some(LOST_WRITES_NOTE), Some("its checksum differs")] {
-            let folder = tempfile::tempdir().unwrap();
-            let path = folder.path();
-            let older = path.join("damaged.1999/store");
-            fs::create_dir_all(&older).unwrap();
-            fill(path, &path.join("log"));
-            MemberFile {
-                damage: damage.map(str::to_owned),
-                ..MemberFile::default()
-            }
-            .write(path)
-            .unwrap();
-            let aside = set_aside(path, &path.join("log"), &MemberFile::default())
-                .unwrap()
-                .unwrap();
-            delete_last_stores(path).unwrap();
-            assert!(
-                aside.join("store").exists(),
-                "it may be the folder of a salvage"
-            );
-            mark_unfinished(path, older.parent()).unwrap();
-            mark_unfinished(path, Some(&aside)).unwrap();
-            delete_last_stores(path).unwrap();
-            assert_eq!(aside.join("store").exists(), damage.is_some());
-            assert!(older.exists() && aside.join("log").join(SEGMENT).exists());
         }
     }
 

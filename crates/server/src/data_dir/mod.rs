@@ -299,8 +299,8 @@ impl DataDir {
         aside::is_any_open(&self.path).map_err(|cause| self.failed(cause))
     }
 
-    /// Copies the floor of a damaged store to the file `identity`, since the store may be deleted before another has
-    /// it.
+    /// Copies the floor of a damaged store to the file `identity`, since the operator may move that store away
+    /// before another has the floor.
     pub(crate) fn note_floor(&self, floor: (u64, u64)) -> Result<(), DataDirError> {
         let mut file = self.read()?;
         let Some(member) = file
@@ -326,13 +326,7 @@ impl DataDir {
             member: Some(Ownership::new(&identity, &joined.members)),
             ..MemberFile::default()
         };
-        let folder = aside::set_aside(&self.path, &self.log_path, &next)
-            .map_err(|cause| self.failed(cause))?;
-        if folder.is_some() {
-            aside::mark_unfinished(&self.path, folder.as_deref())
-                .map_err(|cause| self.failed(cause))?;
-        }
-        Ok(folder)
+        aside::set_aside(&self.path, &self.log_path, &next).map_err(|cause| self.failed(cause))
     }
 
     pub(crate) fn contents(&self) -> Result<Contents, DataDirError> {

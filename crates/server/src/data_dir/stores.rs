@@ -238,11 +238,12 @@ impl Received for Stores {
         self.reject();
         self.tidy();
         // The directory of a store that is still open can't be reused. Nor can that of a lost current one, which a
-        // start would open even if it were unfinished.
+        // start would open even if it were unfinished, or that of a damaged one that was moved away, which `adopt` sets aside.
+        let damaged = self.used.lock().damaged.clone();
         let current = self.path.join(recorded(&self.path).map_err(failed)?);
         let free = (1_u64..)
             .map(|number| self.path.join(format!("{RECEIVED}{number}")))
-            .find(|path| !path.exists() && *path != current);
+            .find(|path| !path.exists() && *path != current && !damaged.contains(path));
         let directory = free.unwrap_or_else(|| self.path.join(RECEIVED));
         // The path is recorded before the directory exists, so that it is not deleted as unused.
         self.used.lock().candidate = Some(directory.clone());
@@ -278,7 +279,6 @@ impl Received for Stores {
         };
         // Move the damaged stores first: after a crash, a start would delete any store beside the current one.
         aside::set_stores_aside(&self.path, &self.used.lock().damaged).map_err(failed)?;
-        aside::mark_unfinished(&self.path, None).map_err(failed)?;
         record_current(&self.path, &candidate)?;
         let mut used = self.used.lock();
         used.damaged.clear();
@@ -293,15 +293,13 @@ impl Received for Stores {
         used.rejected.extend(candidate);
     }
 
-    fn delete_damaged(&self) -> Result<(), EngineError> {
-        // Moving comes first, so that no start finds half a store, and the folder counts this repair.
-        let mut used = self.used.lock();
-        if let Some(folder) = aside::set_stores_aside(&self.path, &used.damaged).map_err(failed)? {
-            aside::mark_unfinished(&self.path, Some(&folder)).map_err(failed)?;
-        }
-        used.damaged.clear();
-        drop(used);
-        aside::delete_last_stores(&self.path).map_err(failed)
+    fn movable_folders(&self) -> Vec<PathBuf> {
+        // This is only advice, so a directory that can't be listed adds nothing.
+        let mut folders = aside::earlier(&self.path).unwrap_or_default();
+        folders.extend(aside::lost_writes(&self.path).unwrap_or_default());
+        folders.extend_from_slice(&self.used.lock().damaged);
+        folders.retain(|folder| folder.exists());
+        folders
     }
 
     fn tidy(&self) {
@@ -421,6 +419,23 @@ mod tests {
             1,
             "the last received store must remain"
         );
+    }
+
+    #[test]
+    fn a_received_store_does_not_take_the_name_of_a_damaged_one_that_was_moved_away() {
+        let folder = tempfile::tempdir().unwrap();
+        let path = folder.path();
+        let damaged = path.join("store.received.1");
+        fs::create_dir(&damaged).unwrap();
+        let stores = Stores::replacing(path, Options::replayed()).unwrap();
+        assert_eq!(stores.movable_folders(), std::slice::from_ref(&damaged));
+
+        fs::remove_dir(&damaged).unwrap();
+        fill(&stores.begin().unwrap(), 7);
+        stores.complete().unwrap();
+        stores.adopt().unwrap();
+
+        assert_eq!(index(&open(path).unwrap().0), 7);
     }
 
     #[test]

@@ -120,7 +120,7 @@ pub(super) async fn rejoin(wait: Wait<'_>) -> Result<Option<Joined>, Failure> {
     let Some(joined) = joined.map_err(|cause| damage.unrepaired(refusal(config, cause)))? else {
         return Ok(None);
     };
-    // A member that keeps its log also keeps its damaged store, until it has a new one or needs the room.
+    // A member that keeps its log also keeps its damaged store, until it has a new one.
     if let Some(KeptLog { floor, .. }) = joined.kept_log {
         directory.note_floor((floor.term, floor.index))?;
     } else if matches!(damage.finding(), Some(Damage::Conflict { .. })) {

@@ -15,7 +15,6 @@ use tonic::Status;
 
 use crate::cluster::has_started;
 use crate::error::ProposeError;
-use crate::integrity::Integrity;
 use crate::node::Node;
 use crate::status::store_status;
 
@@ -53,17 +52,7 @@ pub(super) async fn serve(node: &Node, request: Option<Request>) -> Result<PeerR
             Response::Done(Empty {})
         }
         Request::HashKv(HashKvRequest { revision: ..=0, .. }) => {
-            // The caller relies on this store having all acknowledged writes.
-            node.replication.barrier.pass().await?;
-            if node.integrity.is_disputed() {
-                return Err(Status::new(Integrity::DISPUTE.0, Integrity::DISPUTE.1));
-            }
-            Response::HashKv(
-                node.maintenance
-                    .hash_report(node.view().revision().get())
-                    .await
-                    .map_err(store_status)?,
-            )
+            return Err(Status::invalid_argument("stentor: the revision is missing"));
         }
         Request::HashKv(HashKvRequest { revision, applied }) => {
             if node.view().applied().index < applied {

@@ -2,6 +2,7 @@
 
 mod received_store;
 
+use std::path::PathBuf;
 use std::sync::Arc;
 
 use parking_lot::Mutex;
@@ -66,13 +67,10 @@ pub trait Received: Send + Sync {
     /// Removes stores that are no longer used, as far as this is possible now.
     fn tidy(&self);
 
-    /// Deletes the damaged store that a repair replaces, to make room for the new one.
-    ///
-    /// # Errors
-    /// Returns an error if its files can't be removed.
-    fn delete_damaged(&self) -> Result<(), EngineError> {
-        // Only a data directory keeps one.
-        Ok(())
+    /// Returns the folders with old data that the member doesn't use, and that its operator can move to make room.
+    fn movable_folders(&self) -> Vec<PathBuf> {
+        // Only a data directory keeps any.
+        Vec::new()
     }
 }
 

@@ -1,7 +1,7 @@
 //! Repairs: what they wait for, and what they leave behind.
 
 use std::fs;
-use std::path::PathBuf;
+use std::path::Path;
 
 use rand::SeedableRng as _;
 use rand::distr::{Alphanumeric, SampleString as _};
@@ -11,13 +11,14 @@ use stentor_harness::skip;
 use stentor_proto::etcdserverpb::kv_client::KvClient;
 use tonic::Code;
 
-use super::files::{Harm, Part, named, truncate_log};
-use super::{QUICK, Written, connect, replace, set_aside, start_three, stentor};
+use super::files::{Harm, Part, named, store, truncate_log};
+use super::{QUICK, Written, connect, copy, replace, set_aside, start_three, stentor};
 use crate::harness::get;
 use crate::resources::prepare_with_shell;
-use crate::{http_get, preload, stop};
+use crate::{http_get, log, preload, retry, stop};
 
 const WAITING: &str = "the repair needs intact members";
+const NO_ROOM: &str = "the disk has no room for the store of another member";
 
 /// The member that lags and the member that has lost its log must not form a majority.
 #[tokio::test]
@@ -164,7 +165,7 @@ async fn members_that_wait_for_a_repair_read_their_files_again() {
 }
 
 #[tokio::test]
-async fn a_repair_without_room_deletes_the_damaged_store_once_a_majority_is_intact() {
+async fn a_repair_without_room_waits_until_the_old_store_is_moved_away() {
     let flags = match disk::unshare_flags() {
         Ok(flags) => flags,
         Err(error) => return skip(&error.to_string()),
@@ -186,10 +187,7 @@ async fn a_repair_without_room_deletes_the_damaged_store_once_a_majority_is_inta
         let data = three[0].data_dir();
         truncate_log(&data);
         part.damage(&data, Harm::Flip);
-        let keeps_log = matches!(part, Part::Current);
-        if keeps_log {
-            three[2].kill();
-        }
+        let table = fs::read(&Part::Table.find(&data)[0]).unwrap();
 
         let mount = three[0].path("disk");
         fs::create_dir(&mount).unwrap();
@@ -206,24 +204,27 @@ async fn a_repair_without_room_deletes_the_damaged_store_once_a_majority_is_inta
         );
         prepare_with_shell(&mut three[0], &commands);
         three[0].spawn().unwrap();
-        if keeps_log {
-            three[0].wait_for_log("No space left").unwrap();
-            assert!(
-                PathBuf::from(format!(
-                    "/proc/{}/root{mount}/data/store",
-                    three[0].pid().unwrap()
-                ))
-                .exists()
-            );
-            three[2].spawn().unwrap();
-        }
+
+        // The second failure shows that the member has not made room after the first.
+        let warning = retry(async || {
+            let lines = log(&three[0]).into_iter();
+            let mut warnings = lines.filter(|line| line["msg"] == NO_ROOM);
+            warnings.nth(1).ok_or_else(|| three[0].log_tail())
+        })
+        .await;
+        let movable = warning["movable"].as_str().unwrap();
+        let folder = format!("/proc/{}/root{movable}", three[0].pid().unwrap());
+        let moved = three[0].path("moved");
+        copy(Path::new(&folder), &moved);
+        fs::remove_dir_all(folder).unwrap();
+
         three[0].wait_for_log(READY).unwrap();
         written.is_served_by(&mut three[0]).await;
-        assert_eq!(
-            three[0].logged("deleted the damaged store"),
-            1,
-            "{}",
-            three[0].log_tail()
-        );
+        let old_store = match part {
+            Part::Current => moved,
+            _ => store(&moved),
+        };
+        let tables = named(&old_store, |name| name.ends_with(".sst"));
+        assert!(tables.iter().any(|path| fs::read(path).unwrap() == table));
     }
 }

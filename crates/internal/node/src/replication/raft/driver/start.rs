@@ -79,16 +79,9 @@ pub(crate) fn join(parts: Parts, log: Log) -> Result<Replication, Halt> {
         .replica
         .lacks_store()
         .then(|| ("fetch", peers.clone().fetch_store().boxed()));
-    let disk_space = (
-        "disk-space",
-        peers
-            .clone()
-            .free_disk_space(applier.received.clone())
-            .boxed(),
-    );
     let tasks = Box::new(|node: Arc<Node>| {
         let publish = ("publish", node.membership.clone().publish().boxed());
-        [publish, disk_space].into_iter().chain(fetch).collect()
+        [publish].into_iter().chain(fetch).collect()
     });
     Ok(Replication {
         handle,

@@ -9,12 +9,10 @@
 //! - `rejections.rs`: counts and logs invalid messages.
 //! - `send_store.rs`: sends a snapshot to a member that the log can't bring up to date.
 //! - `fetch_store.rs`: asks for a snapshot while this member has only its log.
-//! - `disk_space.rs`: deletes a damaged store if its replacement doesn't fit beside it.
 
 mod backend;
 mod compare_logs;
 mod context;
-mod disk_space;
 mod event;
 mod fetch_store;
 pub(super) mod lineage;
@@ -32,7 +30,7 @@ use stentor_proto::peerpb::MembersResponse;
 use stentor_proto::storagepb::MemberRecord;
 use stentor_raft::Message;
 use stentor_state::Store;
-use tokio::sync::{Notify, mpsc, watch};
+use tokio::sync::{mpsc, watch};
 use tokio::time::{Instant, timeout};
 use tokio_util::task::AbortOnDropHandle;
 use tracing::{debug, warn};
@@ -59,8 +57,6 @@ pub(crate) struct Peers {
     /// Tasks that send a store, by receiver.
     snapshots: Mutex<BTreeMap<u64, AbortOnDropHandle<()>>>,
     pub(crate) rejections: Rejections,
-    /// Notified when a received store didn't fit on the disk.
-    pub(crate) disk_full: Notify,
     /// Start of the last lookup of an unknown member. One lookup serves all waiting callers, since any caller can claim
     /// to be a new member.
     last_lookup: tokio::sync::Mutex<Option<Instant>>,
@@ -86,7 +82,6 @@ impl Peers {
             }),
             local,
             durable_indexes_in_log,
-            disk_full: Notify::new(),
             links: Mutex::default(),
             snapshots: Mutex::default(),
             last_lookup: tokio::sync::Mutex::default(),

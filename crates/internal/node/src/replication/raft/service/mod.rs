@@ -29,7 +29,7 @@ use tokio_stream::wrappers::ReceiverStream;
 use tokio_util::sync::CancellationToken;
 use tonic::service::Routes;
 use tonic::{Request, Response, Status, Streaming};
-use tracing::info;
+use tracing::{info, warn};
 
 use self::entries::check_entries;
 use super::peers::{Event, Peers, REMOVED, lineage};
@@ -123,6 +123,24 @@ impl PeerService {
                 .rejections
                 .add(from, "lineage", &status.message())
         })
+    }
+
+    /// Tells the operator how to make room if a store didn't fit on the disk. The transfer is repeated until it does.
+    ///
+    /// The member deletes nothing itself: even if all others are intact, they may have lost writes that its old store has.
+    fn report_full_disk(&self, status: &Status) {
+        if !snapshot::is_disk_full(status) {
+            return;
+        }
+
+        let folders = self.received.movable_folders();
+        let folders: Vec<_> = folders.iter().map(|path| path.to_string_lossy()).collect();
+        warn!(
+            movable = folders.join(", "),
+            help = "enlarge the disk, or move any folders that `movable` names to another disk, and this member continues \
+                    by itself. Don't delete them: they may have writes that the cluster lacks",
+            "the disk has no room for the store of another member"
+        );
     }
 
     /// Checks that this member may use a store that another one has sent.
@@ -303,16 +321,11 @@ impl Peer for PeerService {
         // If the transfer ends early, the received part is removed, since the current store may need its space. The
         // guard is dropped after the engine, and before another store may be received.
         let reject = scopeguard::guard(&self.received, |received| received.reject());
-        let report_full_disk = |status: &Status| {
-            if snapshot::is_disk_full(status) {
-                self.peers.disk_full.notify_one();
-            }
-        };
         let engine = self
             .received
             .begin()
             .map_err(snapshot::refused)
-            .inspect_err(report_full_disk)?;
+            .inspect_err(|status| self.report_full_disk(status))?;
         // The stored identity may have a newer floor.
         let identity = self
             .node
@@ -323,7 +336,7 @@ impl Peer for PeerService {
         // A snapshot contains no identity, and a start uses a received store only if its identity names the log.
         stentor_state::set_identity(&*engine, &identity)
             .map_err(snapshot::refused)
-            .inspect_err(report_full_disk)?;
+            .inspect_err(|status| self.report_full_disk(status))?;
         let workers = self.node.local.environment.workers;
         let bytes = self.bytes_from(from).unwrap_or_default();
         let begun = Instant::now();
@@ -338,7 +351,7 @@ impl Peer for PeerService {
             Default::default(),
         )
         .await
-        .inspect_err(report_full_disk)?;
+        .inspect_err(|status| self.report_full_disk(status))?;
         self.check_received(from, &*engine)?;
         let stored = stentor_state::members(&*engine).map_err(internal)?;
         let content = (restored.applied, cluster::membership(&stored));
