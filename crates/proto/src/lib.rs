@@ -51,6 +51,9 @@ pub mod failpoints;
 pub mod invariants;
 #[cfg(feature = "internal")]
 #[doc(hidden)]
+pub mod layout;
+#[cfg(feature = "internal")]
+#[doc(hidden)]
 pub mod placeholder;
 
 pub use duration::{ParseDurationError, parse_duration};

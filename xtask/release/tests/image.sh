@@ -52,7 +52,7 @@ start
 poll 30 "${ctl[@]}" put hello world
 "${ctl[@]}" snapshot save backup.snap
 stop
-[[ -f volume/data/identity ]] || fail "the data isn't in the volume"
+[[ -f volume/data/member/identity ]] || fail "the data isn't in the volume"
 
 step "a new container has the data, resolves names, and serves others"
 start --listen-client-urls http://0.0.0.0:2379 --advertise-client-urls http://member:2379

@@ -15,6 +15,7 @@ use serde_json::Value;
 use stentor_proto::LogPosition;
 use stentor_proto::json::schema::MessageId;
 use stentor_proto::json::to_json;
+use stentor_proto::layout::{LOG, MEMBER};
 use stentor_proto::log_entry::{LogEntryError, split};
 use stentor_proto::storagepb::LogEntry;
 use stentor_raft::log::{Entry, LogError, ReadError, ReadOnlyLog, SystemDisk};
@@ -44,8 +45,6 @@ pub(crate) struct Dump {
     wal_dir: Option<PathBuf>,
 }
 
-/// Name of the log directory within the data directory.
-const LOG: &str = "log";
 /// Prefix of store directories.
 const STORE: &str = "store";
 /// Name of the file that is locked while a store is open.
@@ -60,15 +59,16 @@ const EMPTY: &str = "empty";
 impl Command {
     pub(crate) fn run(self) -> Result<()> {
         let Command::Dump(Dump { data_dir, wal_dir }) = self;
+        let member = data_dir.join(MEMBER);
         // Held until the end: a server that started meanwhile would append to the log and delete its old segments.
-        let _locked = lock(&data_dir)?;
-        let path = wal_dir.unwrap_or_else(|| data_dir.join(LOG));
+        let _locked = lock(&member)?;
+        let path = wal_dir.unwrap_or_else(|| member.join(LOG));
         let failed =
             |error: DumpError| Failure::error(format!("cannot dump {}: {error}", path.display()));
         if !path.is_dir() {
             return Err(failed(DumpError::NoLog));
         }
-        let reading = ReadOnlyLog::open(Arc::new(SystemDisk::read_only(&path, &data_dir)));
+        let reading = ReadOnlyLog::open(Arc::new(SystemDisk::read_only(&path, &member)));
         let reading = reading
             .map_err(|error| failed(error.into()))?
             .ok_or_else(|| failed(DumpError::NoLog))?;
@@ -112,18 +112,18 @@ enum DumpError {
     Out(#[from] std::io::Error),
 }
 
-/// Locks the stores in a data directory, so that no server can use it until the files are dropped. Fails if a server is
+/// Locks the stores in the folder `member`, so that no server can use it until the files are dropped. Fails if a server is
 /// running.
-fn lock(data_dir: &Path) -> Result<Vec<File>> {
+fn lock(member: &Path) -> Result<Vec<File>> {
     let failed = |error| {
         Failure::error(format!(
             "cannot read {}: {}",
-            data_dir.display(),
+            member.display(),
             io_text(&error)
         ))
     };
     let mut held = Vec::new();
-    for entry in fs::read_dir(data_dir).map_err(failed)? {
+    for entry in fs::read_dir(member).map_err(failed)? {
         let entry = entry.map_err(failed)?;
         if !entry.file_name().to_string_lossy().starts_with(STORE) {
             continue;
@@ -143,7 +143,7 @@ fn lock(data_dir: &Path) -> Result<Vec<File>> {
         match fcntl_lock(&file, FlockOperation::NonBlockingLockShared) {
             Ok(()) => held.push(file),
             Err(Errno::AGAIN | Errno::ACCESS) => {
-                let path = data_dir.display();
+                let path = member.display();
                 let text = format!(
                     "{path} is in use by a running server: stop it, or dump a copy of its directories"
                 );
@@ -154,8 +154,8 @@ fn lock(data_dir: &Path) -> Result<Vec<File>> {
     }
     if held.is_empty() {
         let text = format!(
-            "{} is not the data directory of a server",
-            data_dir.display()
+            "{} has no store of a member that uses Raft",
+            member.display()
         );
         return Err(Failure::error(text));
     }

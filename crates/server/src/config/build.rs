@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use stentor_mvcc::history::Retention;
 use stentor_node::{AutoCompaction, Quota};
+use stentor_proto::layout;
 use stentor_transport::{Keepalive, Url};
 use stentor_watch::engine::CompactedStart;
 
@@ -152,7 +153,7 @@ pub(super) fn directories(values: &Values) -> (PathBuf, PathBuf) {
         .unwrap_or_else(|| format!("{}.etcd", values.text("name")).into());
     let wal_dir = values
         .path("wal-dir")
-        .unwrap_or_else(|| data_dir.join("log"));
+        .unwrap_or_else(|| layout::default_log(&data_dir));
     (data_dir, wal_dir)
 }
 

@@ -4,6 +4,7 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use stentor_node::AutoCompaction;
+use stentor_proto::layout;
 
 use super::error::{ConfigError, refused, usage};
 use super::values::{Values, list};
@@ -126,8 +127,8 @@ pub(crate) fn relay(
     }
     match &relay.directory {
         Some(directory) => {
-            config.data_dir = directory.join(COPY);
-            config.wal_dir = config.data_dir.join("log");
+            config.data_dir = directory.join(layout::MEMBER).join(COPY);
+            config.wal_dir = layout::default_log(&config.data_dir);
         }
         None => {
             config.keep_in_memory();
@@ -269,7 +270,10 @@ mod tests {
         assert_eq!(config.relay.unwrap().directory, Some("/d".into()));
         assert_eq!(
             (config.data_dir, config.wal_dir),
-            ("/d/relay-copy".into(), "/d/relay-copy/log".into())
+            (
+                "/d/member/relay-copy".into(),
+                "/d/member/relay-copy/member/log".into()
+            )
         );
         assert_eq!(
             config.node.auto_compaction,

@@ -464,7 +464,7 @@ fn flags_of_the_replicated_log_act() {
         ),
         (10, 11)
     );
-    assert_eq!(config.wal_dir, config.data_dir.join("log"));
+    assert_eq!(config.wal_dir, config.data_dir.join("member/log"));
     assert_eq!(ok(&["--wal-dir=/fast"]).wal_dir, PathBuf::from("/fast"));
     assert_eq!(warnings, Vec::<String>::new());
 }

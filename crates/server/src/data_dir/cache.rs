@@ -14,12 +14,12 @@ use stentor_proto::durable;
 
 use super::files::{create_private, unless_missing};
 use super::{
-    Contents, DataDirError, Fault, IfMissing, LOG, aside, history, keep_etcd_out, lock, stores,
+    Contents, DataDirError, Fault, IfMissing, MEMBER, aside, default_log, history, keep_etcd_out,
+    lock, stores,
 };
 use crate::os::fd_limit::DescriptorShare;
-use crate::os::permissions;
 
-/// Name of the cache within the data directory.
+/// Name of the cache within [`MEMBER`].
 pub(super) const CACHE: &str = "journal-cache";
 
 /// Maximum number of damaged caches that are kept, so that a member which keeps restarting doesn't fill its disk.
@@ -31,13 +31,15 @@ const DAMAGE: &str = "damage";
 /// The data directory of a member on a journal, which no other process can use meanwhile.
 pub(crate) struct Cache {
     path: PathBuf,
+    /// The folder [`MEMBER`].
+    member: PathBuf,
     _lock: File,
 }
 
 impl Cache {
     /// Checks that a directory is new, or has a cache. Changes nothing.
     pub(crate) fn check(path: &Path) -> Result<(), DataDirError> {
-        let contents = match Contents::of(path, &path.join(LOG)) {
+        let contents = match Contents::of(path, &default_log(path)) {
             Err(DataDirError::OfJournal { .. }) => return Ok(()),
             contents => contents?,
         };
@@ -57,12 +59,13 @@ impl Cache {
     /// Locks the directory, and creates it if it is missing.
     pub(crate) fn lock(path: &Path) -> Result<Cache, DataDirError> {
         Cache::check(path)?;
-        let lock =
-            lock(path).map_err(|cause| DataDirError::io(path, cause).or_wrong_owner(&[path]))?;
-        keep_etcd_out(path)?;
-        permissions::protect(path, |name| name == CACHE);
+        let member = path.join(MEMBER);
+        let lock = lock(path)
+            .and_then(|lock| keep_etcd_out(&member).map(|()| lock))
+            .map_err(|cause| DataDirError::io(path, cause).or_wrong_owner(&[path]))?;
         Ok(Cache {
             path: path.to_path_buf(),
+            member,
             _lock: lock,
         })
     }
@@ -73,7 +76,7 @@ impl Cache {
         memory: Memory,
         descriptors: DescriptorShare,
     ) -> Result<Storage, DataDirError> {
-        let cache = self.path.join(CACHE);
+        let cache = self.member.join(CACHE);
         let failed = |cause| self.failed(cause);
         create_private(&cache).map_err(failed)?;
         if let Some(damage) = unless_missing(fs::read(cache.join(DAMAGE))).map_err(failed)? {
@@ -83,8 +86,8 @@ impl Cache {
         // log: frequent flushes would each leave a table.
         let mut options = stores::options(memory, descriptors);
         options.write_ahead_log = true;
-        let (engine, received) =
-            stores::open(&cache, IfMissing::Create, options).map_err(|error| match error {
+        let (engine, received) = stores::open(&self.path, &cache, IfMissing::Create, options)
+            .map_err(|error| match error {
                 EngineError::NeedsLog(_) => {
                     Fault::Noted("the cache has an earlier format".to_owned()).into()
                 }
@@ -101,13 +104,13 @@ impl Cache {
 
     /// Returns whether a store or the archive is still open. RocksDB writes to its path until then.
     pub(crate) fn is_open(&self) -> Result<bool, DataDirError> {
-        aside::is_any_open(&self.path.join(CACHE)).map_err(|cause| self.failed(cause))
+        aside::is_any_open(&self.member.join(CACHE)).map_err(|cause| self.failed(cause))
     }
 
     /// Makes later attempts to open this cache fail.
     pub(crate) fn note_damage(&self, damage: &dyn std::error::Error) -> Result<(), DataDirError> {
         durable::replace(
-            &self.path.join(CACHE).join(DAMAGE),
+            &self.member.join(CACHE).join(DAMAGE),
             damage.to_string().as_bytes(),
             0o666,
         )
@@ -123,8 +126,7 @@ impl Cache {
                 path: self.path.clone(),
             });
         }
-        aside::set_stores_aside(&self.path, &[self.path.join(CACHE)])
-            .map(drop)
+        aside::set_stores_aside(&self.path, &self.member, &[self.member.join(CACHE)])
             .map_err(failed)
     }
 
@@ -135,6 +137,7 @@ impl Cache {
 
 #[cfg(test)]
 mod tests {
+    use super::super::tests::member;
     use super::super::{DataDir, SNAPSHOT, files};
     use super::*;
 
@@ -143,7 +146,7 @@ mod tests {
         let cache = tempfile::tempdir().unwrap();
         let raft = tempfile::tempdir().unwrap();
         let for_raft = |path: &Path| {
-            DataDir::lock(path, &path.join(LOG))
+            DataDir::lock(path, &default_log(path))
                 .and_then(|directory| directory.open(false, Memory::of(0), DescriptorShare::All))
         };
         Cache::lock(cache.path())
@@ -151,7 +154,7 @@ mod tests {
             .open(Memory::of(0), DescriptorShare::All)
             .unwrap();
         for_raft(raft.path()).unwrap();
-        let before = [&cache, &raft].map(|folder| files::names(folder.path()).unwrap());
+        let before = [&cache, &raft].map(|folder| files::names(&member(folder.path())).unwrap());
 
         assert!(matches!(
             for_raft(cache.path()),
@@ -162,7 +165,7 @@ mod tests {
             Err(DataDirError::OfRaft { .. })
         ));
         assert_eq!(
-            [&cache, &raft].map(|folder| files::names(folder.path()).unwrap()),
+            [&cache, &raft].map(|folder| files::names(&member(folder.path())).unwrap()),
             before
         );
     }
@@ -174,7 +177,7 @@ mod tests {
             (SNAPSHOT, "stentor journal restore"),
         ] {
             let folder = tempfile::tempdir().unwrap();
-            fs::write(folder.path().join(name), "").unwrap();
+            fs::write(member(folder.path()).join(name), "").unwrap();
             let refused = Cache::lock(folder.path()).err().unwrap().to_string();
             assert!(refused.contains(says), "{refused}");
         }
@@ -203,6 +206,7 @@ mod tests {
         cache.open(Memory::of(0), DescriptorShare::All).unwrap();
         assert!(
             aside::earlier(folder.path()).unwrap()[0]
+                .join(MEMBER)
                 .join(CACHE)
                 .join(DAMAGE)
                 .exists()

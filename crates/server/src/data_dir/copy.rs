@@ -8,9 +8,9 @@ use std::path::{Path, PathBuf};
 
 use stentor_proto::durable;
 
-use super::{Contents, DataDirError, LOG, holds_data, keep_etcd_out, lock};
+use super::{Contents, DataDirError, MEMBER, default_log, keep_etcd_out, lock};
 use crate::config::relay::COPY;
-use crate::os::{files, permissions};
+use crate::os::files;
 
 /// Name of a copy that is being deleted, so that a part of it is never opened.
 const REMOVED: &str = "relay-copy.removed";
@@ -20,14 +20,15 @@ const PREFIX: &str = "relay-copy.prefix";
 
 /// The data directory of a relay, which no other process can use meanwhile.
 pub(crate) struct CopyDir {
-    path: PathBuf,
+    /// The folder [`MEMBER`].
+    member: PathBuf,
     _lock: File,
 }
 
 impl CopyDir {
     /// Checks that a directory is new, or a relay's. Changes nothing.
     pub(crate) fn check(path: &Path) -> Result<(), DataDirError> {
-        match Contents::of(path, &path.join(LOG)).map(|contents| contents.is_new()) {
+        match Contents::of(path, &default_log(path)).map(|contents| contents.is_new()) {
             Ok(true) | Err(DataDirError::OfRelay { .. }) => Ok(()),
             Ok(false) | Err(DataDirError::OfJournal { .. }) => Err(DataDirError::OfMember),
             Err(error) => Err(error),
@@ -39,24 +40,25 @@ impl CopyDir {
         CopyDir::check(path)?;
         let failed = |cause| DataDirError::io(path, cause).or_wrong_owner(&[path]);
         let directory = CopyDir {
-            path: path.to_path_buf(),
+            member: path.join(MEMBER),
             _lock: lock(path).map_err(failed)?,
         };
-        keep_etcd_out(path)?;
-        permissions::protect(path, |name| name.starts_with(COPY) || holds_data(name));
-        files::remove_all(&path.join(REMOVED)).map_err(failed)?;
-        let copied = files::unless_missing(fs::read(path.join(PREFIX))).map_err(failed)?;
+        let member = &directory.member;
+        keep_etcd_out(member).map_err(failed)?;
+
+        files::remove_all(&member.join(REMOVED)).map_err(failed)?;
+        let copied = files::unless_missing(fs::read(member.join(PREFIX))).map_err(failed)?;
         if copied.as_deref() != Some(prefix.as_bytes()) {
             // The copy goes first. After a crash, the new prefix would otherwise vouch for keys that the copy lacks.
             directory.remove()?;
-            durable::replace(&path.join(PREFIX), prefix.as_bytes(), 0o666).map_err(failed)?;
+            durable::replace(&member.join(PREFIX), prefix.as_bytes(), 0o666).map_err(failed)?;
         }
         Ok(directory)
     }
 
     /// Deletes the copy, which must be closed.
     pub(crate) fn remove(&self) -> Result<(), DataDirError> {
-        files::remove_atomically(&self.path.join(COPY), &self.path.join(REMOVED))
-            .map_err(|cause| DataDirError::io(&self.path, cause))
+        files::remove_atomically(&self.member.join(COPY), &self.member.join(REMOVED))
+            .map_err(|cause| DataDirError::io(&self.member, cause))
     }
 }

@@ -7,8 +7,8 @@ use stentor_mvcc::engine::EngineError;
 use stentor_mvcc::snapshot::RestoreError;
 use stentor_node::RestoredError;
 
-use super::SNAPSHOT;
 use super::owner::WrongOwner;
+use super::{SNAPSHOT, quoted};
 
 /// Reason why the data directory can't be used.
 #[derive(Debug, thiserror::Error)]
@@ -67,13 +67,23 @@ pub(crate) enum DataDirError {
          Once another member has all the data, delete the folders `damaged.*` there"
     )]
     DamagedTooOften { path: PathBuf },
-    /// etcd has created its data next to that of Stentor.
+    /// There is a real database or a snapshot in place of the placeholder.
     #[error(
-        "etcd was started on {path}, and has created the directory `member` there. It has neither read nor changed the \
-         data of Stentor, so its clients saw an empty store, and what they wrote is only in that directory. Stop etcd, \
-         move `member` out of {path}, and start Stentor again with the same flags"
+        "{path} belongs to Stentor, but has a database at member/snap/db, which Stentor doesn't read. If you put it there \
+         to restore it, use `stentorctl snapshot restore`. If etcd was started here, it has neither read nor changed the \
+         data of Stentor: stop etcd, move only `member/snap` out of {path}, and start Stentor again"
     )]
     UsedByEtcd { path: PathBuf },
+    /// Files of a member are directly in the data directory.
+    #[error(
+        "{path} has files that belong in its folder `member`, and nothing was changed. If it is such a folder itself, \
+         set --data-dir to its parent. If `member` already has the data that you want, move these files elsewhere. \
+         Otherwise, as after an earlier development build, stop all servers that use them, and run this as their owner: \
+         `cd {} && mkdir -p member && mv -n {} member/`",
+        quoted(.path),
+        .names.join(" ")
+    )]
+    Misplaced { path: PathBuf, names: Vec<String> },
     /// The directory was written by a later version.
     #[error(
         "{path} has format {found}, but this version supports only format {supported}: use the version that wrote it"

@@ -12,7 +12,7 @@ use tracing::info;
 
 use crate::os::files;
 
-/// Name of the archive within the data directory.
+/// Name of the archive, which is beside the store.
 pub(super) const HISTORY: &str = "history";
 
 /// Name of the archive while it is being deleted, so that a part of it is never opened.
@@ -29,20 +29,20 @@ const LOW_BYTES: u64 = 768 << 20;
 
 /// Storage for compacted history in a data directory.
 pub(super) struct HistoryDir {
-    data_dir: PathBuf,
+    parent: PathBuf,
 }
 
 impl HistoryDir {
-    pub(super) fn of(data_dir: &Path) -> HistoryDir {
+    pub(super) fn of(parent: &Path) -> HistoryDir {
         HistoryDir {
-            data_dir: data_dir.to_path_buf(),
+            parent: parent.to_path_buf(),
         }
     }
 }
 
 impl ArchiveDisk for HistoryDir {
     fn open(&self) -> Result<Arc<dyn Engine>, EngineError> {
-        files::remove_all(&self.data_dir.join(REMOVED)).map_err(failed)?;
+        files::remove_all(&self.parent.join(REMOVED)).map_err(failed)?;
         // The archive is rarely read, and its file descriptors come from the reserve.
         let options = Options {
             block_cache_bytes: 2 << 20,
@@ -51,18 +51,18 @@ impl ArchiveDisk for HistoryDir {
             ..Options::replayed()
         };
         Ok(Arc::new(RocksDbEngine::open(
-            self.data_dir.join(HISTORY),
+            self.parent.join(HISTORY),
             &options,
         )?))
     }
 
     fn exists(&self) -> bool {
         // If that is unknown, opening it will tell why.
-        self.data_dir.join(HISTORY).try_exists().unwrap_or(true)
+        self.parent.join(HISTORY).try_exists().unwrap_or(true)
     }
 
     fn set_aside(&self) -> Result<(), EngineError> {
-        let directory = self.data_dir.join(SET_ASIDE);
+        let directory = self.parent.join(SET_ASIDE);
         let failed = |error| {
             EngineError::from_io(
                 &format!("move {HISTORY} to {}", directory.display()),
@@ -79,14 +79,14 @@ impl ArchiveDisk for HistoryDir {
             number += 1;
         }
         fs::rename(
-            self.data_dir.join(HISTORY),
+            self.parent.join(HISTORY),
             directory.join(number.to_string()),
         )
         .map_err(failed)
     }
 
     fn remove_set_aside(&self) -> Result<(), EngineError> {
-        let path = self.data_dir.join(SET_ASIDE);
+        let path = self.parent.join(SET_ASIDE);
         if files::unless_missing(fs::remove_dir_all(&path))
             .map_err(failed)?
             .is_some()
@@ -97,12 +97,12 @@ impl ArchiveDisk for HistoryDir {
     }
 
     fn remove(&self) -> Result<(), EngineError> {
-        files::remove_atomically(&self.data_dir.join(HISTORY), &self.data_dir.join(REMOVED))
+        files::remove_atomically(&self.parent.join(HISTORY), &self.parent.join(REMOVED))
             .map_err(failed)
     }
 
     fn space(&self) -> Space {
-        match files::free_bytes(&self.data_dir) {
+        match files::free_bytes(&self.parent) {
             Some(..RESERVED_BYTES) => Space::Exhausted,
             Some(RESERVED_BYTES..LOW_BYTES) => Space::Low,
             // A failed write shows a full disk as well.

@@ -3,6 +3,9 @@
 //! There are three kinds: [`DataDir`] for a member that uses Raft, [`Cache`] for one on a journal, and [`CopyDir`] for
 //! a relay. `contents` tells them apart. `aside` and `salvage` deal with damaged files.
 //!
+//! Each kind keeps all of its state in the folder [`MEMBER`], even its lock. Nothing beside that folder says which
+//! member this is, so an operator can replace it or delete it, as with etcd.
+//!
 //! A first start writes the file `identity` without ids, creates the store and then the log, and finally adds the ids
 //! to the file. So a store without a log may be that of an interrupted first start, but whatever else is missing was
 //! lost.
@@ -20,9 +23,12 @@ mod restorable;
 #[cfg_attr(not(feature = "binary"), allow(dead_code))]
 pub(crate) mod salvage;
 mod stores;
+#[cfg(target_os = "linux")]
+mod uncopyable;
 
 use std::fs::{self, File};
 use std::io::{self, BufReader, Seek as _};
+use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
@@ -31,6 +37,7 @@ use stentor_mvcc::engine::Engine;
 use stentor_mvcc::engine::rocksdb::{Options, RocksDbEngine};
 use stentor_mvcc::internal::Uncached;
 use stentor_node::{Damage, Joined, Memory, Node, Storage, begin_restored};
+use stentor_proto::layout::{self, LOG, MEMBER, SNAPSHOT, default_log};
 use stentor_proto::snapshot::{BLOCK, HASH, read_restore};
 use stentor_proto::storagepb::Identity;
 use stentor_proto::{durable, placeholder};
@@ -54,14 +61,8 @@ use crate::os::fd_limit::DescriptorShare;
 use crate::os::files::{self, create_private};
 use crate::os::permissions;
 
-/// Name of the log's directory within the data directory, unless `--wal-dir` is set.
-pub(crate) const LOG: &str = "log";
-
-/// Name of the store within the data directory.
+/// Name of the store within [`MEMBER`].
 const STORE: &str = "store";
-
-/// Name of a snapshot placed there by `stentorctl snapshot restore`.
-const SNAPSHOT: &str = "restore.snapshot";
 
 /// Name of the snapshot after it was read completely, until the store is in place.
 const TAKEN: &str = "restore.snapshot.taken";
@@ -75,9 +76,11 @@ const LOCK: &str = "member.lock";
 /// A data directory and the directory of its log, which no other process can use meanwhile.
 pub(crate) struct DataDir {
     path: PathBuf,
+    /// The folder [`MEMBER`].
+    member: PathBuf,
     log_path: PathBuf,
     log: SystemDisk,
-    _lock: File,
+    lock: File,
 }
 
 impl DataDir {
@@ -92,16 +95,18 @@ impl DataDir {
             move |cause| DataDirError::io(directory, cause).or_wrong_owner(&[path, log_path])
         };
         let lock = lock(path).map_err(failed(path))?;
+        let member = path.join(MEMBER);
         let log = create_private(log_path)
-            .and_then(|()| SystemDisk::new(log_path, path))
+            .and_then(|()| SystemDisk::new(log_path, &member))
             .map_err(failed(log_path))?;
-        permissions::protect(path, holds_data);
+        permissions::protect(&member, |name| name == LOG);
         permissions::protect(log_path, holds_data);
         Ok(DataDir {
             path: path.to_path_buf(),
+            member,
             log_path: log_path.to_path_buf(),
             log,
-            _lock: lock,
+            lock,
         })
     }
 
@@ -136,26 +141,32 @@ impl DataDir {
             return Err(fault.into());
         }
         match contents.member {
-            Found::RestoreNote => {
+            Found::RestoreNote if !contents.has_store => {
                 return Err(DataDirError::SnapshotMissing {
                     path: self.path.clone(),
                 });
             }
             Found::Missing if contents.is_new() => self.write(&MemberFile::default())?,
+            // A restored folder was copied over this one, and its snapshot was then removed as `Occupied` advises.
+            Found::RestoreNote => self.write(&MemberFile::default())?,
             Found::Missing => warn!(
                 "the file `identity` is missing: writing it again if the store and the log agree"
             ),
             _ => {}
         }
         // This precedes the store, so that etcd refuses the directory as soon as it has data.
-        placeholder::create(&self.path).map_err(|cause| self.failed(cause))?;
+        create_placeholder(&self.member).map_err(|cause| self.failed(cause))?;
         let if_missing = if contents.needs_store() {
             IfMissing::Fail
         } else {
             IfMissing::Create
         };
-        let (engine, received) =
-            stores::open(&self.path, if_missing, stores::options(memory, descriptors))?;
+        let (engine, received) = stores::open(
+            &self.path,
+            &self.member,
+            if_missing,
+            stores::options(memory, descriptors),
+        )?;
         match (contents.ownership(), stentor_state::identity(&*engine)?) {
             (Some(named), Some(stored)) => compare(named, &stored)?,
             (Some(named), None) if named.log_id.is_some() => return Err(Fault::StoreEmpty.into()),
@@ -179,12 +190,16 @@ impl DataDir {
         memory: Memory,
         descriptors: DescriptorShare,
     ) -> Result<Storage, DataDirError> {
-        let stores = stores::Stores::replacing(&self.path, stores::options(memory, descriptors));
+        let stores = stores::Stores::replacing(
+            &self.path,
+            &self.member,
+            stores::options(memory, descriptors),
+        );
         Ok(self.storage(engine, stores.map_err(|cause| self.failed(cause))?))
     }
 
     fn storage(&self, engine: Arc<dyn Engine>, received: stores::Stores) -> Storage {
-        let archive = Arc::new(history::HistoryDir::of(&self.path));
+        let archive = Arc::new(history::HistoryDir::of(&self.member));
         Storage {
             engine,
             log: Arc::new(self.log.clone()),
@@ -203,7 +218,7 @@ impl DataDir {
         {
             self.record(Ownership::of(node))?;
         }
-        placeholder::complete(&self.path).map_err(|cause| self.failed(cause))
+        placeholder::complete(&self.member).map_err(|cause| self.failed(cause))
     }
 
     /// Updates the file `identity`, for a member whose store is intact.
@@ -212,7 +227,7 @@ impl DataDir {
         member.lineage = member.lineage.or_else(|| old.member.as_ref()?.lineage);
         let elsewhere = std::path::absolute(&self.log_path)
             .ok()
-            .filter(|_| self.log_path != self.path.join(LOG));
+            .filter(|_| self.log_path != default_log(&self.path));
         let wal_dir = elsewhere.map(|path| path.display().to_string());
         let new = MemberFile {
             member: Some(member),
@@ -269,6 +284,7 @@ impl DataDir {
         }
         let stored = stores::open(
             &self.path,
+            &self.member,
             IfMissing::Fail,
             stores::options(Memory::of(0), DescriptorShare::All),
         )
@@ -296,7 +312,7 @@ impl DataDir {
 
     /// Returns whether a store or the archive is still open, in any process.
     pub(crate) fn is_open(&self) -> Result<bool, DataDirError> {
-        aside::is_any_open(&self.path).map_err(|cause| self.failed(cause))
+        aside::is_any_open(&self.member).map_err(|cause| self.failed(cause))
     }
 
     /// Copies the floor of a damaged store to the file `identity`, since the operator may move that store away
@@ -335,14 +351,29 @@ impl DataDir {
 
     /// Returns what the file `identity` says, which is nothing unless it is valid.
     fn read(&self) -> Result<MemberFile, DataDirError> {
-        match MemberFile::read(&self.path).map_err(|cause| self.failed(cause))? {
+        match MemberFile::read(&self.member).map_err(|cause| self.failed(cause))? {
             Found::Valid(file) => Ok(file),
             _ => Ok(MemberFile::default()),
         }
     }
 
     fn write(&self, file: &MemberFile) -> Result<(), DataDirError> {
-        file.write(&self.path).map_err(|cause| self.failed(cause))
+        self.ensure_in_place()
+            .and_then(|()| file.write(&self.member))
+            .map_err(|cause| self.failed(cause))
+    }
+
+    /// Fails if the folder [`MEMBER`] is no longer the one that was locked. Runbooks for static pods replace it without
+    /// waiting for the process, which must not claim the restored one as it stops.
+    fn ensure_in_place(&self) -> io::Result<()> {
+        let locked = self.lock.metadata()?;
+        let found = files::unless_missing(fs::metadata(self.member.join(LOCK)))?;
+        match found {
+            Some(found) if (found.dev(), found.ino()) == (locked.dev(), locked.ino()) => Ok(()),
+            _ => Err(io::Error::other(
+                "its folder `member` or the lock in it was moved or deleted while in use: restart the server",
+            )),
+        }
     }
 
     fn failed(&self, cause: io::Error) -> DataDirError {
@@ -352,7 +383,7 @@ impl DataDir {
     /// Restores the snapshot in the directory. The store is built in a temporary directory and then moved to its final
     /// place. After an interruption, either the snapshot is restored again, or the complete store is recognized.
     fn restore_snapshot(&self, contents: &Contents) -> Result<(), DataDirError> {
-        let path = &self.path;
+        let path = &self.member;
         let failed = |cause| self.failed(cause);
         let file = path.join(SNAPSHOT);
         let taken = path.join(TAKEN);
@@ -383,35 +414,28 @@ impl DataDir {
     }
 }
 
-/// Creates a data directory if it is missing, and locks it until the result is dropped. Fails with
-/// [`io::ErrorKind::WouldBlock`] if it is locked.
+/// Creates a data directory if it is missing, makes its data private, and locks it until the result is dropped. Fails
+/// with [`io::ErrorKind::WouldBlock`] if it is locked.
 fn lock(path: &Path) -> io::Result<File> {
+    let member = path.join(MEMBER);
     create_private(path)?;
+    create_private(&member)?;
+
     let file = File::options()
         .write(true)
         .create(true)
         .truncate(false)
-        .open(path.join(LOCK))?;
+        .open(member.join(LOCK))?;
     file.try_lock()?;
+
+    permissions::protect(path, holds_data);
     Ok(file)
 }
 
 /// Returns whether an entry of a data directory or a log directory belongs to the server, and may hold secrets.
-pub(crate) fn holds_data(name: &str) -> bool {
-    [
-        LOG,
-        SNAPSHOT,
-        TAKEN,
-        RESTORING,
-        history::HISTORY,
-        history::SET_ASIDE,
-        salvage::WORK,
-        OWN_DIRECTORY,
-    ]
-    .contains(&name)
-        || name.starts_with(aside::PREFIX)
-        || name.starts_with(aside::LOST_WRITES)
-        || stores::is_part(name)
+fn holds_data(name: &str) -> bool {
+    [MEMBER, OWN_DIRECTORY].contains(&name)
+        || layout::is_set_aside(name)
         || stentor_raft::log::is_log_file(name)
 }
 
@@ -449,15 +473,21 @@ fn compare(named: &Ownership, stored: &Identity) -> Result<(), Fault> {
     }
 }
 
-/// Creates a directory that etcd refuses to start on, although the data is only in a subdirectory.
-pub(crate) fn keep_etcd_out(path: &Path) -> Result<(), DataDirError> {
-    let marked = create_private(path).and_then(|()| match MemberFile::read(path)? {
-        Found::Missing => MemberFile::default().write(path),
-        _ => Ok(()),
-    });
-    marked
-        .and_then(|()| placeholder::create(path))
-        .map_err(|cause| DataDirError::io(path, cause).or_wrong_owner(&[path]))
+/// Creates the file at the path of etcd's database.
+fn create_placeholder(member: &Path) -> io::Result<()> {
+    placeholder::create(member)?;
+    #[cfg(target_os = "linux")]
+    uncopyable::replace_placeholder(member);
+    Ok(())
+}
+
+/// Makes etcd refuse a folder [`MEMBER`] whose data is only in a subdirectory.
+fn keep_etcd_out(member: &Path) -> io::Result<()> {
+    if MemberFile::read(member)? == Found::Missing {
+        MemberFile::default().write(member)?;
+    }
+    create_placeholder(member)?;
+    placeholder::complete(member)
 }
 
 /// Returns whether the data contains a membership; false if it can't be read. Changes nothing.
@@ -468,7 +498,7 @@ pub(crate) fn knows_members(path: &Path, log_path: &Path) -> bool {
 
 /// Returns whether the snapshot in a directory was restored with `--initial-cluster`.
 fn snapshot_has_members(path: &Path) -> io::Result<bool> {
-    let restore = read_restore(&mut File::open(path.join(SNAPSHOT))?);
+    let restore = read_restore(&mut File::open(path.join(MEMBER).join(SNAPSHOT))?);
     Ok(matches!(restore, Ok(Some(restore)) if !restore.members.is_empty()))
 }
 
@@ -546,8 +576,26 @@ mod tests {
         DataDir::lock(path, log)?.open(false, Memory::of(0), DescriptorShare::All)
     }
 
+    /// Returns the folder [`MEMBER`], and creates it if it is missing.
+    pub(super) fn member(path: &Path) -> PathBuf {
+        let member = path.join(MEMBER);
+        create_private(&member).unwrap();
+        member
+    }
+
+    /// Returns a data directory with these files.
+    fn with_files(names: &[&str]) -> tempfile::TempDir {
+        let folder = tempfile::tempdir().unwrap();
+        for name in names {
+            let file = folder.path().join(name);
+            fs::create_dir_all(file.parent().unwrap()).unwrap();
+            fs::write(file, "").unwrap();
+        }
+        folder
+    }
+
     fn is_new(path: &Path) -> bool {
-        Contents::of(path, &path.join(LOG)).unwrap().is_new()
+        Contents::of(path, &default_log(path)).unwrap().is_new()
     }
 
     /// Creates a snapshot of a single pair, without its hash.
@@ -574,7 +622,7 @@ mod tests {
 
     /// Opens the directory, and checks that the store has the data of the snapshot and that no temporary files remain.
     fn holds_it(path: &Path) {
-        let engine = open(path, &path.join(LOG)).unwrap().engine;
+        let engine = open(path, &default_log(path)).unwrap().engine;
         let view = Store::open_shared(engine, StoreOptions::default())
             .unwrap()
             .view();
@@ -586,15 +634,16 @@ mod tests {
             "v"
         );
         assert_eq!(
-            files::names(path).unwrap(),
-            [MEMBER_FILE, LOG, "member", LOCK, STORE]
+            files::names(&member(path)).unwrap(),
+            [MEMBER_FILE, LOG, LOCK, "snap", STORE]
         );
+        assert_eq!(files::names(path).unwrap(), [MEMBER]);
     }
 
     #[test]
     fn a_snapshot_is_restored_once() {
         let folder = tempfile::tempdir().unwrap();
-        fs::write(folder.path().join(SNAPSHOT), snapshot()).unwrap();
+        fs::write(member(folder.path()).join(SNAPSHOT), snapshot()).unwrap();
         holds_it(folder.path());
         holds_it(folder.path());
     }
@@ -604,16 +653,16 @@ mod tests {
         let folder = tempfile::tempdir().unwrap();
         let path = folder.path();
         // An interruption while the store was being built.
-        fs::write(path.join(SNAPSHOT), snapshot()).unwrap();
-        fs::create_dir(path.join(RESTORING)).unwrap();
-        fs::write(path.join(RESTORING).join("CURRENT"), "half").unwrap();
+        fs::write(member(path).join(SNAPSHOT), snapshot()).unwrap();
+        fs::create_dir(member(path).join(RESTORING)).unwrap();
+        fs::write(member(path).join(RESTORING).join("CURRENT"), "half").unwrap();
         holds_it(path);
         // An interruption before the store was moved.
-        fs::remove_dir_all(path.join(STORE)).unwrap();
-        fs::write(path.join(TAKEN), snapshot()).unwrap();
+        fs::remove_dir_all(member(path).join(STORE)).unwrap();
+        fs::write(member(path).join(TAKEN), snapshot()).unwrap();
         holds_it(path);
         // An interruption after the store was moved.
-        fs::write(path.join(TAKEN), "of no use any more").unwrap();
+        fs::write(member(path).join(TAKEN), "of no use any more").unwrap();
         holds_it(path);
     }
 
@@ -621,15 +670,16 @@ mod tests {
     fn a_store_is_never_replaced_by_a_snapshot() {
         let folder = tempfile::tempdir().unwrap();
         let path = folder.path();
-        fs::write(path.join(SNAPSHOT), snapshot()).unwrap();
+        fs::write(member(path).join(SNAPSHOT), snapshot()).unwrap();
         holds_it(path);
-        fs::write(path.join(SNAPSHOT), snapshot()).unwrap();
-        let refused = open(path, &path.join(LOG)).err().unwrap();
+        fs::write(member(path).join(SNAPSHOT), snapshot()).unwrap();
+        fs::write(member(path).join(MEMBER_FILE), RESTORE_NOTE).unwrap();
+        let refused = open(path, &default_log(path)).err().unwrap();
         assert!(
             matches!(refused, DataDirError::Occupied { .. }),
             "{refused}"
         );
-        fs::remove_file(path.join(SNAPSHOT)).unwrap();
+        fs::remove_file(member(path).join(SNAPSHOT)).unwrap();
         holds_it(path);
     }
 
@@ -640,12 +690,12 @@ mod tests {
         let mut bytes = snapshot();
         let middle = bytes.len() / 2;
         bytes[..middle].reverse();
-        fs::write(path.join(SNAPSHOT), &bytes).unwrap();
+        fs::write(member(path).join(SNAPSHOT), &bytes).unwrap();
         for _ in 0..2 {
-            let refused = open(path, &path.join(LOG)).err().unwrap();
+            let refused = open(path, &default_log(path)).err().unwrap();
             assert!(matches!(refused, DataDirError::Restore { .. }), "{refused}");
-            assert_eq!(fs::read(path.join(SNAPSHOT)).unwrap(), bytes);
-            assert!(!path.join(STORE).exists());
+            assert_eq!(fs::read(member(path).join(SNAPSHOT)).unwrap(), bytes);
+            assert!(!member(path).join(STORE).exists());
         }
     }
 
@@ -673,8 +723,8 @@ mod tests {
         let begun = |restore: &Restore| {
             let folder = tempfile::tempdir().unwrap();
             let file = [encode_restore(restore), snapshot()].concat();
-            fs::write(folder.path().join(SNAPSHOT), file).unwrap();
-            let engine = open(folder.path(), &folder.path().join(LOG))
+            fs::write(member(folder.path()).join(SNAPSHOT), file).unwrap();
+            let engine = open(folder.path(), &default_log(folder.path()))
                 .unwrap()
                 .engine;
             let store = Store::open_shared(engine, StoreOptions::default()).unwrap();
@@ -716,8 +766,10 @@ mod tests {
                 snapshot(),
             ]
             .concat();
-            fs::write(folder.path().join(SNAPSHOT), file).unwrap();
-            let refused = open(folder.path(), &folder.path().join(LOG)).err().unwrap();
+            fs::write(member(folder.path()).join(SNAPSHOT), file).unwrap();
+            let refused = open(folder.path(), &default_log(folder.path()))
+                .err()
+                .unwrap();
             assert!(
                 matches!(refused, DataDirError::Restored { .. }),
                 "{refused}"
@@ -749,15 +801,15 @@ mod tests {
         ] {
             let folder = tempfile::tempdir().unwrap();
             let path = folder.path();
-            for file in files.iter().map(|name| path.join(name)) {
+            for file in files.iter().map(|name| member(path).join(name)) {
                 fs::create_dir_all(file.parent().unwrap()).unwrap();
                 fs::write(&file, "{").unwrap();
                 if file.ends_with(MEMBER_FILE) {
-                    MemberFile::default().write(path).unwrap();
+                    MemberFile::default().write(&member(path)).unwrap();
                 }
             }
             assert!(
-                is_unclaimed(&open(path, &path.join(LOG)).unwrap()).unwrap(),
+                is_unclaimed(&open(path, &default_log(path)).unwrap()).unwrap(),
                 "{files:?}"
             );
         }
@@ -772,17 +824,88 @@ mod tests {
             stentor_raft::log::END_MARKER,
             segment,
             aside::MOVING,
+            history::HISTORY,
+            placeholder::DATABASE,
+            placeholder::WAL,
+            "member/identity",
         ] {
-            let folder = tempfile::tempdir().unwrap();
+            let folder = with_files(&[&format!("member/{name}")]);
             let path = folder.path();
-            fs::create_dir(path.join(LOG)).unwrap();
-            fs::write(path.join(name), "").unwrap();
-            let refused = open(path, &path.join(LOG)).err().unwrap();
+            let refused = open(path, &default_log(path)).err().unwrap();
             assert!(
-                refused.is_damage() && !is_new(path) && !path.join(STORE).exists(),
+                refused.is_damage() && !is_new(path) && !member(path).join(STORE).exists(),
                 "{name}: {refused}"
             );
         }
+    }
+
+    #[test]
+    fn files_of_a_member_beside_its_folder_are_refused() {
+        for name in [
+            MEMBER_FILE,
+            "store/CURRENT",
+            "log/0000000000000001.log",
+            SNAPSHOT,
+            "journal-cache/store/CURRENT",
+            "relay-copy/identity",
+        ] {
+            let folder = with_files(&[name]);
+            let path = folder.path();
+            for refused in [
+                open(path, &default_log(path)).err(),
+                Cache::lock(path).err(),
+                CopyDir::lock(path, "").err(),
+            ] {
+                assert!(
+                    matches!(refused, Some(DataDirError::Misplaced { .. })),
+                    "{name}: {refused:?}"
+                );
+            }
+            assert!(!path.join(MEMBER).exists());
+        }
+    }
+
+    #[test]
+    fn other_files_do_not_make_a_member() {
+        let folder = with_files(&[
+            "damaged.1/member/identity",
+            "log/server.log",
+            "history",
+            "member/lost+found/1",
+        ]);
+        assert!(is_new(folder.path()));
+    }
+
+    #[test]
+    fn any_data_of_etcd_is_refused() {
+        for name in [
+            "member/snap/db",
+            "member/snap/1-2.snap",
+            "member/wal/0-0.wal",
+        ] {
+            let folder = with_files(&[name]);
+            let path = folder.path();
+            fs::write(path.join(name), [0; 4096]).unwrap();
+            let refused = open(path, &default_log(path)).err().unwrap();
+            assert!(
+                matches!(refused, DataDirError::OfEtcd { .. }),
+                "{name}: {refused}"
+            );
+        }
+    }
+
+    #[test]
+    fn a_folder_that_has_replaced_the_locked_one_is_not_claimed() {
+        let folder = tempfile::tempdir().unwrap();
+        let path = folder.path();
+        let directory = DataDir::lock(path, &default_log(path)).unwrap();
+        fs::remove_dir_all(member(path)).unwrap();
+        fs::write(member(path).join(SNAPSHOT), snapshot()).unwrap();
+
+        directory
+            .record(Ownership::new(&Identity::default(), []))
+            .unwrap_err();
+        holds_it(path);
     }
 
     #[test]
@@ -791,10 +914,10 @@ mod tests {
             let folder = tempfile::tempdir().unwrap();
             let path = folder.path();
             // Even root can't read a link to itself.
-            std::os::unix::fs::symlink(name, path.join(name)).unwrap();
-            let refused = open(path, &path.join(LOG)).err().unwrap();
+            std::os::unix::fs::symlink(name, member(path).join(name)).unwrap();
+            let refused = open(path, &default_log(path)).err().unwrap();
             assert!(
-                !refused.is_damage() && !path.join(STORE).exists(),
+                !refused.is_damage() && !member(path).join(STORE).exists(),
                 "{name}: {refused}"
             );
         }
@@ -803,7 +926,7 @@ mod tests {
     #[test]
     fn a_member_whose_files_were_moved_aside_starts_only_by_rejoining() {
         let folder = tempfile::tempdir().unwrap();
-        let directory = DataDir::lock(folder.path(), &folder.path().join(LOG)).unwrap();
+        let directory = DataDir::lock(folder.path(), &default_log(folder.path())).unwrap();
         let member = Ownership::new(
             &Identity {
                 cluster_id: 1,
@@ -830,13 +953,13 @@ mod tests {
     fn an_incomplete_restore_does_not_start_an_empty_store() {
         let folder = tempfile::tempdir().unwrap();
         let path = folder.path();
-        fs::write(path.join(MEMBER_FILE), RESTORE_NOTE).unwrap();
-        let refused = open(path, &path.join(LOG)).err().unwrap();
+        fs::write(member(path).join(MEMBER_FILE), RESTORE_NOTE).unwrap();
+        let refused = open(path, &default_log(path)).err().unwrap();
         assert!(
             matches!(refused, DataDirError::SnapshotMissing { .. }),
             "{refused}"
         );
-        fs::write(path.join(SNAPSHOT), snapshot()).unwrap();
+        fs::write(member(path).join(SNAPSHOT), snapshot()).unwrap();
         holds_it(path);
     }
 
@@ -844,7 +967,7 @@ mod tests {
     fn a_restored_member_does_not_take_an_earlier_log() {
         let folder = tempfile::tempdir().unwrap();
         let old = tempfile::tempdir().unwrap();
-        fs::write(folder.path().join(SNAPSHOT), snapshot()).unwrap();
+        fs::write(member(folder.path()).join(SNAPSHOT), snapshot()).unwrap();
         fs::write(old.path().join("0000000000000001.log"), "").unwrap();
         let refused = open(folder.path(), old.path()).err().unwrap();
         assert!(
@@ -859,14 +982,14 @@ mod tests {
         let folder = tempfile::tempdir().unwrap();
         let path = folder.path();
         assert!(is_new(path));
-        let storage = open(path, &path.join(LOG)).unwrap();
+        let storage = open(path, &default_log(path)).unwrap();
         assert!(!is_new(path) && is_unclaimed(&storage).unwrap());
         stentor_state::set_identity(&*storage.engine, &Default::default()).unwrap();
         assert!(!is_unclaimed(&storage).unwrap());
         drop(storage);
         // A restored snapshot counts as data, although it belongs to no cluster yet.
-        fs::remove_dir_all(path.join(STORE)).unwrap();
-        fs::write(path.join(SNAPSHOT), snapshot()).unwrap();
-        assert!(!is_unclaimed(&open(path, &path.join(LOG)).unwrap()).unwrap());
+        fs::remove_dir_all(member(path).join(STORE)).unwrap();
+        fs::write(member(path).join(SNAPSHOT), snapshot()).unwrap();
+        assert!(!is_unclaimed(&open(path, &default_log(path)).unwrap()).unwrap());
     }
 }

@@ -10,7 +10,7 @@ use stentor_state::Store;
 use super::cache::CACHE;
 use super::member_file::MemberFile;
 use super::{
-    Cache, Contents, DataDirError, LOG, RESTORING, SNAPSHOT, build, files, lock,
+    Cache, Contents, DataDirError, MEMBER, RESTORING, SNAPSHOT, build, default_log, files, lock,
     snapshot_has_members,
 };
 use crate::os::fd_limit::DescriptorShare;
@@ -23,7 +23,7 @@ pub(crate) struct Restorable {
 }
 
 enum Source {
-    Snapshot { path: PathBuf, _lock: fs::File },
+    Snapshot { member: PathBuf, _lock: fs::File },
     Cache { _lock: Cache },
 }
 
@@ -34,7 +34,7 @@ impl Restorable {
             path: path.to_path_buf(),
             why,
         };
-        let (engine, source) = match Contents::of(path, &path.join(LOG)) {
+        let (engine, source) = match Contents::of(path, &default_log(path)) {
             Err(DataDirError::OfJournal { .. }) => {
                 let cache = Cache::lock(path)?;
                 (
@@ -52,13 +52,14 @@ impl Restorable {
                         "its snapshot was restored with --initial-cluster, for members that use Raft",
                     ));
                 }
-                build(path, &path.join(SNAPSHOT), &path.join(RESTORING))?;
+                let member = path.join(MEMBER);
+                build(&member, &member.join(SNAPSHOT), &member.join(RESTORING))?;
                 let engine =
-                    RocksDbEngine::open_existing(path.join(RESTORING), &Options::replayed())?;
+                    RocksDbEngine::open_existing(member.join(RESTORING), &Options::replayed())?;
                 (
                     Arc::new(engine) as _,
                     Source::Snapshot {
-                        path: path.to_path_buf(),
+                        member,
                         _lock: lock,
                     },
                 )
@@ -81,14 +82,14 @@ impl Restorable {
     pub(crate) fn finish(self) -> Result<(), DataDirError> {
         let Restorable { store, source } = self;
         drop(store);
-        let Source::Snapshot { path, .. } = &source else {
+        let Source::Snapshot { member, .. } = &source else {
             return Ok(());
         };
         // The cache precedes the new file `identity`, so that a start without --journal never finds the directory new.
-        files::remove_all(&path.join(RESTORING))
-            .and_then(|()| fs::create_dir(path.join(CACHE)))
-            .and_then(|()| fs::remove_file(path.join(SNAPSHOT)))
-            .and_then(|()| MemberFile::default().write(path))
-            .map_err(|cause| DataDirError::io(path, cause))
+        files::remove_all(&member.join(RESTORING))
+            .and_then(|()| fs::create_dir(member.join(CACHE)))
+            .and_then(|()| fs::remove_file(member.join(SNAPSHOT)))
+            .and_then(|()| MemberFile::default().write(member))
+            .map_err(|cause| DataDirError::io(member, cause))
     }
 }

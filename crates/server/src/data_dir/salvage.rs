@@ -23,9 +23,10 @@ use stentor_raft::Payload;
 use stentor_raft::log::{self, Log, LogError, ReadError, ReadOnlyLog, SalvagedLog};
 use stentor_state::{Store, Tables};
 
+use super::contents::has_log_files;
 use super::member_file::{Found, MemberFile};
 use super::{
-    Contents, DataDir, DataDirError, LOG, Ownership, STORE, aside, compare, files, stores,
+    Contents, DataDir, DataDirError, Ownership, STORE, aside, compare, default_log, files, stores,
 };
 use crate::config::{AuthState, Config};
 
@@ -156,7 +157,7 @@ impl Drop for Salvage<'_> {
         for copy in &self.copies {
             let _ = fs::remove_dir_all(copy);
         }
-        let _ = fs::remove_dir(self.directory.path.join(WORK));
+        let _ = fs::remove_dir(self.directory.member.join(WORK));
     }
 }
 
@@ -175,18 +176,15 @@ pub(crate) fn salvage(
     if contents.has_snapshot && !contents.has_store {
         return Err(SalvageError::Restoring);
     }
-    let has_log = |path: &Path| {
-        files::names(path).is_ok_and(|names| names.iter().any(|name| log::is_log_file(name)))
-    };
     let recorded = match &contents.member {
         Found::Valid(MemberFile {
             wal_dir: Some(recorded),
             ..
         }) => PathBuf::from(recorded),
-        _ => config.data_dir.join(LOG),
+        _ => default_log(&config.data_dir),
     };
     // Otherwise a forgotten --wal-dir would look like a lost log, and its writes would be given up.
-    if !has_log(&config.wal_dir) && has_log(&recorded) {
+    if !has_log_files(&config.wal_dir) && has_log_files(&recorded) {
         return Err(SalvageError::LogElsewhere(recorded.display().to_string()));
     }
     let directory = &DataDir::lock(&config.data_dir, &config.wal_dir)?;
@@ -350,7 +348,7 @@ impl Salvage<'_> {
 
     /// Copies and verifies all stores, and returns the readable ones.
     fn copy_stores(&mut self) -> Result<Vec<Candidate>, SalvageError> {
-        let path = &self.directory.path;
+        let path = &self.directory.member;
         let failed = |cause| self.directory.failed(cause);
         let mut originals = stores::complete(path).map_err(failed)?;
         let work = path.join(WORK);
@@ -386,7 +384,7 @@ impl Salvage<'_> {
 
     /// Returns the path for another store in [`WORK`].
     fn new_copy(&mut self) -> Result<PathBuf, DataDirError> {
-        let work = self.directory.path.join(WORK);
+        let work = self.directory.member.join(WORK);
         let names = files::create_private(&work).and_then(|()| files::names(&work));
         let names = names.map_err(|cause| self.directory.failed(cause))?;
         let last = names
@@ -405,7 +403,7 @@ impl Salvage<'_> {
         log: Option<&Log>,
         config: &Config,
     ) -> Option<String> {
-        let present = match stores::present(&self.directory.path) {
+        let present = match stores::present(&self.directory.member) {
             Ok(present) => present,
             Err(error) => return Some(error.to_string()),
         };
@@ -426,7 +424,7 @@ impl Salvage<'_> {
         // The log may have been reset to a received store that is not the current one yet.
         let is_next = |received: &&Candidate| {
             let is_received = received.original.as_ref().and_then(|path| path.parent())
-                == Some(&self.directory.path);
+                == Some(&self.directory.member);
             is_received
                 && log.is_some_and(|log| {
                     (received.log_id(), received.store.view().applied())
@@ -663,8 +661,13 @@ impl Salvage<'_> {
         // This disk has damaged data before, so read the result back while the old files are still in place.
         drop(open_verified(&result)?);
 
-        let DataDir { path, log_path, .. } = self.directory;
-        let work = path.join(WORK);
+        let DataDir {
+            path,
+            member,
+            log_path,
+            ..
+        } = self.directory;
+        let work = member.join(WORK);
         // From here on, an error must not delete the result: the old files may have been moved already.
         self.copies.clear();
         let replace = || {
@@ -684,9 +687,9 @@ impl Salvage<'_> {
                 ..MemberFile::default()
             };
             let aside = aside::set_aside(path, log_path, &interrupted)?;
-            durable::rename(&result, &path.join(STORE))?;
+            durable::rename(&result, &member.join(STORE))?;
             // The note of damage goes last. Without it and without a store, the member would start as a new one.
-            MemberFile::default().write(path).map(|()| aside)
+            MemberFile::default().write(member).map(|()| aside)
         };
         Ok(replace().map_err(|cause| self.directory.failed(cause))?)
     }

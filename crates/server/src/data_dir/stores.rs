@@ -102,8 +102,9 @@ pub(super) enum IfMissing {
     Fail,
 }
 
-/// Opens the current store, and the storage for received ones.
+/// Opens the current store in `path`, which is below `data_dir`, and the storage for received ones.
 pub(super) fn open(
+    data_dir: &Path,
     path: &Path,
     if_missing: IfMissing,
     options: Options,
@@ -114,6 +115,7 @@ pub(super) fn open(
         ..Used::default()
     };
     let stores = Stores {
+        data_dir: data_dir.to_path_buf(),
         path: path.to_path_buf(),
         options,
         used: Mutex::new(used),
@@ -148,6 +150,8 @@ pub(super) fn options(memory: Memory, descriptors: DescriptorShare) -> Options {
 
 /// The stores of a data directory.
 pub(super) struct Stores {
+    data_dir: PathBuf,
+    /// The directory that contains the stores.
     path: PathBuf,
     options: Options,
     used: Mutex<Used>,
@@ -168,12 +172,13 @@ struct Used {
 
 impl Stores {
     /// Returns the storage for a store that replaces all present ones.
-    pub(super) fn replacing(path: &Path, options: Options) -> io::Result<Stores> {
+    pub(super) fn replacing(data_dir: &Path, path: &Path, options: Options) -> io::Result<Stores> {
         let used = Used {
             damaged: complete(path)?,
             ..Used::default()
         };
         Ok(Stores {
+            data_dir: data_dir.to_path_buf(),
             path: path.to_path_buf(),
             options,
             used: Mutex::new(used),
@@ -278,7 +283,8 @@ impl Received for Stores {
             return Ok(());
         };
         // Move the damaged stores first: after a crash, a start would delete any store beside the current one.
-        aside::set_stores_aside(&self.path, &self.used.lock().damaged).map_err(failed)?;
+        aside::set_stores_aside(&self.data_dir, &self.path, &self.used.lock().damaged)
+            .map_err(failed)?;
         record_current(&self.path, &candidate)?;
         let mut used = self.used.lock();
         used.damaged.clear();
@@ -295,8 +301,8 @@ impl Received for Stores {
 
     fn movable_folders(&self) -> Vec<PathBuf> {
         // This is only advice, so a directory that can't be listed adds nothing.
-        let mut folders = aside::earlier(&self.path).unwrap_or_default();
-        folders.extend(aside::lost_writes(&self.path).unwrap_or_default());
+        let mut folders = aside::earlier(&self.data_dir).unwrap_or_default();
+        folders.extend(aside::lost_writes(&self.data_dir).unwrap_or_default());
         folders.extend_from_slice(&self.used.lock().damaged);
         folders.retain(|folder| folder.exists());
         folders
@@ -364,6 +370,7 @@ mod tests {
     fn open(path: &Path) -> Result<(Arc<dyn Engine>, Stores), EngineError> {
         super::open(
             path,
+            path,
             IfMissing::Create,
             options(Memory::of(0), DescriptorShare::All),
         )
@@ -427,7 +434,7 @@ mod tests {
         let path = folder.path();
         let damaged = path.join("store.received.1");
         fs::create_dir(&damaged).unwrap();
-        let stores = Stores::replacing(path, Options::replayed()).unwrap();
+        let stores = Stores::replacing(path, path, Options::replayed()).unwrap();
         assert_eq!(stores.movable_folders(), std::slice::from_ref(&damaged));
 
         fs::remove_dir(&damaged).unwrap();

@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use stentor_mvcc::LogPosition;
 use stentor_node::{Damage, Dialer, JoinError, Joined, KeptLog, RejoinError, Remembered};
+use stentor_proto::layout;
 use tokio::time::{Instant, sleep};
 use tracing::{error, info, warn};
 
@@ -237,7 +238,7 @@ fn remembered(member: Ownership, damage: &Failure) -> Remembered {
 /// Returns the command that keeps what is readable in this member's directories.
 fn salvage(config: &Config) -> String {
     let mut command = format!("stentor salvage --data-dir {}", quoted(&config.data_dir));
-    if config.wal_dir != config.data_dir.join("log") {
+    if config.wal_dir != layout::default_log(&config.data_dir) {
         command += &format!(" --wal-dir {}", quoted(&config.wal_dir));
     }
     command

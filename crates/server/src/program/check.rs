@@ -7,6 +7,7 @@ use std::path::Path;
 use std::process::ExitCode;
 
 use rustix::fs::{Access, access};
+use stentor_proto::layout::MEMBER;
 use stentor_transport::Url;
 use stentor_transport::tls::{self, TlsError};
 use stentor_transport::tls_config::{Allowed, OwnCertificate, TlsConfig};
@@ -197,7 +198,7 @@ fn data(config: &Config, warnings: &mut Vec<String>) -> Checked {
     if config.node.is_in_memory {
         return Ok(());
     }
-    if std::fs::read_dir(&config.data_dir)
+    if std::fs::read_dir(config.data_dir.join(MEMBER))
         .is_err_and(|error| error.kind() == ErrorKind::PermissionDenied)
     {
         warnings.push(format!(

@@ -128,7 +128,7 @@ async fn the_directory_of_a_store_is_refused_and_left_unchanged() {
         .await
         .unwrap();
     // It has the same files as a directory of `stentor-watch`.
-    let store = folder.path().join("store");
+    let store = folder.path().join("member/store");
     let names = || {
         fs::read_dir(&store)
             .unwrap()
@@ -256,7 +256,7 @@ async fn damage_reaches_the_program() {
     let folder = tempfile::tempdir().unwrap();
     let builder = || Server::builder().data_dir(folder.path());
     start(builder()).await.shutdown().await.unwrap();
-    fs::remove_dir_all(folder.path().join("store")).unwrap();
+    fs::remove_dir_all(folder.path().join("member/store")).unwrap();
     let server = builder().spawn().unwrap();
     let error = server.stopped().await.unwrap_err();
     assert!(
@@ -477,16 +477,17 @@ async fn data_is_private_in_directories_that_are_not() {
     ];
     let server = start(Server::builder().data_dir(&data).flags(flags)).await;
     server.client().put("k", "secret").await.unwrap();
-    until(|| data.join("history").exists()).await;
+    until(|| data.join("member/history").exists()).await;
     let files = fs::read_dir(&wal).unwrap().map(|file| file.unwrap().path());
     let segments: Vec<_> = files
         .filter(|file| file.extension() == Some("log".as_ref()))
         .collect();
     assert!(!segments.is_empty());
-    for path in segments
-        .into_iter()
-        .chain([data.join("store"), data.join("history")])
-    {
+    for path in segments.into_iter().chain([
+        data.join("member"),
+        data.join("member/store"),
+        data.join("member/history"),
+    ]) {
         assert_eq!(
             fs::metadata(&path).unwrap().permissions().mode() & 0o077,
             0,

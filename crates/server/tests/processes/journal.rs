@@ -190,7 +190,12 @@ async fn clusters_are_deleted_one_by_one_and_restored_from_a_cache() {
             .contains("only parts")
     );
     stop(&mut server).await;
-    let cache = server.data_dir().to_str().unwrap().to_owned();
+    // The folder `member` alone has the whole cache.
+    let rescued = tempfile::tempdir().unwrap();
+    let mut copy = std::process::Command::new("cp");
+    copy.arg("-a").arg(server.member_dir()).arg(rescued.path());
+    assert!(copy.status().unwrap().success());
+    let cache = rescued.path().to_str().unwrap().to_owned();
     journal(&url, &["delete", "--journal-cluster=default", "--force"]).unwrap();
     journal(&url, &["restore", "--data-dir", &cache]).unwrap();
     // The member can't know that this cluster has its data.

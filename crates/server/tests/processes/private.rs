@@ -63,7 +63,12 @@ async fn restored_and_new_files_are_private() {
         assert!(output.status.success(), "{output:?}");
     }
     assert_eq!(
-        [&backup, &data_dir, &data_dir.join("restore.snapshot")].map(|path| mode(path)),
+        [
+            &backup,
+            &data_dir,
+            &data_dir.join("member/restore.snapshot")
+        ]
+        .map(|path| mode(path)),
         [0o600, 0o700, 0o600]
     );
 
@@ -103,9 +108,9 @@ async fn copied_data_becomes_private_and_open_directories_are_reported() {
     }
     server.restart().unwrap();
     stop(&mut server).await;
-    let modes = ["store", "history", "damaged.earlier", "unrelated", ""]
-        .map(|name| mode(&data_dir.join(name)));
-    assert_eq!(modes, [0o700, 0o700, 0o700, 0o644, 0o755]);
+    let modes =
+        ["member", "damaged.earlier", "unrelated", ""].map(|name| mode(&data_dir.join(name)));
+    assert_eq!(modes, [0o700, 0o700, 0o644, 0o755]);
     let with_entries = |path: &PathBuf| path.is_file() && fs::metadata(path).unwrap().len() > 0;
     tree(&wal)
         .into_iter()

@@ -354,7 +354,7 @@ async fn joining_through_a_loopback_peer_url_is_explained() {
 async fn large_requests_that_write_nothing_do_not_fill_the_disk() {
     let mut server = start(&["--quota-backend-bytes=8MiB"]);
     let mut client = kv(&server).await;
-    let files = fs::read_dir(server.data_dir().join("log"))
+    let files = fs::read_dir(server.member_dir().join("log"))
         .unwrap()
         .map(|file| file.unwrap().path());
     let oldest = files

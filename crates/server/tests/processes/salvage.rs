@@ -41,7 +41,7 @@ async fn killed(flags: &[&str]) -> Server {
 async fn keep_store(server: &mut Server) {
     stop(server).await;
     shell(&format!(
-        "cp -a {}/store {}",
+        "cp -a {}/member/store {}",
         server.data_dir().display(),
         server.path("kept").display()
     ))
@@ -51,8 +51,8 @@ async fn keep_store(server: &mut Server) {
 /// Kills a server, and undoes any flush since [`keep_store`].
 fn kill_before_flush(server: &mut Server) {
     server.kill();
-    fs::remove_dir_all(server.data_dir().join("store")).unwrap();
-    fs::rename(server.path("kept"), server.data_dir().join("store")).unwrap();
+    fs::remove_dir_all(server.member_dir().join("store")).unwrap();
+    fs::rename(server.path("kept"), server.member_dir().join("store")).unwrap();
 }
 
 /// Flips a bit in the log's entry for the `n`th key.
@@ -72,7 +72,8 @@ fn flip(log: &Path, n: i64) {
 fn files(directory: &Path) -> BTreeMap<PathBuf, Vec<u8>> {
     let paths = fs::read_dir(directory)
         .unwrap()
-        .map(|entry| entry.unwrap().path());
+        .map(|entry| entry.unwrap().path())
+        .filter(|path| path.is_dir() || path.is_file());
     let read = |path: PathBuf| {
         if path.is_dir() {
             files(&path)
@@ -179,7 +180,7 @@ fn salvage_of(server: &Server) -> String {
 async fn a_damaged_log_is_kept_aside_and_its_beginning_is_saved() {
     for damaged in [KEYS, 8] {
         let mut server = killed(&[]).await;
-        let log = server.data_dir().join("log");
+        let log = server.member_dir().join("log");
         flip(&log, damaged);
         let segment = fs::read(log.join(SEGMENT)).unwrap();
         let report = follow_advice(&mut server).await.unwrap();
@@ -226,7 +227,7 @@ async fn a_lost_log_leaves_the_store() {
     let mut server = start(&[]);
     fill(&server, 1..=KEYS).await;
     stop(&mut server).await;
-    fs::remove_dir_all(server.data_dir().join("log")).unwrap();
+    fs::remove_dir_all(server.member_dir().join("log")).unwrap();
     let report = follow_advice(&mut server).await.unwrap();
     assert_saved(&mut server, &report, KEYS).await;
 }
@@ -238,10 +239,10 @@ async fn a_lost_or_foreign_store_is_built_from_the_log() {
     stop(&mut other).await;
     for is_foreign in [false, true] {
         let mut server = killed(&[]).await;
-        let store = server.data_dir().join("store");
+        let store = server.member_dir().join("store");
         fs::remove_dir_all(&store).unwrap();
         if is_foreign {
-            fs::rename(other.data_dir().join("store"), &store).unwrap();
+            fs::rename(other.member_dir().join("store"), &store).unwrap();
         }
         let report = follow_advice(&mut server).await.unwrap();
         assert!(report.contains("No write was lost"), "{report}");
@@ -268,7 +269,7 @@ async fn a_backup_is_restored_if_nothing_can_be_saved() {
         fill(&server, [99]).await;
         server.kill();
         for name in lost {
-            fs::remove_dir_all(server.data_dir().join(name)).unwrap();
+            fs::remove_dir_all(server.member_dir().join(name)).unwrap();
         }
         let advice = follow_advice(&mut server).await.unwrap_err();
         let commands: Vec<_> = advice
@@ -315,7 +316,7 @@ async fn a_restored_store_is_saved_without_its_manifest() {
     server.set_data_dir(restored.clone());
     server.restart().unwrap();
     stop(&mut server).await;
-    fs::remove_file(restored.join("store/CURRENT")).unwrap();
+    fs::remove_file(restored.join("member/store/CURRENT")).unwrap();
     let report = follow_advice(&mut server).await.unwrap();
     assert_saved(&mut server, &report, KEYS).await;
 }
@@ -323,14 +324,14 @@ async fn a_restored_store_is_saved_without_its_manifest() {
 #[tokio::test]
 async fn an_interrupted_salvage_can_be_repeated() {
     let mut server = killed(&[]).await;
-    let path = server.data_dir();
+    let path = server.member_dir();
     flip(&path.join("log"), KEYS);
     // This stops it after the old store was moved, when it has to create a directory of that name.
-    fs::create_dir(path.join("damaged.moving")).unwrap();
-    fs::write(path.join("damaged.moving/log"), "").unwrap();
+    fs::create_dir_all(path.join("damaged.moving/member")).unwrap();
+    fs::write(path.join("damaged.moving/member/log"), "").unwrap();
     salvage(&server, "").unwrap_err();
     assert!(!path.join("store").exists());
-    fs::remove_file(path.join("damaged.moving/log")).unwrap();
+    fs::remove_file(path.join("damaged.moving/member/log")).unwrap();
     let report = follow_advice(&mut server).await.unwrap();
     assert_saved(&mut server, &report, KEYS - 1).await;
     assert!(!path.join("salvage").exists());
@@ -368,7 +369,7 @@ async fn a_member_of_a_cluster_is_salvaged_only_by_force() {
     servers.iter_mut().for_each(Server::kill);
     let server = &mut servers[0];
     kill_before_flush(server);
-    flip(&server.data_dir().join("log"), KEYS);
+    flip(&server.member_dir().join("log"), KEYS);
     let before = files(&server.data_dir());
     let refusal = salvage(server, "").unwrap_err();
     assert!(
@@ -401,7 +402,7 @@ async fn the_access_that_results_from_a_loss_must_be_accepted() {
         ctl("auth enable");
         ctl(&format!("--user root:secret put k002 '{}'", value(2)));
         kill_before_flush(&mut server);
-        flip(&server.data_dir().join("log"), damaged);
+        flip(&server.member_dir().join("log"), damaged);
         let before = files(&server.data_dir());
         for flag in ["", wrong_flag] {
             let refusal = shell(&format!(

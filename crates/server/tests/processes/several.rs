@@ -196,7 +196,7 @@ async fn a_member_with_different_data_is_repaired() {
         .await
         .unwrap();
     stop(&mut three[damaged]).await;
-    let store = three[damaged].data_dir().join("store");
+    let store = three[damaged].member_dir().join("store");
     assert!(
         corrupt(
             &RocksDbEngine::open(&store, &Options::replayed()).unwrap(),

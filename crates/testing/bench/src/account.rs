@@ -203,6 +203,8 @@ pub(crate) fn forget(directory: &Path) -> Result<()> {
         let path = entry?.path();
         if path.is_dir() {
             forget(&path)?;
+        }
+        if !path.is_file() {
             continue;
         }
         let file = match File::open(&path) {

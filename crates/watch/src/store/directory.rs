@@ -8,8 +8,8 @@ use stentor_mvcc::engine::rocksdb::{Options, RocksDbEngine};
 
 use super::{Error, Result};
 
-/// Files or directories of which a data directory of Stentor or etcd has at least one.
-const OF_SERVER: [&str; 3] = ["member", "member.lock", "restore.snapshot"];
+/// A data directory of Stentor or etcd has the first of these names, and its folder `member` has the second.
+const OF_SERVER: [&str; 2] = ["member", "member.lock"];
 
 /// Files that show a database, even a damaged one. The engine checks the rest.
 const OF_STORE: [&str; 3] = ["FORMAT", "FORMAT.tmp", "CURRENT"];

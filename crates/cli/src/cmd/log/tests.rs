@@ -297,10 +297,11 @@ fn a_torn_log_end_is_reported_and_not_repaired() {
 fn directories_without_data_are_refused() {
     let directory = tempfile::tempdir().unwrap();
     let refused = |path: &Path| lock(path).unwrap_err().message.unwrap();
-    assert!(refused(directory.path()).ends_with("is not the data directory of a server"));
+    assert!(refused(directory.path()).ends_with("has no store of a member that uses Raft"));
     assert!(refused(&directory.path().join("none")).ends_with("no such file or directory"));
-    fs::create_dir(directory.path().join(STORE)).unwrap();
-    File::create(directory.path().join(STORE).join(LOCK)).unwrap();
+    let store = directory.path().join(MEMBER).join(STORE);
+    fs::create_dir_all(&store).unwrap();
+    File::create(store.join(LOCK)).unwrap();
     let dump = Dump {
         data_dir: directory.path().to_owned(),
         wal_dir: None,

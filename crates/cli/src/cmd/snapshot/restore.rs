@@ -11,6 +11,7 @@ use std::sync::atomic::AtomicBool;
 use stentor_cli::snapshot::Format;
 use stentor_mvcc::internal::Uncached;
 use stentor_proto::durable;
+use stentor_proto::layout::{self, MEMBER, SNAPSHOT};
 use stentor_proto::placeholder;
 use stentor_proto::snapshot::{MEMBER_FILE, RESTORE_NOTE, encode_restore};
 use stentor_proto::storagepb::{self, MemberRecord};
@@ -181,7 +182,7 @@ impl Restore {
 #[cfg(unix)]
 fn warn_about_owner(dir: &Path, above: &Path) {
     let owner = |path: &Path| path.metadata().ok().map(|found| (found.uid(), found.gid()));
-    if let (Some((0, _)), Some((user @ 1.., group))) = (owner(&dir.join(RESTORE)), owner(above)) {
+    if let (Some((0, _)), Some((user @ 1.., group))) = (owner(&dir.join(MEMBER)), owner(above)) {
         let dir = crate::escape::shell(dir.as_os_str().as_encoded_bytes());
         eprintln!(
             "warning: only root can read the files. If the server isn't root, run: chown -R {user}:{group} {dir}"
@@ -200,13 +201,15 @@ fn sorted<'a>(urls: impl Iterator<Item = &'a str>) -> Vec<String> {
     urls
 }
 
-/// Checks that a directory is missing or empty. The root of a new file system counts as empty.
+/// Checks that a directory is missing or empty. The root of a new file system counts as empty, and so do the folders
+/// that repairs have set aside: a runbook for etcd deletes only `member` before it restores.
 fn ensure_free(flag: &str, dir: &Path) -> Result<()> {
     let first = match fs::read_dir(dir) {
         Ok(mut entries) => entries.find(|entry| {
-            !entry
-                .as_ref()
-                .is_ok_and(|entry| entry.file_name() == "lost+found")
+            !entry.as_ref().is_ok_and(|entry| {
+                let name = entry.file_name();
+                name == "lost+found" || layout::is_set_aside(&name.to_string_lossy())
+            })
         }),
         Err(e) if e.kind() == io::ErrorKind::NotFound => None,
         Err(e) => Some(Err(e)),
@@ -226,9 +229,6 @@ fn ensure_free(flag: &str, dir: &Path) -> Result<()> {
     )))
 }
 
-/// File name under which the server looks for a snapshot to load.
-const RESTORE: &str = "restore.snapshot";
-
 /// Writes the restore options and the snapshot into the directory. The file gets its final name only when it is complete
 /// and synced. Removes a partial file.
 fn place(
@@ -236,22 +236,23 @@ fn place(
     dir: &Path,
     write_snapshot: impl FnOnce(&mut BufWriter<Uncached<&File>>) -> Result<()>,
 ) -> Result<()> {
+    let member = &dir.join(MEMBER);
     let mut builder = fs::DirBuilder::new();
     #[cfg(unix)]
     builder.mode(0o700);
     builder
         .recursive(true)
-        .create(dir)
+        .create(member)
         .map_err(failed("create", dir))?;
     // The note comes first, so that no server takes the directory for a new one if this process is killed.
-    let note = dir.join(MEMBER_FILE);
+    let note = member.join(MEMBER_FILE);
     let noted = File::create_new(&note)
         .and_then(|mut file| file.write_all(RESTORE_NOTE.as_bytes()).map(|()| file));
     noted
         .and_then(|file| file.sync_all())
         .map_err(failed("write", &note))?;
     let write = || {
-        let part = Partial::create_new(&dir.join(RESTORE))?;
+        let part = Partial::create_new(&member.join(SNAPSHOT))?;
         let unwritten = failed("write", &part.path);
         let mut out = BufWriter::with_capacity(1 << 20, Uncached::new(&part.file));
         out.write_all(&encode_restore(restore)).map_err(unwritten)?;
@@ -262,9 +263,10 @@ fn place(
     };
     write().inspect_err(|_| {
         // If the note remains, the next attempt only needs another directory.
-        let _ = fs::remove_file(&note);
+        let _ = fs::remove_file(&note).and_then(|()| fs::remove_dir(member));
     })?;
-    placeholder::complete(dir).map_err(failed("write", dir))?;
+    placeholder::complete(member).map_err(failed("write", member))?;
+    durable::sync(dir).map_err(failed("write", dir))?;
     // The directory may be new, so make its own name durable as well.
     fs::canonicalize(dir)
         .and_then(|dir| durable::sync(durable::parent(&dir)))
@@ -315,7 +317,7 @@ mod tests {
         let file = snapshot(temp.path(), MAGIC);
         let dir = temp.path().join("a/b");
         run(restore(&file, &dir)).unwrap();
-        let placed = fs::read(dir.join(RESTORE)).unwrap();
+        let placed = fs::read(dir.join(MEMBER).join(SNAPSHOT)).unwrap();
         let mut rest = Cursor::new(&placed[..]);
         let restore_of = read_restore(&mut rest).unwrap().unwrap();
         assert_eq!(
@@ -325,7 +327,7 @@ mod tests {
         assert_eq!(restore_of.members, []);
         assert_eq!(placed[rest.position() as usize..], fs::read(&file).unwrap());
         assert_eq!(
-            fs::read_to_string(dir.join(MEMBER_FILE)).unwrap(),
+            fs::read_to_string(dir.join(MEMBER).join(MEMBER_FILE)).unwrap(),
             RESTORE_NOTE
         );
         assert!(dir.join("member/snap/db").is_file() && dir.join("member/wal").is_dir());
@@ -339,6 +341,7 @@ mod tests {
 
         let mounted = temp.path().join("mounted");
         fs::create_dir_all(mounted.join("lost+found")).unwrap();
+        fs::create_dir(mounted.join("damaged.1")).unwrap();
         let with_old_log = Restore {
             wal_dir: Some(dir),
             ..restore(&file, &mounted)
@@ -408,7 +411,7 @@ mod tests {
             ..restore(&file, &dir)
         };
         run(args).unwrap();
-        let placed = read_restore(&mut File::open(dir.join(RESTORE)).unwrap())
+        let placed = read_restore(&mut File::open(dir.join(MEMBER).join(SNAPSHOT)).unwrap())
             .unwrap()
             .unwrap();
         let members: Vec<_> = placed

@@ -119,7 +119,7 @@ impl History {
                 Ok(Step::SetAside(reason)) => {
                     warn!(
                         %reason,
-                        "can't use the compacted history: it was moved to `history.aside` in the data directory, \
+                        "can't use the compacted history: it was moved to `history.aside` below the data directory, \
                          and is kept anew from now on"
                     );
                     metrics.discarded();

@@ -1,13 +1,14 @@
 //! Each refusal to use a data directory gives advice. These tests follow it. The table does so for `stentor salvage`.
 
 use std::fs;
+use std::process::Command;
 
 use stentor_harness::process::{Peer, Server};
 use stentor_harness::programs::Release;
 use stentor_proto::etcdserverpb::cluster_client::ClusterClient;
 use stentor_proto::etcdserverpb::{MemberAddRequest, MemberListRequest, MemberRemoveRequest};
 
-use super::files::{Harm, Part};
+use super::files::{Harm, Part, named};
 use super::{QUICK, SCRUBBED, Written, connect, failure, refusal, set_aside, start_three, stentor};
 use crate::{retry, start, stop, unstarted};
 
@@ -189,6 +190,24 @@ async fn directories_that_were_not_mounted_are_used_once_they_are() {
 }
 
 #[tokio::test]
+async fn files_beside_the_member_folder_are_used_once_they_are_moved_into_it() {
+    let mut server = start(&[]);
+    let written = Written::to(&server).await;
+    server.kill();
+    for path in named(&server.member_dir(), |name| name != "snap" && name != "wal") {
+        fs::rename(&path, server.data_dir().join(path.file_name().unwrap())).unwrap();
+    }
+
+    let advice = refusal(&mut server).await;
+    let command = advice.split('`').find(|part| part.starts_with("cd "));
+    let status = Command::new("sh").args(["-c", command.unwrap()]).status();
+    assert!(status.unwrap().success());
+
+    server.spawn().unwrap();
+    written.is_served_by(&mut server).await;
+}
+
+#[tokio::test]
 async fn each_start_checks_earlier_damage_again() {
     let mut server = unstarted(&[]);
     server.restart().unwrap();
@@ -219,10 +238,11 @@ async fn a_data_directory_looks_like_one_of_etcd_but_etcd_does_not_start_on_it()
     let written = Written::to(&server).await;
     // k0s looks for the first, and RKE2 for the second.
     let [database, wal] = ["member/snap/db", "member/wal"].map(|name| server.data_dir().join(name));
-    assert!(database.is_file() && wal.is_dir());
+    assert!(database.exists() && !database.is_dir() && wal.is_dir());
     // A start restores them.
+    fs::remove_file(&database).unwrap();
     fs::write(&database, "").unwrap();
-    fs::remove_dir(&wal).unwrap();
+    fs::remove_dir_all(&wal).unwrap();
     server.restart().unwrap();
     assert!(wal.is_dir());
     stop(&mut server).await;
@@ -237,7 +257,8 @@ async fn a_data_directory_looks_like_one_of_etcd_but_etcd_does_not_start_on_it()
             etcd.flags = flags;
             etcd.spawn().unwrap();
             assert!(
-                !etcd.ended().await.unwrap().success() && etcd.log().contains("invalid database"),
+                !etcd.ended().await.unwrap().success()
+                    && etcd.log().contains("failed to open database"),
                 "{}",
                 etcd.log_tail()
             );
@@ -249,20 +270,28 @@ async fn a_data_directory_looks_like_one_of_etcd_but_etcd_does_not_start_on_it()
 
 #[tokio::test]
 async fn data_is_intact_after_etcd_was_started_on_it() {
+    let Some(release) = Release::newest_or_skip() else {
+        return;
+    };
     let mut server = start(&[]);
     let written = Written::to(&server).await;
     stop(&mut server).await;
-    // etcd starts only if the placeholder was removed.
-    let member = server.data_dir().join("member");
-    fs::write(member.join("snap/db"), [0; 16 << 10]).unwrap();
+    // A copy made by `tar` lacks the socket. etcd then creates its database before it fails.
+    let member = server.member_dir();
+    fs::remove_file(member.join("snap/db")).unwrap();
+    let mut etcd = Server::new(&release.etcd, &[]).unwrap();
+    etcd.set_data_dir(server.data_dir());
+    etcd.spawn().unwrap();
+    assert!(!etcd.ended().await.unwrap().success());
+
     says(
         &refusal(&mut server).await,
-        &format!("move `member` out of {}", server.data_dir().display()),
+        "move only `member/snap` out of",
     );
-    fs::rename(&member, server.path("of etcd")).unwrap();
+    fs::rename(member.join("snap"), server.path("of etcd")).unwrap();
     server.spawn().unwrap();
     written.is_served_by(&mut server).await;
-    assert!(member.join("snap/db").is_file());
+    assert!(member.join("snap/db").exists());
 }
 
 #[tokio::test]
@@ -272,13 +301,13 @@ async fn a_damaged_copy_is_replaced_and_no_member_starts_on_one() {
     let mut relay = Server::start_relay(stentor(), &source.endpoint(), &[]).unwrap();
     stop(&mut relay).await;
     assert!(
-        relay.data_dir().join("member/snap/db").is_file(),
+        relay.data_dir().join("member/snap/db").exists(),
         "etcd must not start there"
     );
     relay.source = None;
     says(&refusal(&mut relay).await, "is the directory of a relay");
     relay.source = Some(source.endpoint());
-    Part::Segment.damage(&relay.data_dir().join("relay-copy"), Harm::Flip);
+    Part::Segment.damage(&relay.member_dir().join("relay-copy"), Harm::Flip);
     relay.spawn().unwrap();
     written.is_served_by(&mut relay).await;
     relay

@@ -17,15 +17,15 @@ use crate::{http_get, stop, unstarted};
 
 const OUTDATED: &str = "this member has an older copy of its data";
 
-/// Kills a member, and copies its directory.
+/// Kills a member, and copies its folder `member`.
 fn take_copy(server: &mut Server) {
     server.kill();
-    replace(&server.path("copy"), &server.data_dir());
+    replace(&server.path("copy"), &server.member_dir());
 }
 
 fn put_back(server: &mut Server) {
     server.kill();
-    replace(&server.data_dir(), &server.path("copy"));
+    replace(&server.member_dir(), &server.path("copy"));
 }
 
 /// Copies a member and starts it again. Returns once the next member knows that the copy is outdated.

@@ -90,16 +90,17 @@ pub(super) fn named(directory: &Path, accept: impl Fn(&str) -> bool) -> Vec<Path
 
 /// Returns the current store of a data directory.
 pub(super) fn store(data_dir: &Path) -> PathBuf {
-    data_dir.join(
-        fs::read_to_string(data_dir.join("store.present")).unwrap_or_else(|_| "store".to_owned()),
+    data_dir.join("member").join(
+        fs::read_to_string(data_dir.join("member/store.present"))
+            .unwrap_or_else(|_| "store".to_owned()),
     )
 }
 
 /// Gives the store of a stopped member the name that it would have after it was received from another one.
 pub(super) fn rename_store(data_dir: &Path, number: u64) {
     let name = format!("store.received.{number}");
-    fs::rename(store(data_dir), data_dir.join(&name)).unwrap();
-    fs::write(data_dir.join("store.present"), name).unwrap();
+    fs::rename(store(data_dir), data_dir.join("member").join(&name)).unwrap();
+    fs::write(data_dir.join("member/store.present"), name).unwrap();
 }
 
 /// Removes the entries that a stopped member's store has from the files of its log. The member itself does so only
@@ -108,7 +109,8 @@ pub(super) fn truncate_log(data_dir: &Path) {
     let engine = RocksDbEngine::open(store(data_dir), &Options::replayed()).unwrap();
     let applied = stentor_mvcc::applied_position(&engine).unwrap().unwrap();
     let old = Part::Segment.find(data_dir);
-    let disk = Arc::new(SystemDisk::new(data_dir.join("log"), data_dir).unwrap());
+    let disk =
+        Arc::new(SystemDisk::new(data_dir.join("member/log"), data_dir.join("member")).unwrap());
     let mut log = Log::open(
         disk,
         log::Options {
@@ -174,12 +176,12 @@ impl Part {
             )
         };
         let paths = match self {
-            Part::Member => vec![data_dir.join("identity")],
-            Part::Segment => {
-                Vec::from_iter(named(&data_dir.join("log"), |name| name.ends_with(".log")).pop())
-            }
-            Part::EndNote => vec![data_dir.join("log.end")],
-            Part::Log => vec![data_dir.join("log")],
+            Part::Member => vec![data_dir.join("member/identity")],
+            Part::Segment => Vec::from_iter(
+                named(&data_dir.join("member/log"), |name| name.ends_with(".log")).pop(),
+            ),
+            Part::EndNote => vec![data_dir.join("member/log.end")],
+            Part::Log => vec![data_dir.join("member/log")],
             Part::Table => largest(in_store(&store(data_dir), Part::Table)),
             Part::RecordTable => {
                 // This is the end of the property with the name of its family.
@@ -195,10 +197,10 @@ impl Part {
                         .rfind(has_records),
                 )
             }
-            Part::Present => vec![data_dir.join("store.present")],
+            Part::Present => vec![data_dir.join("member/store.present")],
             Part::Store => vec![store(data_dir)],
-            Part::ArchiveTable => largest(in_store(&data_dir.join("history"), Part::Table)),
-            Part::Archive => vec![data_dir.join("history")],
+            Part::ArchiveTable => largest(in_store(&data_dir.join("member/history"), Part::Table)),
+            Part::Archive => vec![data_dir.join("member/history")],
             _ => in_store(&store(data_dir), self),
         };
         assert!(

@@ -69,7 +69,7 @@ async fn a_repair_waits_for_an_intact_majority_and_touches_nothing_until_then() 
         panic!("{}", three[0].log())
     };
     assert_eq!(
-        fs::read(folder.join("log").join(segment.file_name().unwrap())).unwrap(),
+        fs::read(folder.join("member/log").join(segment.file_name().unwrap())).unwrap(),
         before
     );
     // The repaired member counts again.
@@ -124,7 +124,7 @@ async fn a_repair_needs_no_initial_cluster_and_moves_a_log_on_another_file_syste
     written.is_served_by(&mut three[0]).await;
     let folder = set_aside(&three[0]).remove(0);
     let places = [
-        folder.join("log"),
+        folder.join("member/log"),
         other_disk.path().join(folder.file_name().unwrap()),
     ];
     assert_eq!(

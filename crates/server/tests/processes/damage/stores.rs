@@ -149,7 +149,7 @@ async fn one_intact_store_heals_the_cluster() {
         written.is_served_by(member).await;
     }
     assert_eq!(
-        files::named(&set_aside(&three[0])[0], |_| true).len(),
+        files::named(&set_aside(&three[0])[0].join("member"), |_| true).len(),
         1,
         "only the store is moved"
     );

@@ -19,7 +19,7 @@ fn contents(directory: &Path) -> Result<BTreeMap<PathBuf, Vec<u8>>> {
         let path = entry?.path();
         if path.is_dir() {
             found.append(&mut contents(&path)?);
-        } else {
+        } else if path.is_file() {
             found.insert(path.clone(), std::fs::read(path)?);
         }
     }
@@ -136,7 +136,7 @@ fn the_log_contains_acknowledged_writes_once_and_in_order() -> Result<()> {
 
     // Corruption in the middle of the log must be reported with its position. The tool must not treat it as the end of
     // the log.
-    let log = data.join("log");
+    let log = data.join("member/log");
     let copy = server.path("damaged");
     std::fs::create_dir_all(&copy)?;
     for (path, mut bytes) in contents(&log)? {

@@ -231,6 +231,11 @@ impl Server {
         self.data_dir.clone()
     }
 
+    /// Returns the folder in the data directory that has the member's state.
+    pub fn member_dir(&self) -> PathBuf {
+        self.data_dir.join("member")
+    }
+
     /// Sets the data directory for later starts.
     pub fn set_data_dir(&mut self, path: PathBuf) {
         self.data_dir = path;
