@@ -3,7 +3,7 @@ use tonic::transport::Channel;
 
 use crate::Endpoint;
 use crate::fault::Fault;
-use crate::transport::{Connection, Pool, Purpose, WriteCount};
+use crate::transport::{Connection, Pool, Purpose, Unary, WriteCount};
 
 /// A gRPC connection to a healthy endpoint, for proxies that forward calls with the credentials of their callers.
 ///
@@ -33,6 +33,14 @@ impl crate::Client {
                 writes,
             }
         })
+    }
+
+    /// Calls a unary method with this client's own credentials. The call may be repeated, so it must change nothing.
+    ///
+    /// # Errors
+    /// Returns the refusal of the server, or the reason why none has responded in time.
+    pub async fn raw_read<Q: Unary>(&self, request: Q) -> crate::Result<Q::Response> {
+        self.read(request).await
     }
 }
 

@@ -109,6 +109,7 @@ methods! {
         Top(TopRequest) -> TopResponse;
         Replication(ReplicationRequest) -> ReplicationResponse;
         Diagnostics(DiagnosticsRequest) -> DiagnosticsResponse;
+        ReadAccess(ReadAccessRequest) -> ReadAccessResponse;
     }
 }
 

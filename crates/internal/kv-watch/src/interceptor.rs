@@ -14,6 +14,7 @@ use stentor_node::{
 };
 use stentor_proto::EtcdError;
 use stentor_proto::grpc::{Access, Learner, MethodKind, methods};
+use stentor_proto::introspectionpb::read_access_request;
 use stentor_state::Caller;
 use stentor_state::auth::Request;
 use stentor_transport::{Admitted, CallInfo, CertificateName, Interceptor, Interruption, Refusal};
@@ -131,6 +132,9 @@ fn decoded_bytes(
             message.len() * size_of::<String>()
         }
         "/stentor.introspection.v1.Introspection/Watchers" => message.len() * size_of::<i32>(),
+        "/stentor.introspection.v1.Introspection/ReadAccess" => {
+            message.len() * size_of::<read_access_request::Range>()
+        }
         _ => 0,
     })
 }

@@ -733,6 +733,47 @@ pub struct DescentResponse {
     #[prost(bool, tag = "1")]
     pub descends: bool,
 }
+/// A user, whatever its password. One that is deleted and created again is another account.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct Account {
+    #[prost(string, tag = "1")]
+    pub name: ::prost::alloc::string::String,
+    /// an auth revision at which the user existed
+    #[prost(uint64, tag = "2")]
+    pub auth_revision: u64,
+}
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct ReadAccessRequest {
+    /// the caller's own if it is missing
+    #[prost(message, optional, tag = "1")]
+    pub account: ::core::option::Option<Account>,
+    /// at most as many as a transaction may have operations
+    #[prost(message, repeated, tag = "2")]
+    pub ranges: ::prost::alloc::vec::Vec<read_access_request::Range>,
+}
+/// Nested message and enum types in `ReadAccessRequest`.
+pub mod read_access_request {
+    #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+    pub struct Range {
+        #[prost(bytes = "bytes", tag = "1")]
+        pub key: ::prost::bytes::Bytes,
+        #[prost(bytes = "bytes", tag = "2")]
+        pub range_end: ::prost::bytes::Bytes,
+    }
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct ReadAccessResponse {
+    #[prost(message, optional, tag = "1")]
+    pub header: ::core::option::Option<
+        super::super::super::etcdserverpb::ResponseHeader,
+    >,
+    /// missing while authentication is disabled
+    #[prost(message, optional, tag = "2")]
+    pub caller: ::core::option::Option<Account>,
+    /// for each range; an account that doesn't exist looks like one without permissions
+    #[prost(bool, repeated, tag = "3")]
+    pub permitted: ::prost::alloc::vec::Vec<bool>,
+}
 /// State of a watcher.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, ::prost::Enumeration)]
 #[repr(i32)]
@@ -1049,6 +1090,37 @@ pub mod introspection_client {
                 );
             self.inner.unary(req, path, codec).await
         }
+        /// Returns which of some ranges a user may read. The caller must be allowed to read all of them. Relays use this for
+        /// watchers that have outlived their token.
+        pub async fn read_access(
+            &mut self,
+            request: impl tonic::IntoRequest<super::ReadAccessRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::ReadAccessResponse>,
+            tonic::Status,
+        > {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = tonic_prost::ProstCodec::default();
+            let path = http::uri::PathAndQuery::from_static(
+                "/stentor.introspection.v1.Introspection/ReadAccess",
+            );
+            let mut req = request.into_request();
+            req.extensions_mut()
+                .insert(
+                    GrpcMethod::new(
+                        "stentor.introspection.v1.Introspection",
+                        "ReadAccess",
+                    ),
+                );
+            self.inner.unary(req, path, codec).await
+        }
     }
 }
 /// Generated server implementations.
@@ -1111,6 +1183,15 @@ pub mod introspection_server {
             &self,
             request: tonic::Request<super::DescentRequest>,
         ) -> std::result::Result<tonic::Response<super::DescentResponse>, tonic::Status>;
+        /// Returns which of some ranges a user may read. The caller must be allowed to read all of them. Relays use this for
+        /// watchers that have outlived their token.
+        async fn read_access(
+            &self,
+            request: tonic::Request<super::ReadAccessRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::ReadAccessResponse>,
+            tonic::Status,
+        >;
     }
     #[derive(Debug)]
     pub struct IntrospectionServer<T> {
@@ -1486,6 +1567,51 @@ pub mod introspection_server {
                     let inner = self.inner.clone();
                     let fut = async move {
                         let method = DescentSvc(inner);
+                        let codec = tonic_prost::ProstCodec::default();
+                        let mut grpc = tonic::server::Grpc::new(codec)
+                            .apply_compression_config(
+                                accept_compression_encodings,
+                                send_compression_encodings,
+                            )
+                            .apply_max_message_size_config(
+                                max_decoding_message_size,
+                                max_encoding_message_size,
+                            );
+                        let res = grpc.unary(method, req).await;
+                        Ok(res)
+                    };
+                    Box::pin(fut)
+                }
+                "/stentor.introspection.v1.Introspection/ReadAccess" => {
+                    #[allow(non_camel_case_types)]
+                    struct ReadAccessSvc<T: Introspection>(pub Arc<T>);
+                    impl<
+                        T: Introspection,
+                    > tonic::server::UnaryService<super::ReadAccessRequest>
+                    for ReadAccessSvc<T> {
+                        type Response = super::ReadAccessResponse;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
+                        fn call(
+                            &mut self,
+                            request: tonic::Request<super::ReadAccessRequest>,
+                        ) -> Self::Future {
+                            let inner = Arc::clone(&self.0);
+                            let fut = async move {
+                                <T as Introspection>::read_access(&inner, request).await
+                            };
+                            Box::pin(fut)
+                        }
+                    }
+                    let accept_compression_encodings = self.accept_compression_encodings;
+                    let send_compression_encodings = self.send_compression_encodings;
+                    let max_decoding_message_size = self.max_decoding_message_size;
+                    let max_encoding_message_size = self.max_encoding_message_size;
+                    let inner = self.inner.clone();
+                    let fut = async move {
+                        let method = ReadAccessSvc(inner);
                         let codec = tonic_prost::ProstCodec::default();
                         let mut grpc = tonic::server::Grpc::new(codec)
                             .apply_compression_config(

@@ -235,6 +235,9 @@ pub struct UserRecord {
     /// auth revision at which the user was created or its password was last changed
     #[prost(uint64, tag = "2")]
     pub credentials_revision: u64,
+    /// auth revision at which the user was created, which tells it from a deleted one of the same name
+    #[prost(uint64, tag = "3")]
+    pub created_revision: u64,
 }
 /// State of authentication.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]

@@ -108,6 +108,7 @@ pub static METHODS: &[Method] = methods! {
         "Leases"      Unary User          Reads Serves ForwardLarge   ["introspection/leases"]
         "Queues"      Unary User          Reads Serves ForwardLarge   ["introspection/queues"]
         "Descent"     Unary Public        Reads Serves Forward        ["introspection/descent"]
+        "ReadAccess"  Unary User          Reads Serves Forward        ["introspection/read-access"]
     }
     "stentor.history.v1.History" {
         // Only the source of a relay knows when its changes were made.

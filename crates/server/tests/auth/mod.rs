@@ -7,10 +7,15 @@ mod permissions;
 #[cfg(feature = "jwt")]
 mod signed;
 mod tokens;
+mod watchers;
 
-use stentor_proto::etcdserverpb::AuthRoleRevokePermissionRequest;
 use stentor_proto::etcdserverpb::auth_client::AuthClient;
 use stentor_proto::etcdserverpb::kv_client::KvClient;
+use stentor_proto::etcdserverpb::{
+    AuthRoleRevokePermissionRequest, AuthUserAddRequest, AuthUserChangePasswordRequest,
+    AuthUserDeleteRequest, AuthUserGrantRoleRequest,
+};
+use tonic::transport::Channel;
 
 use crate::harness::TestMember;
 use crate::harness::auth::{Calls, Token, log_in, set_up};
@@ -42,4 +47,36 @@ pub(crate) async fn revoke(server: &TestMember, root: &Token) {
         .role_revoke_permission(revoked)
         .await
         .unwrap();
+}
+
+/// Sets the password of a user.
+pub(crate) async fn set_password(channel: Channel, root: &Token, name: &str, password: &str) {
+    let change = AuthUserChangePasswordRequest {
+        name: name.to_owned(),
+        password: password.to_owned(),
+        ..Default::default()
+    };
+    let mut auth = AuthClient::with_interceptor(channel, root.clone());
+    auth.user_change_password(change).await.unwrap();
+}
+
+/// Deletes `alice`, and creates another user with the same name, password and role.
+pub(crate) async fn replace_alice(channel: Channel, root: &Token) {
+    let mut auth = AuthClient::with_interceptor(channel, root.clone());
+    let name = "alice".to_owned();
+    let delete = AuthUserDeleteRequest { name: name.clone() };
+    auth.user_delete(delete).await.unwrap();
+
+    let add = AuthUserAddRequest {
+        name: name.clone(),
+        password: "alice's".to_owned(),
+        ..Default::default()
+    };
+    auth.user_add(add).await.unwrap();
+
+    let grant = AuthUserGrantRoleRequest {
+        user: name,
+        role: "app".to_owned(),
+    };
+    auth.user_grant_role(grant).await.unwrap();
 }

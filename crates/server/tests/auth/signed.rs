@@ -114,11 +114,7 @@ async fn a_token_for_tomorrow_is_refused() {
 async fn an_expired_token_starts_nothing_on_open_streams() {
     let server = start_signing("HS256", "a secret").await;
     let alice = log_in(server.channel(), "alice").await;
-    let token = alice.0.parse().unwrap();
-    let opened = Watching::open_with(server.channel(), |request| {
-        drop(request.metadata_mut().insert("token", token))
-    });
-    let mut watching = opened.await.unwrap();
+    let mut watching = Watching::open_as(server.channel(), &alice).await;
     let mut leases = LeaseClient::with_interceptor(server.channel(), alice);
     let id = leases
         .lease_grant(LeaseGrantRequest { id: 0, ttl: 600 })
@@ -134,8 +130,7 @@ async fn an_expired_token_starts_nothing_on_open_streams() {
         .unwrap()
         .into_inner();
     renewed.message().await.unwrap();
-    watching.create(key("a"));
-    assert!(!watching.unchecked_response().await.canceled);
+    watching.watch(key("a")).await;
 
     sleep(Duration::from_secs(61)).await;
     renew.send(LeaseKeepAliveRequest { id }).unwrap();
@@ -143,6 +138,10 @@ async fn an_expired_token_starts_nothing_on_open_streams() {
         renewed.message().await.unwrap_err().message(),
         EtcdError::InvalidAuthToken.text()
     );
+    watching
+        .assert_refused(key("b"), EtcdError::InvalidAuthToken)
+        .await;
+
     // The earlier watcher continues for as long as its permission does.
     let root = log_in(server.channel(), "root").await;
     kv(&server, &root).put(put("a", "1")).await.unwrap();
@@ -154,12 +153,6 @@ async fn an_expired_token_starts_nothing_on_open_streams() {
             .await
             .cancel_reason
             .ends_with(EtcdError::PermissionDenied.text())
-    );
-    // etcd's Go client gives a refused watcher up, but logs in again for a new stream.
-    watching.create(key("b"));
-    assert_eq!(
-        watching.next().await.unwrap_err().code(),
-        tonic::Code::Unavailable
     );
 }
 

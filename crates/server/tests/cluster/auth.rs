@@ -10,8 +10,10 @@ use stentor_proto::etcdserverpb::{
     AuthRoleGrantPermissionRequest, AuthUserAddRequest, AuthUserGrantRoleRequest,
 };
 
+use crate::auth::{replace_alice, set_password};
 use crate::harness::auth::{Calls, Token, log_in, set_up};
 use crate::harness::{get, put, refused, until};
+use crate::watch::client::{Watching, key};
 
 fn kv(cluster: &TestCluster, member: usize, token: &Token) -> KvClient<Calls> {
     KvClient::with_interceptor(cluster.channel(member), token.clone())
@@ -95,4 +97,42 @@ async fn a_member_that_received_the_store_has_the_permissions() {
         kv(&cluster, lagging, &alice).range(get("x")).await,
         EtcdError::PermissionDenied,
     );
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_member_that_received_the_store_tells_a_new_password_from_a_new_user() {
+    let flags = [
+        "--bcrypt-cost=4",
+        "--snapshot-count=5",
+        "--snapshot-catchup-entries=5",
+    ];
+    let cluster = TestCluster::start(3, &flags).await;
+    let leader = cluster.until_leader(&[1, 2, 3]).await;
+    let lagging = leader % 3 + 1;
+    let others = cluster.others(lagging);
+    set_up(cluster.channel(leader)).await;
+
+    let root = log_in(cluster.channel(lagging), "root").await;
+    let mut of_root = Watching::open_as(cluster.channel(lagging), &root).await;
+    let id = of_root.watch(key("a")).await;
+    let alice = log_in(cluster.channel(lagging), "alice").await;
+    let mut of_alice = Watching::open_as(cluster.channel(lagging), &alice).await;
+    of_alice.watch(key("a")).await;
+
+    cluster.network.set_reachable(lagging, &others, false);
+    let has = cluster.member(lagging).node.view().applied().index;
+    replace_alice(cluster.channel(leader), &root).await;
+    for _ in 0..10 {
+        kv(&cluster, leader, &root)
+            .put(put("a", "secret"))
+            .await
+            .unwrap();
+    }
+    set_password(cluster.channel(leader), &root, "root", "new").await;
+    until(|| cluster.member(leader).node.leadership.log_start() > has + 1).await;
+    cluster.network.set_reachable(lagging, &others, true);
+
+    of_root.until_revision(id, 11).await;
+    let ended = of_alice.next().await.unwrap_err();
+    assert!(ended.message().contains("log in again"), "{ended}");
 }

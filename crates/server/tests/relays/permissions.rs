@@ -9,12 +9,12 @@ use stentor_proto::etcdserverpb::auth_client::AuthClient;
 use stentor_proto::etcdserverpb::kv_client::KvClient;
 use stentor_proto::etcdserverpb::maintenance_client::MaintenanceClient;
 use stentor_proto::etcdserverpb::{
-    AuthRoleGrantPermissionRequest, AuthUserChangePasswordRequest, AuthUserDeleteRequest,
-    CompactionRequest, Compare, DefragmentRequest, RangeRequest, TxnRequest,
+    AuthRoleGrantPermissionRequest, AuthUserDeleteRequest, CompactionRequest, Compare,
+    DefragmentRequest, RangeRequest, TxnRequest,
 };
 
 use super::{CLUSTER, Pair, RELAY, member, serializable};
-use crate::auth::revoke;
+use crate::auth::{replace_alice, revoke, set_password};
 use crate::harness::auth::{Token, log_in, set_up};
 use crate::harness::{TestMember, get, put, refused, revision};
 use crate::watch::client::{Watching, key};
@@ -33,17 +33,8 @@ async fn open_pair() -> Pair {
 }
 
 async fn watch_as_alice(relay: &TestMember) -> Watching {
-    let Token(alice) = log_in(relay.channel(), "alice").await;
-    let identify = |request: &mut tonic::Request<_>| {
-        drop(
-            request
-                .metadata_mut()
-                .insert("token", alice.parse().unwrap()),
-        )
-    };
-    Watching::open_with(relay.channel(), identify)
-        .await
-        .unwrap()
+    let alice = log_in(relay.channel(), "alice").await;
+    Watching::open_as(relay.channel(), &alice).await
 }
 
 /// Writes a key at the source.
@@ -52,6 +43,19 @@ async fn put_as(pair: &Pair, token: &Token, key: &str) {
         .put(put(key, "secret"))
         .await
         .unwrap();
+}
+
+/// Lets `alice` read the key `x` too.
+async fn grant_x(source: &TestMember, root: &Token) {
+    let grant = AuthRoleGrantPermissionRequest {
+        name: "app".to_owned(),
+        perm: Some(Permission {
+            key: "x".into(),
+            ..Permission::default()
+        }),
+    };
+    let mut auth = AuthClient::with_interceptor(source.channel(), root.clone());
+    auth.role_grant_permission(grant).await.unwrap();
 }
 
 /// Checks that the next thing on a stream is the refusal of a watcher, or the end.
@@ -164,17 +168,7 @@ async fn permissions_are_checked() {
 async fn a_revoked_permission_ends_only_its_watchers() {
     let pair = pair().await;
     let root = log_in(pair.source.channel(), "root").await;
-    let perm = Some(Permission {
-        key: "x".into(),
-        ..Permission::default()
-    });
-    let mut auth = AuthClient::with_interceptor(pair.source.channel(), root.clone());
-    auth.role_grant_permission(AuthRoleGrantPermissionRequest {
-        name: "app".to_owned(),
-        perm,
-    })
-    .await
-    .unwrap();
+    grant_x(&pair.source, &root).await;
     let mut watching = watch_as_alice(&pair.relay).await;
     let (revoked, kept) = (
         watching.watch(key("a")).await,
@@ -315,14 +309,7 @@ async fn a_change_through_the_relay_applies_to_running_watches_before_it_returns
                     .await
                     .unwrap(),
             ),
-            _ => {
-                let change = AuthUserChangePasswordRequest {
-                    name,
-                    password: "new".to_owned(),
-                    ..Default::default()
-                };
-                auth.user_change_password(change).await.unwrap();
-            }
+            _ => replace_alice(pair.relay.channel(), &root).await,
         }
         put_as(&pair, &root, "a").await;
         is_cut_off(&mut watching).await;
@@ -379,6 +366,56 @@ async fn without_the_source_a_token_permits_nothing() {
     pair.relay.kv().range(serializable("x")).await.unwrap();
 }
 
+#[tokio::test(start_paused = true)]
+async fn watchers_on_both_levels_outlive_their_password_but_not_their_permission() {
+    let first = pair().await;
+    let root = log_in(first.source.channel(), "root").await;
+    let mut kv = KvClient::with_interceptor(first.source.channel(), root.clone());
+    grant_x(&first.source, &root).await;
+    let second = Pair::relay(first.relay, |client| client.credentials("root", "root's")).await;
+    let mut streams = [
+        watch_as_alice(&second.source).await,
+        watch_as_alice(&second.relay).await,
+    ];
+    for watching in &mut streams {
+        watching.watch(key("a")).await;
+        watching.watch(key("x")).await;
+    }
+
+    set_password(second.relay.channel(), &root, "alice", "new").await;
+    kv.put(put("a", "1")).await.unwrap();
+    for watching in &mut streams {
+        assert_eq!(watching.events(1).await, [(0, 2)]);
+        watching
+            .assert_refused(key("b"), EtcdError::InvalidAuthToken)
+            .await;
+    }
+
+    revoke(&second.relay, &root).await;
+    kv.put(put("a", "secret")).await.unwrap();
+    kv.put(put("x", "1")).await.unwrap();
+    for watching in &mut streams {
+        assert_eq!(watching.events(1).await, [(1, 4)]);
+        assert!(watching.seen(0).cancel.is_some());
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_relay_that_cannot_log_in_ends_the_streams_of_invalid_tokens() {
+    let pair = pair().await;
+    let root = log_in(pair.source.channel(), "root").await;
+    let alice = log_in(pair.source.channel(), "alice").await;
+    let mut watching = Watching::open_as(pair.relay.channel(), &root).await;
+    watching.watch(key("a")).await;
+
+    set_password(pair.relay.channel(), &root, "root", "new").await;
+    put_as(&pair, &alice, "a").await;
+    assert_eq!(
+        watching.next().await.unwrap_err().code(),
+        tonic::Code::Unavailable
+    );
+}
+
 /// Opens a stream with a watcher of `a`, and waits until its token has expired.
 async fn watch_with_expired_token() -> (Pair, Watching, i64) {
     let source = TestMember::start(&["--bcrypt-cost=4", "--auth-token-ttl=10", CLUSTER]).await;
@@ -392,9 +429,11 @@ async fn watch_with_expired_token() -> (Pair, Watching, i64) {
 }
 
 #[tokio::test(start_paused = true)]
-async fn an_expired_token_does_not_end_a_watch_while_permissions_are_unchanged() {
+async fn an_expired_token_does_not_end_a_watch() {
     let (pair, mut watching, id) = watch_with_expired_token().await;
     let root = log_in(pair.source.channel(), "root").await;
+    grant_x(&pair.source, &root).await;
+    permissions_are_checked().await;
     KvClient::with_interceptor(pair.source.channel(), root)
         .put(put("a", "1"))
         .await

@@ -1,6 +1,8 @@
 //! Client of the Watch call, which checks every response.
 
 use stentor_checks::ledger::{Ledger, NOBODY, Seen};
+use stentor_harness::auth::Token;
+use stentor_proto::EtcdError;
 use stentor_proto::etcdserverpb::watch_client::WatchClient;
 use stentor_proto::etcdserverpb::watch_request::RequestUnion;
 use stentor_proto::etcdserverpb::{
@@ -35,6 +37,15 @@ pub(crate) struct Watching {
 impl Watching {
     pub(crate) async fn open(channel: Channel) -> Watching {
         Watching::open_with(channel, |_| ()).await.unwrap()
+    }
+
+    pub(crate) async fn open_as(channel: Channel, Token(token): &Token) -> Watching {
+        let opened = Watching::open_with(channel, |request| {
+            request
+                .metadata_mut()
+                .insert("token", token.parse().unwrap());
+        });
+        opened.await.unwrap()
     }
 
     pub(crate) async fn open_with(
@@ -111,6 +122,17 @@ impl Watching {
         let created = self.response().await;
         assert!(created.created && !created.canceled, "{created:?}");
         created.watch_id
+    }
+
+    /// Checks that a new watcher is refused for this reason. The next response must be the refusal.
+    pub(crate) async fn assert_refused(&mut self, request: WatchCreateRequest, reason: EtcdError) {
+        self.create(request);
+        let refusal = self.response().await;
+        assert!(refusal.created && refusal.canceled, "{refusal:?}");
+        assert!(
+            refusal.cancel_reason.ends_with(reason.text()),
+            "{refusal:?}"
+        );
     }
 
     /// Reads until the received responses meet a condition.

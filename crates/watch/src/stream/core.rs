@@ -73,8 +73,6 @@ pub(crate) struct Core {
     pub(super) usage: Usage,
     /// Version of the permissions that all watchers have.
     permissions: u64,
-    /// True once the client's credentials were good for a watcher.
-    was_authenticated: bool,
 }
 
 /// Lets synced and unsynced watchers send in turns.
@@ -113,7 +111,6 @@ impl Core {
         Core {
             hub: hub.clone(),
             permissions: options.authority.version(),
-            was_authenticated: false,
             remote: options
                 .source
                 .clone()
@@ -173,15 +170,7 @@ impl Core {
     ) -> Result<(), String> {
         let start = Revision::new(request.start_revision).ok_or(EtcdError::Compacted.text())?;
         let range = range_of(request);
-        match self.options.authority.check(&range) {
-            Ok(()) => self.was_authenticated = true,
-            // Credentials that never worked are refused, or their client would reconnect with them for ever.
-            Err(refusal) if self.was_authenticated && needs_login(refusal) => {
-                self.output.closing = Some(StreamError::Credentials);
-                return Ok(());
-            }
-            Err(refusal) => return Err(grpc_text(refusal)),
-        }
+        self.options.authority.check(&range).map_err(grpc_text)?;
         if range.is_empty() {
             return Err("mvcc: watcher range is empty".into());
         }

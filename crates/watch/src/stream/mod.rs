@@ -154,7 +154,7 @@ pub enum StreamError {
     /// The state of the stream is inconsistent, so it might miss events. This is a bug, which was logged.
     #[error("internal error of the watch stream, resume with a new one")]
     Internal,
-    /// The stream's token has expired or is void, or authentication was enabled after it was opened.
+    /// The stream's user was deleted, or authentication was enabled after it was opened.
     #[error(
         "the credentials of this watch stream are no longer valid: log in again, and resume with a new one"
     )]

@@ -471,33 +471,21 @@ impl Authority for Login {
 
 #[test]
 fn a_stream_ends_without_a_cancellation_if_its_client_must_log_in_again() {
-    // A token that expires changes no version, so only the next watcher shows it.
-    for version in [0, 1] {
-        let login = Arc::new(Login(Mutex::new((0, Err(EtcdError::InvalidAuthToken)))));
-        let options = StreamOptions {
-            authority: login.clone(),
-            ..StreamOptions::default()
-        };
-        let mut run = begin(Run::new(HubOptions::default(), options));
-        assert!(
-            ask(&mut run, key("a")).canceled,
-            "a token that never worked is refused"
-        );
-        *login.0.lock().unwrap() = (0, Ok(()));
-        assert_created(&ask(&mut run, key("a")), 0, 4);
+    let login = Arc::new(Login(Mutex::new((0, Ok(())))));
+    let options = StreamOptions {
+        authority: login.clone(),
+        ..StreamOptions::default()
+    };
+    let mut run = begin(Run::new(HubOptions::default(), options));
+    assert_created(&ask(&mut run, key("a")), 0, 4);
 
-        *login.0.lock().unwrap() = (version, Err(EtcdError::InvalidAuthToken));
-        run.put("a", "secret");
-        let stream = &mut run.clients[0].stream;
-        if version == 0 {
-            stream.create(key("b"));
-            stream.create(from(-1, key("b")));
-        }
-        let mut connection = Connection::default();
-        assert!(matches!(
-            stream.fill(connection.open()),
-            FillOutcome::Broken(StreamError::Credentials)
-        ));
-        assert_eq!(connection.take(), None);
-    }
+    *login.0.lock().unwrap() = (1, Err(EtcdError::InvalidAuthToken));
+    run.put("a", "secret");
+
+    let mut connection = Connection::default();
+    assert!(matches!(
+        run.clients[0].stream.fill(connection.open()),
+        FillOutcome::Broken(StreamError::Credentials)
+    ));
+    assert_eq!(connection.take(), None);
 }

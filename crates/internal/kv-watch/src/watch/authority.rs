@@ -45,13 +45,10 @@ impl ClientAuthority {
         }
     }
 
-    fn decide(&self, range: &KeyInterval) -> Result<(), EtcdError> {
+    fn decide(&self, caller: &Caller, range: &KeyInterval) -> Result<(), EtcdError> {
         match &self.source {
             Some(source) => source.check(range),
-            None => self
-                .local
-                .view()
-                .authorize(&self.caller, &Request::Watch(range)),
+            None => self.local.view().authorize(caller, &Request::Watch(range)),
         }
     }
 }
@@ -65,11 +62,10 @@ impl Authority for ClientAuthority {
     }
 
     fn check(&self, range: &KeyInterval) -> Result<(), EtcdError> {
-        // As in etcd, watchers outlive their token, but an expired one creates no further watchers.
         let result = self
             .local
             .ensure_unexpired(&self.caller)
-            .and_then(|()| self.decide(range));
+            .and_then(|()| self.decide(&self.caller, range));
         if let Some(audit) = &self.audit {
             audit.checked(range, &result);
         }
@@ -77,10 +73,12 @@ impl Authority for ClientAuthority {
     }
 
     fn check_again(&self, range: &KeyInterval) -> Result<(), EtcdError> {
-        self.decide(range).inspect_err(|refusal| {
-            self.audit
-                .iter()
-                .for_each(|log| log.checked(range, &Err(*refusal)))
-        })
+        // As in etcd, watchers outlive their token. Many clients never log in again for a watch.
+        self.decide(&self.caller.admitted(), range)
+            .inspect_err(|refusal| {
+                self.audit
+                    .iter()
+                    .for_each(|log| log.checked(range, &Err(*refusal)))
+            })
     }
 }

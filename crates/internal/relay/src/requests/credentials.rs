@@ -2,6 +2,8 @@
 
 use http::header::AUTHORIZATION;
 use http::{Extensions, HeaderMap, HeaderName, HeaderValue};
+use stentor_proto::introspectionpb::Account;
+use tokio::sync::OnceCell;
 use tonic::metadata::MetadataMap;
 
 /// Metadata keys of tokens. The first one has priority.
@@ -52,6 +54,22 @@ impl Credentials {
             Extensions::new(),
             message,
         )
+    }
+}
+
+/// The caller of a watch stream, whose watchers may outlive its token.
+pub(super) struct WatchCaller {
+    pub(super) credentials: Credentials,
+    /// The user of the token, once the source was asked. `None` if the source is etcd, or had no authentication.
+    pub(super) account: OnceCell<Option<Account>>,
+}
+
+impl WatchCaller {
+    pub(super) fn of(headers: &HeaderMap) -> WatchCaller {
+        WatchCaller {
+            credentials: Credentials::of(headers),
+            account: OnceCell::new(),
+        }
     }
 }
 

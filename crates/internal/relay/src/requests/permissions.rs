@@ -9,6 +9,9 @@
 //! Every read and every new watcher is checked by a call that begins after its arrival. Earlier results are reused in
 //! two cases only: for running watches, and for callers without a token while a source without authentication doesn't
 //! respond. In both cases, they cover only the changes that were copied within [`MAX_AGE`] of the last check.
+//!
+//! A running watcher may outlive its token. So the relay learns the token's account when the watcher begins, and later
+//! asks about that with its own credentials. etcd has no such call.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -26,14 +29,17 @@ use stentor_proto::etcdserverpb::request_op::Request;
 use stentor_proto::etcdserverpb::{
     AuthUserListRequest, RangeRequest, RequestOp, ResponseHeader, TxnRequest,
 };
+use stentor_proto::introspectionpb::introspection_client::IntrospectionClient;
+use stentor_proto::introspectionpb::{Account, ReadAccessRequest, read_access_request};
 use stentor_proto::{EtcdError, KeyInterval, Revision};
 use tokio::sync::{Notify, watch};
 use tokio::time::{Instant, MissedTickBehavior, interval, sleep, timeout};
+use tokio_util::task::AbortOnDropHandle;
 use tonic::transport::Channel;
 use tonic::{Code, Status};
 use tracing::info;
 
-use super::credentials::Credentials;
+use super::credentials::{Credentials, WatchCaller};
 use super::forward::CONNECT_TIMEOUT;
 use crate::relay::Relay;
 
@@ -333,20 +339,46 @@ impl Permissions {
         }
     }
 
-    /// Returns the ranges that the caller may not read, with the reasons, or `None` if it needs a new token. Waits
-    /// while the source can't be reached. Cancel safe.
+    /// Learns the account of a caller while its token is valid, unless that was done before. Cancel safe.
+    pub(super) async fn identify(&self, caller: &WatchCaller) {
+        if caller.credentials.is_anonymous() {
+            return;
+        }
+
+        // After a failure, the next watcher asks again. Until then, the stream depends on its token.
+        let _ = caller
+            .account
+            .get_or_try_init(|| self.ask_account(&caller.credentials))
+            .await;
+    }
+
+    async fn ask_account(&self, caller: &Credentials) -> Result<Option<Account>, Status> {
+        let response = self.call(|channel| {
+            let request = caller.request(ReadAccessRequest::default());
+            async { IntrospectionClient::new(channel).read_access(request).await }
+        });
+        match response.await {
+            Ok(response) => Ok(response.into_inner().caller),
+            Err(refusal) if refusal.code() == Code::Unimplemented => Ok(None),
+            Err(failure) => Err(failure),
+        }
+    }
+
+    /// Returns the ranges that the caller may no longer watch, with the reasons, or `None` if it needs a new token.
+    /// Waits while the source can't be reached. Cancel safe.
     pub(super) async fn refused(
         &self,
-        caller: &Credentials,
+        caller: &WatchCaller,
         ranges: &[KeyInterval],
     ) -> Option<Vec<(KeyInterval, EtcdError)>> {
         let mut ranges: Vec<WireRange> = ranges.iter().map(KeyInterval::to_wire).collect();
         ranges.sort_unstable();
         ranges.dedup();
+
         let mut batches: Vec<_> = ranges.chunks(MAX_RANGES).collect();
         let mut refused = Vec::new();
         while let Some(batch) = batches.pop() {
-            let Err(refusal) = self.confirm(caller, batch).await else {
+            let Err(refusal) = self.confirm(&caller.credentials, batch).await else {
                 continue;
             };
             match EtcdError::from_text(refusal.message()) {
@@ -366,10 +398,76 @@ impl Permissions {
                             .map(|(key, end)| (KeyInterval::from_wire(key, end), reason)),
                     );
                 }
+                Some(EtcdError::InvalidAuthToken) => {
+                    let account = caller.account.get()?.as_ref()?;
+                    return self.refused_to_account(account, &ranges).await;
+                }
                 _ => return None,
             }
         }
         Some(refused)
+    }
+
+    /// Like [`Permissions::refused`], for a caller whose token is no longer valid.
+    async fn refused_to_account(
+        &self,
+        account: &Account,
+        ranges: &[WireRange],
+    ) -> Option<Vec<(KeyInterval, EtcdError)>> {
+        let mut refused = Vec::new();
+        for batch in ranges.chunks(MAX_RANGES) {
+            let permitted = self.ask_read_access(account, batch).await?;
+            for (index, (key, end)) in batch.iter().cloned().enumerate() {
+                if !*permitted.get(index)? {
+                    refused.push((
+                        KeyInterval::from_wire(key, end),
+                        EtcdError::PermissionDenied,
+                    ));
+                }
+            }
+        }
+
+        // If nothing is left, the user may have been deleted and created again. Its client can then log in and resume.
+        (refused.len() < ranges.len()).then_some(refused)
+    }
+
+    /// Returns for each range whether an account may read it, or `None` if the source doesn't tell the relay. Waits while
+    /// the source can't be reached.
+    async fn ask_read_access(&self, account: &Account, ranges: &[WireRange]) -> Option<Vec<bool>> {
+        let ranges = ranges
+            .iter()
+            .cloned()
+            .map(|(key, range_end)| read_access_request::Range { key, range_end });
+        let request = ReadAccessRequest {
+            account: Some(account.clone()),
+            ranges: ranges.collect(),
+        };
+
+        loop {
+            // A stream isn't polled while its client doesn't read, which must not hold up the relay's other calls.
+            let client = self.relay.source().client().clone();
+            let request = request.clone();
+            let call = tokio::spawn(async move { client.raw_read(request).await });
+
+            match AbortOnDropHandle::new(call).await.ok()? {
+                Ok(response) => return Some(response.permitted),
+                Err(error)
+                    if matches!(
+                        error.kind(),
+                        ErrorKind::Unavailable | ErrorKind::DeadlineExceeded | ErrorKind::Busy
+                    ) =>
+                {
+                    sleep(RETRY_DELAY).await
+                }
+                Err(error) => {
+                    info!(
+                        error = format_args!("{error:#}"),
+                        "can't ask the source about a watcher whose token is no longer valid, so its stream ends"
+                    );
+                    return None;
+                }
+            }
+        }
     }
 
     /// Returns the newest revision of a source without authentication, from a call that begins after this one. Cancel

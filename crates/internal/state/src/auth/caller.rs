@@ -15,6 +15,14 @@ pub enum Caller {
     Unidentified(EtcdError),
     /// A client that has identified itself as a user.
     User(UserIdentity),
+    /// A client whose token was accepted when its watcher or waiting call began. It has the current permissions of its
+    /// user until that is deleted, whatever becomes of the token.
+    Admitted {
+        /// Name of the user.
+        name: Arc<str>,
+        /// An auth revision at which the user existed. One that was created later only has the same name.
+        auth_revision: u64,
+    },
 }
 
 /// A user, as named by a token, a certificate or a log entry.
@@ -48,6 +56,22 @@ impl Caller {
         })
     }
 
+    /// Returns the caller for the rest of something that `self` was authorized to begin.
+    #[must_use]
+    pub fn admitted(&self) -> Caller {
+        match self {
+            Caller::User(UserIdentity {
+                name,
+                issued_at: Some(issued_at),
+                ..
+            }) => Caller::Admitted {
+                name: name.clone(),
+                auth_revision: *issued_at,
+            },
+            without_token => without_token.clone(),
+        }
+    }
+
     /// Returns the caller of a log entry.
     pub(crate) fn of_entry(entry: &LogEntry) -> Caller {
         match &*entry.user {
@@ -61,6 +85,7 @@ impl Caller {
     pub fn user(&self) -> Option<&str> {
         match self {
             Caller::User(identity) => Some(&identity.name),
+            Caller::Admitted { name, .. } => Some(name),
             Caller::Member | Caller::Anonymous | Caller::Unidentified(_) => None,
         }
     }

@@ -171,6 +171,7 @@ impl Auth {
         let user = User {
             password_hash: has_password.then(|| PasswordHash::of(&request.hashed_password)),
             roles: Vec::new(),
+            created_revision: revision,
             credentials_revision: revision,
             access_revision: revision,
             permissions: OnceLock::new(),

@@ -70,6 +70,8 @@ pub struct User {
     password_hash: Option<PasswordHash>,
     /// Names of the roles, sorted.
     roles: Vec<String>,
+    /// Revision at which the user was created.
+    created_revision: u64,
     credentials_revision: u64,
     /// Revision at which the permissions last changed.
     access_revision: u64,
@@ -190,14 +192,21 @@ impl Auth {
         request: &Request<'_>,
         attachments: &Attachments,
     ) -> Result<(), EtcdError> {
-        let identity = match caller {
+        let user = match caller {
             _ if !self.is_enabled => return Ok(()),
             Caller::Member => return Ok(()),
             Caller::Anonymous => return Err(EtcdError::UserEmpty),
             Caller::Unidentified(refusal) => return Err(*refusal),
-            Caller::User(identity) => identity,
+            Caller::User(identity) => self.identify(identity)?,
+            Caller::Admitted {
+                name,
+                auth_revision,
+            } => self
+                .user(name)
+                .filter(|user| user.created_revision <= *auth_revision)
+                .ok_or(EtcdError::InvalidAuthToken)?,
         };
-        let user = self.identify(identity)?;
+
         let Some(permissions) = user.permissions.get_or_init(|| self.combine(user)) else {
             // The user has the role `root`.
             return Ok(());
@@ -205,25 +214,23 @@ impl Auth {
         match request {
             Request::Any => Ok(()),
             Request::Administration => Err(EtcdError::PermissionDenied),
-            Request::ShowUser(shown) if *shown == &*identity.name => Ok(()),
+            Request::ShowUser(shown) if caller.user() == Some(shown) => Ok(()),
             Request::ShowRole(shown) if user.has_role(shown) => Ok(()),
             Request::ShowUser(_) | Request::ShowRole(_) => Err(EtcdError::PermissionDenied),
             _ => access::Check::new(permissions, attachments).request(request),
         }
     }
 
-    /// Returns a number that changes whenever the permissions or the credentials of the caller do.
+    /// Returns a number that changes whenever the permissions of the caller do.
     pub fn access_revision(&self, caller: &Caller) -> u64 {
         match caller {
             _ if !self.is_enabled => 0,
             Caller::Member => 0,
             Caller::Anonymous | Caller::Unidentified(_) => self.enabled_at,
             // No permissions are left, and a new user of this name has a higher revision than the old one.
-            Caller::User(identity) => self.user(&identity.name).map_or(u64::MAX, |user| {
-                user.access_revision
-                    .max(user.credentials_revision)
-                    .max(self.enabled_at)
-            }),
+            Caller::User(UserIdentity { name, .. }) | Caller::Admitted { name, .. } => self
+                .user(name)
+                .map_or(u64::MAX, |user| user.access_revision.max(self.enabled_at)),
         }
     }
 
@@ -273,6 +280,7 @@ impl Auth {
         let loaded = User {
             password_hash: has_password.then_some(PasswordHash(user.password)),
             roles: user.roles,
+            created_revision: record.created_revision,
             credentials_revision: record.credentials_revision,
             // Any value will do, since no stream of this process has seen an earlier one.
             access_revision: self.revision,
@@ -327,6 +335,7 @@ fn user_record(name: &str, user: &User) -> Vec<u8> {
     UserRecord {
         user: Some(record),
         credentials_revision: user.credentials_revision,
+        created_revision: user.created_revision,
     }
     .encode_to_vec()
 }

@@ -374,6 +374,7 @@ impl<F: Read + Seek> Database<F> {
             rows.users.push(UserRecord {
                 user: Some(user),
                 credentials_revision: revision,
+                created_revision: revision,
             });
         }
         for (name, role) in self.pairs(AUTH_ROLES)? {

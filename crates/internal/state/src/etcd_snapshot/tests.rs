@@ -70,9 +70,10 @@ fn rows(snapshot: &[u8]) -> TableRows {
         }
     }
     rows.leases.sort_by_key(|lease| lease.id);
-    rows.users
-        .iter_mut()
-        .for_each(|user| user.credentials_revision = 0);
+    for user in &mut rows.users {
+        user.credentials_revision = 0;
+        user.created_revision = 0;
+    }
     rows.users
         .sort_by_key(|user| user.user.as_ref().map(|user| user.name.clone()));
     rows.auth = rows.auth.map(|auth| AuthRecord {

@@ -20,6 +20,7 @@ use stentor_proto::grpc::{Audit, Method, framing};
 use stentor_proto::historypb::{
     BrowseRequest, ChangesRequest, DiffRequest, RangeAtRequest, SearchRequest, VersionsRequest,
 };
+use stentor_proto::introspectionpb::ReadAccessRequest;
 use stentor_proto::v3electionpb::{CampaignRequest, LeaderRequest, ProclaimRequest, ResignRequest};
 use stentor_proto::v3lockpb::{LockRequest, UnlockRequest};
 
@@ -261,6 +262,12 @@ impl Details {
                 self.facts.text("version", request.version);
             }
             "Authenticate" => self.account(decode!(AuthenticateRequest).name),
+            // The call reads none of the keys that it names.
+            "ReadAccess" => {
+                if let Some(account) = decode!(ReadAccessRequest).account {
+                    self.account(account.name);
+                }
+            }
             "UserAdd" => self.account(decode!(AuthUserAddRequest).name),
             "UserGet" => self.account(decode!(AuthUserGetRequest).name),
             "UserDelete" => self.account(decode!(AuthUserDeleteRequest).name),

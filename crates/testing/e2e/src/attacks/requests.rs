@@ -195,6 +195,10 @@ pub(super) fn expensive(method: &Method) -> Vec<Expensive> {
             format!(r#"{large},"text":"{SHORT}","in_values":true"#),
         ),
         ("Introspection", "Queues") => (Cost::Work, String::new()),
+        ("Introspection", "ReadAccess") => {
+            let ranges = vec![format!("{{{many}}}"); 128];
+            (Cost::Other, format!(r#""ranges":[{}]"#, ranges.join(",")))
+        }
         // One request of these methods costs as much as another.
         ("Auth" | "Cluster" | "Relay" | "Health" | "ServerReflection", _)
         | ("Lease", "LeaseGrant" | "LeaseLeases")

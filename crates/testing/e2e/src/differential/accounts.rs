@@ -32,7 +32,10 @@ struct User {
 
 struct Login {
     user: String,
+    /// True while the token is accepted for new calls and watchers.
     is_valid: bool,
+    /// True from a successful login until its user is deleted. Its watchers can continue for that long.
+    has_user: bool,
 }
 
 impl Accounts {
@@ -42,6 +45,7 @@ impl Accounts {
             self.logins.push(Login {
                 user: login.name.clone(),
                 is_valid: succeeded,
+                has_user: succeeded,
             });
         }
         if !succeeded {
@@ -66,6 +70,9 @@ impl Accounts {
             }
             AuthRequest::UserDelete(user) => {
                 self.users.remove(&user.name);
+                for login in &mut self.logins {
+                    login.has_user &= login.user != user.name;
+                }
                 self.end_logins(|name| name == user.name);
             }
             AuthRequest::UserChangePassword(user) => {
@@ -203,12 +210,15 @@ impl Accounts {
             .map(|login| login.user.as_str())
     }
 
-    /// Returns the user of a login, which may no longer be valid.
+    /// Returns the user of a login, which may no longer be valid, unless that user was deleted since.
     pub(crate) fn owner(&self, credentials: Credentials) -> Option<&str> {
         let Credentials::Login(number, _) = credentials else {
             return None;
         };
-        self.logins.get(number).map(|login| login.user.as_str())
+        self.logins
+            .get(number)
+            .filter(|login| login.has_user)
+            .map(|login| login.user.as_str())
     }
 
     /// Returns whether a user has all permissions.

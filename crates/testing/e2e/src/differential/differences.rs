@@ -461,8 +461,8 @@ pub(crate) const KNOWN: &[KnownDifference] = &[
         id: "watch-revoked",
         between: Between::EtcdAndStentor,
         what: "If a user loses the permission to read the range of a watcher, etcd continues to send events. Stentor \
-               cancels the watcher with the error `permission denied`. If the user is deleted or gets another password, \
-               the stream ends with `Unavailable`, so that its client logs in again and resumes.",
+               cancels the watcher with the error `permission denied`. If the user is deleted, the stream ends with \
+               `Unavailable`.",
         reason: "Revoked permissions must take effect. In etcd, they last as long as the stream.",
         pattern: Pattern::KeepsRevoked,
     },

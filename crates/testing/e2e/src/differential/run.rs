@@ -98,7 +98,6 @@ pub async fn run(options: &Options) -> Result<Report> {
         generator: Generator::new(options.seed, old_etcd),
         history: Vec::new(),
         observed_from: (1, 0),
-        observed_by: Credentials::Missing,
         watchers: Vec::new(),
         coverage,
         differences: Vec::new(),
@@ -129,7 +128,6 @@ struct Run {
     history: Vec<Event>,
     /// Revision and length of the history when the observers' streams were opened.
     observed_from: (i64, usize),
-    observed_by: Credentials,
     watchers: Vec<Watcher>,
     coverage: Coverage,
     differences: Vec<Difference>,
@@ -286,9 +284,9 @@ impl Run {
                 self.reconnect().await?
             }
             (Request::Auth(auth), Response::Auth(_)) if auth.is_change() => {
-                self.reopen_void().await?;
+                self.reopen_without_user().await?;
                 self.end_revoked().await?;
-                self.renew_observers().await?;
+                self.renew_login().await?;
             }
             _ => {}
         }

@@ -100,42 +100,6 @@ fn only_watches_that_have_missed_a_change_end_after_a_compaction_and_a_restart()
 }
 
 #[test]
-fn a_watch_continues_for_as_long_as_its_client_knows_the_password() -> Result<()> {
-    for program in all_tools() {
-        let server = Server::start(programs::stentor(), &["--bcrypt-cost=4"])?;
-        let tool = Tool::new(&program, &server.endpoint());
-        tool.run(&["user", "add", "root:old"])?;
-        tool.run(&["user", "grant-role", "root", "root"])?;
-        tool.run(&["auth", "enable"])?;
-        let tool = tool.with_flags(&["--user=root:old".to_owned()]);
-        let set_password = |line| {
-            tool.run_with(&["user", "passwd", "root", "--interactive=false"], line)
-                .code
-        };
-        let mut watch = watch(&tool, "k")?;
-        for value in ["second", "third"] {
-            assert_eq!(set_password("old\n"), 0);
-            tool.run(&["put", "k", value])?;
-            assert_eq!(
-                event(&mut watch),
-                ["PUT", "k", value],
-                "{}",
-                program.display()
-            );
-        }
-        assert_eq!(set_password("new\n"), 0);
-        tool.with_flags(&["--user=root:new".to_owned()])
-            .run(&["put", "k", "secret"])?;
-        let ended = watch.end();
-        ensure!(
-            ended.code != 0 && !ended.out.contains("secret"),
-            "{ended:?}"
-        );
-    }
-    Ok(())
-}
-
-#[test]
 fn transactions_execute_the_matching_branch() -> Result<()> {
     with_each(|tool, _| {
         tool.prints(&["put", "a", "1"], "OK\n")?;

@@ -22,7 +22,7 @@ use self::decision::Decision;
 use self::requests::WatchRequests;
 use self::source::CallerSource;
 use super::Requests;
-use super::credentials::Credentials;
+use super::credentials::WatchCaller;
 
 /// Maximum number of watches of clients that apply backpressure at the source. Each of them can hold a part of the
 /// connection's window, which the watch of the copy needs too.
@@ -33,7 +33,7 @@ impl Requests {
     pub(super) async fn watch(&self, request: Request<Body>, next: Next) -> Response<Body> {
         let (mut parts, body) = request.into_parts();
         let decision = Arc::<Decision>::default();
-        let caller = Credentials::of(&parts.headers);
+        let caller = Arc::new(WatchCaller::of(&parts.headers));
         parts
             .extensions
             .insert::<Arc<dyn Authority>>(decision.clone());

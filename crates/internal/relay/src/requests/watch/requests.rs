@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use axum::body::Body;
 use bytes::Bytes;
-use futures::future::join_all;
+use futures::future::{join, join_all};
 use futures::stream;
 use http_body::Frame;
 use http_body_util::BodyExt as _;
@@ -16,7 +16,7 @@ use stentor_proto::{EtcdError, KeyInterval};
 use tokio::time::sleep;
 
 use super::decision::Decision;
-use crate::requests::credentials::Credentials;
+use crate::requests::credentials::WatchCaller;
 use crate::requests::permissions::MAX_RANGES;
 use crate::requests::{Requests, messages};
 
@@ -26,7 +26,7 @@ const RETRY_DELAY: Duration = Duration::from_millis(200);
 /// The requests of a watch call.
 pub(super) struct WatchRequests {
     layer: Requests,
-    caller: Credentials,
+    caller: Arc<WatchCaller>,
     decision: Arc<Decision>,
     body: Body,
     /// Received messages that have not been handled. The connection delivers only whole messages.
@@ -40,7 +40,7 @@ impl WatchRequests {
     /// Returns the requests in `body` for the local service.
     pub(super) fn pass_on(
         layer: Requests,
-        caller: Credentials,
+        caller: Arc<WatchCaller>,
         decision: Arc<Decision>,
         body: Body,
     ) -> Body {
@@ -116,7 +116,7 @@ fn create_of(message: &Bytes) -> Option<WatchCreateRequest> {
 /// can't be reached, since the other watchers of the call go on.
 async fn refusal(
     layer: &Requests,
-    caller: &Credentials,
+    caller: &WatchCaller,
     creates: &[WatchCreateRequest],
 ) -> Option<EtcdError> {
     // Events are complete only then.
@@ -135,11 +135,13 @@ async fn refusal(
     }) {
         // The watcher starts after the local revision, which changes of its keys don't advance at once. If this
         // fails, it starts earlier, as on a member that is behind.
-        let _ = layer.catch_up(caller, &ranges).await;
+        let _ = layer.catch_up(&caller.credentials, &ranges).await;
     }
     loop {
         let changes = layer.permissions.changes();
-        match layer.permissions.permit(caller, &ranges).await {
+        let permit = layer.permissions.permit(&caller.credentials, &ranges);
+        let (permitted, ()) = join(permit, layer.permissions.identify(caller)).await;
+        match permitted {
             // The stream may have checked its watchers for this change already, without the new one.
             Ok(()) if layer.permissions.changes() != changes => {}
             Ok(()) => return None,

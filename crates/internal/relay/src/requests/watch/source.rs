@@ -25,7 +25,7 @@ use crate::pair::{event_to_wire, to_client_range};
 use crate::prefix::REPEAT_INTERVAL;
 use crate::relay::Relay;
 use crate::requests::Requests;
-use crate::requests::credentials::Credentials;
+use crate::requests::credentials::WatchCaller;
 use crate::requests::read_ahead::{Discarded, Limits, QUEUE_BYTES, ReadAhead};
 
 /// Approximate limit in bytes for the events that wait for one watcher. Beyond it, its watch at the source waits.
@@ -38,14 +38,14 @@ const STALL_TIMEOUT: Duration = Duration::from_secs(3);
 /// The source as one caller sees it.
 pub(super) struct CallerSource {
     layer: Requests,
-    caller: Credentials,
+    caller: Arc<WatchCaller>,
     client: ClientId,
     /// Number of changes of permissions that the stream's watchers were checked for.
     checked: Arc<AtomicU64>,
 }
 
 impl CallerSource {
-    pub(super) fn new(layer: Requests, caller: Credentials, client: ClientId) -> CallerSource {
+    pub(super) fn new(layer: Requests, caller: Arc<WatchCaller>, client: ClientId) -> CallerSource {
         CallerSource {
             checked: Arc::new(AtomicU64::new(layer.permissions.changes())),
             layer,

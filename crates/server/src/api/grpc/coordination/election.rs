@@ -97,10 +97,13 @@ impl Election for Coordination {
         let (store, LeaderRequest { name }) = self.split(request);
         let queue = Queue::named(&name);
         let leaders = try_stream! {
-            let mut ended_at = None;
+            let now = store.read_with_retries(queue.keys()).await?.revision();
+            let store = store.admitted();
+
+            let mut search_at = Some(now);
             let mut last = None;
             loop {
-                let (leader, at) = find_leader(&store, &queue, ended_at.take()).await?;
+                let (leader, at) = find_leader(&store, &queue, search_at.take()).await?;
                 let key = KeyInterval::key(leader.key.clone());
                 // This may be the same leader as before, after a compaction.
                 let version = Some((leader.key.clone(), leader.mod_revision));
@@ -115,7 +118,7 @@ impl Election for Coordination {
                         let Some(leader) = event.kv else { continue };
                         let at = revision(leader.mod_revision);
                         if is_end {
-                            ended_at = Some(at);
+                            search_at = Some(at);
                             break 'leads;
                         }
                         last = Some((leader.key.clone(), leader.mod_revision));
@@ -136,7 +139,7 @@ async fn find_leader(
     mut at: Option<Revision>,
 ) -> Result<(KeyValue, Revision), Error> {
     loop {
-        // The revision is that of an event, so this member has applied it and needn't ask the others.
+        // The revision is that of an event or a read, so this member has applied it and needn't ask the others.
         let keys = if at.is_some() {
             store.applied(queue.keys())?
         } else {

@@ -156,6 +156,8 @@ impl Place {
         let OwnKey { store, name, .. } = &self.key;
         // This member has applied the caller's own write, so a free lock needs no other call.
         let mut keys = store.applied(queue.keys())?;
+        let store = store.admitted();
+
         loop {
             if keys.created(name) != Some(self.created) {
                 return Ok(None);

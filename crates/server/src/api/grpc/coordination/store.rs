@@ -69,6 +69,12 @@ impl Store {
         }
     }
 
+    /// Returns the store for the rest of a call whose token was accepted. Like a watcher, the call then outlives the
+    /// token, but not the permissions of its user.
+    pub(super) fn admitted(&self) -> Store {
+        self.on_behalf_of(self.caller.admitted())
+    }
+
     pub(super) fn header(&self, revision: Revision) -> Option<ResponseHeader> {
         Some(self.local.header(revision))
     }

@@ -4,6 +4,7 @@
 //! Where a figure differs between members, all of them are asked, and the response names those that are missing.
 
 mod leases;
+mod read_access;
 mod reporter;
 mod top;
 
@@ -162,6 +163,22 @@ impl Introspection for IntrospectionService {
                 .iter()
                 .any(|id| ancestors.contains(id));
         Ok(Response::new(pb::DescentResponse { descends }))
+    }
+
+    async fn read_access(
+        &self,
+        request: Request<pb::ReadAccessRequest>,
+    ) -> Reply<pb::ReadAccessResponse> {
+        let (caller, request) = split(request);
+        if request.ranges.len() > self.local.settings.max_txn_ops {
+            return Err(EtcdError::TooManyOps.into());
+        }
+
+        let view = self.reads.read(Consistency::Linearizable).await?;
+        Ok(Response::new(pb::ReadAccessResponse {
+            header: Some(self.local.header(view.revision())),
+            ..read_access::check(&view, &caller, request)?
+        }))
     }
 
     async fn watchers(&self, request: Request<WatchersRequest>) -> Reply<WatchersResponse> {

@@ -81,12 +81,10 @@ impl Run {
         self.observe().await
     }
 
-    /// Opens the streams of the observers again if their administrator has another password now.
-    pub(super) async fn renew_observers(&mut self) -> Result<()> {
-        let accounts = &self.generator.world.accounts;
-        if accounts.enabled && accounts.user(self.observed_by).is_none() {
+    /// Logs the administrator in again if it has another password now. Its observers continue.
+    pub(super) async fn renew_login(&mut self) -> Result<()> {
+        if self.generator.world.accounts.administrator() == Credentials::Missing {
             self.log_in().await?;
-            self.observe().await?;
         }
         Ok(())
     }
@@ -98,16 +96,15 @@ impl Run {
             side.observe(by, revision + 1).await?;
         }
         self.observed_from = (revision, self.history.len());
-        self.observed_by = by;
         Ok(())
     }
 
-    /// Opens the streams whose token is no longer valid again, with that token. Stentor must have ended those with watchers.
-    pub(super) async fn reopen_void(&mut self) -> Result<()> {
+    /// Opens the streams that have no user again, with the same token. Stentor must have ended those with watchers.
+    pub(super) async fn reopen_without_user(&mut self) -> Result<()> {
         for stream in 0..STREAMS {
             let accounts = &self.generator.world.accounts;
             let by = self.generator.opened_by(stream);
-            if !accounts.enabled || accounts.user(by).is_some() {
+            if !accounts.enabled || accounts.owner(by).is_some() {
                 continue;
             }
             let has_watchers = self.watchers.iter().any(|watcher| watcher.stream == stream);
@@ -122,7 +119,7 @@ impl Run {
                     .is_err_and(|error| format!("{error:#}").contains("log in again"))
                 {
                     bail!(
-                        "{}: instead of the end of a stream with an invalid token: {ended:?}",
+                        "{}: instead of the end of a deleted user's stream: {ended:?}",
                         side.version
                     );
                 }
