@@ -12,6 +12,8 @@ pub(crate) struct ConnectionState {
     established: AtomicBool,
     used: AtomicBool,
     open: AtomicUsize,
+    /// Number of the open requests whose bodies have stalled.
+    stalled: AtomicUsize,
     /// Wrapping count of the polls of the HTTP library.
     pub(crate) polls: AtomicUsize,
     pub(crate) unread: UnreadFrames,
@@ -20,13 +22,13 @@ pub(crate) struct ConnectionState {
 
 impl ConnectionState {
     pub(crate) fn new(account: MemoryAccount) -> ConnectionState {
-        let (established, used, open, polls, unread) = Default::default();
         ConnectionState {
-            established,
-            used,
-            open,
-            polls,
-            unread,
+            established: AtomicBool::new(false),
+            used: AtomicBool::new(false),
+            open: AtomicUsize::new(0),
+            stalled: AtomicUsize::new(0),
+            polls: AtomicUsize::new(0),
+            unread: UnreadFrames::default(),
             account,
         }
     }
@@ -47,6 +49,27 @@ impl ConnectionState {
     /// Returns the number of unfinished requests.
     pub(crate) fn open_streams(&self) -> usize {
         self.open.load(Relaxed)
+    }
+
+    /// Returns whether there are unfinished requests other than those whose bodies have stalled.
+    pub(crate) fn is_busy(&self) -> bool {
+        self.open_streams() > self.stalled.load(Relaxed)
+    }
+}
+
+/// Counts an open request as stalled until it is dropped.
+pub(crate) struct StalledRequest<'a>(&'a ConnectionState);
+
+impl<'a> StalledRequest<'a> {
+    pub(crate) fn new(state: &'a ConnectionState) -> Self {
+        state.stalled.fetch_add(1, Relaxed);
+        StalledRequest(state)
+    }
+}
+
+impl Drop for StalledRequest<'_> {
+    fn drop(&mut self) {
+        self.0.stalled.fetch_sub(1, Relaxed);
     }
 }
 

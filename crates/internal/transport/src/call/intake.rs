@@ -1,4 +1,4 @@
-//! Admits a request: finds memory for it, and limits the time for which its client may keep the server waiting.
+//! Admits a request: finds memory for it, and takes that back if its client stalls while others wait.
 //!
 //! What a client announces decides whether its own call is admitted. Only what has arrived is charged, and until the request
 //! is complete, that counts as a buffer that waits for the client. So neither announcing nor stalling gets others refused.
@@ -6,20 +6,19 @@
 use std::future::poll_fn;
 use std::pin::Pin;
 use std::sync::atomic::{AtomicUsize, Ordering::Relaxed};
-use std::task::{Context, Poll};
+use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
 use bytes::Bytes;
 use futures::FutureExt as _;
 use futures::future::BoxFuture;
 use http::request::Parts;
-use tokio::time::timeout;
+use tokio::time::{Sleep, sleep, timeout};
 use tonic::Status;
 
 use crate::budget::{BLOCK_BYTES, Charge, Priority, Purpose, too_many_requests};
-use crate::call::request::BodyDeadline;
-use crate::fair::{Permits, Reservation};
-use crate::state::ConnectionState;
+use crate::fair::{Permits, Reservation, STALL_TIME};
+use crate::state::{ConnectionState, StalledRequest};
 
 /// Memory that is charged for the state of a call, apart from its headers and messages.
 pub(crate) const CALL_BYTES: usize = 4 << 10;
@@ -51,7 +50,53 @@ pub(crate) struct Intake<'a> {
     announced: Announced<'a>,
     upload: Option<Box<Reservation>>,
     decoding: Option<Box<(Option<Permits>, Charge)>>,
-    due: BodyDeadline,
+    /// Ends when an incomplete upload must give up its reservation.
+    eviction: Option<BoxFuture<'static, ()>>,
+    wait: Wait<'a>,
+}
+
+/// The wait for the next part of a body.
+enum Wait<'a> {
+    None,
+    /// Lasts until the request counts as stalled, unless [`SMALL_BYTES`] arrive before.
+    Begun {
+        stall: Pin<Box<Sleep>>,
+        bytes: usize,
+    },
+    Stalled {
+        _counted: StalledRequest<'a>,
+        bytes: usize,
+    },
+}
+
+impl<'a> Wait<'a> {
+    /// Records that no data is ready.
+    fn poll(&mut self, connection: &'a ConnectionState, cx: &mut Context<'_>) {
+        if let Wait::None = self {
+            *self = Wait::Begun {
+                stall: Box::pin(sleep(STALL_TIME)),
+                bytes: 0,
+            };
+        }
+        if let Wait::Begun { stall, bytes } = self
+            && stall.as_mut().poll(cx).is_ready()
+        {
+            *self = Wait::Stalled {
+                _counted: StalledRequest::new(connection),
+                bytes: *bytes,
+            };
+        }
+    }
+
+    /// Records that data has arrived. A trickle doesn't end the wait.
+    fn advance(&mut self, more: usize) {
+        if let Wait::Begun { bytes, .. } | Wait::Stalled { bytes, .. } = self {
+            *bytes += more;
+            if *bytes >= SMALL_BYTES {
+                *self = Wait::None;
+            }
+        }
+    }
 }
 
 /// A call's part of [`MemoryAccount::announced`](crate::MemoryAccount::announced).
@@ -96,7 +141,8 @@ impl<'a> Intake<'a> {
             announced: Announced(connection.account.announced(), 0),
             upload: None,
             decoding: None,
-            due: BodyDeadline::default(),
+            eviction: None,
+            wait: Wait::None,
         }
     }
 
@@ -167,8 +213,10 @@ impl<'a> Intake<'a> {
             if self.upload.take().is_some() {
                 self.charge
                     .set_for(Purpose::Request, self.head_bytes + present);
-                self.due = BodyDeadline::default();
+                self.eviction = None;
             }
+            // From here on, it is the client that waits.
+            self.wait = Wait::None;
             let pool = self.connection.account.uploads();
             let upload = match pool.reserve(bytes).now_or_never() {
                 Some(upload) => upload,
@@ -186,7 +234,7 @@ impl<'a> Intake<'a> {
             self.announced.set(0);
             self.charge
                 .set_for(Purpose::Upload, self.head_bytes + bytes);
-            self.due = BodyDeadline::at(upload.evicted());
+            self.eviction = Some(upload.evicted().boxed());
             self.upload = Some(Box::new(upload));
             Ok(())
         })
@@ -219,7 +267,7 @@ impl<'a> Intake<'a> {
     /// Waits for the next data of the body, which `poll` returns.
     ///
     /// # Errors
-    /// Fails if `poll` does, or if the client has stalled.
+    /// Fails if `poll` does, or if the upload was evicted.
     pub(crate) async fn receive(
         &mut self,
         mut poll: impl FnMut(&mut Context<'_>) -> Poll<Result<Option<Bytes>, Status>>,
@@ -227,14 +275,17 @@ impl<'a> Intake<'a> {
         let data = poll_fn(|cx| match poll(cx) {
             Poll::Pending => {
                 self.charge.set(self.charge.bytes().max(self.head_bytes));
-                self.due.poll(cx)
+                self.wait.poll(self.connection, cx);
+                self.poll_eviction(cx).map(Err)
             }
             ready => ready,
         });
         let Some(data) = data.await? else {
-            self.due = BodyDeadline::default();
+            self.eviction = None;
+            self.wait = Wait::None;
             return Ok(None);
         };
+        self.wait.advance(data.len());
         if self.window.is_some() {
             self.connection.unread.taken(&data);
         }
@@ -242,6 +293,16 @@ impl<'a> Intake<'a> {
             upload.advance(data.len());
         }
         Ok(Some(data))
+    }
+
+    fn poll_eviction(&mut self, cx: &mut Context<'_>) -> Poll<Status> {
+        let Some(eviction) = &mut self.eviction else {
+            return Poll::Pending;
+        };
+        ready!(eviction.as_mut().poll(cx));
+        Poll::Ready(Status::deadline_exceeded(
+            "timed out waiting for the request body, whose memory other uploads need",
+        ))
     }
 
     /// Keeps only the head charged, for a request that is served although its body has failed.

@@ -1,13 +1,11 @@
-//! Bodies of requests: counts their messages and bytes, charges their memory, and enforces time limits.
+//! Bodies of requests: counts their messages and bytes, and charges their memory.
 
 use std::pin::Pin;
 use std::sync::atomic::Ordering::Relaxed;
 use std::task::{Context, Poll, ready};
-use std::time::Duration;
 
 use axum::BoxError;
 use bytes::Bytes;
-use futures::future::BoxFuture;
 use http_body::{Body, Frame};
 use tonic::Status;
 
@@ -17,34 +15,9 @@ use crate::call::messages::{Complete, Messages};
 use crate::metrics::Traffic;
 use crate::{Charge, interrupted};
 
-/// Maximum time to receive a message that has no reservation.
-const MESSAGE_TIME: Duration = Duration::from_secs(60);
-
 /// Maximum size of the body of an HTTP request, relative to that of a gRPC message. In JSON, base64 takes a third more
 /// than the bytes it encodes; names, escapes and white space take the rest.
 pub const JSON_FACTOR: usize = 4;
-
-/// Deadline for a body or a message, which is set when the connection first waits for data.
-#[derive(Default)]
-pub(crate) struct BodyDeadline(Option<BoxFuture<'static, ()>>);
-
-impl BodyDeadline {
-    /// Creates a deadline that expires when `end` is ready.
-    pub(crate) fn at(end: impl Future<Output = ()> + Send + 'static) -> BodyDeadline {
-        BodyDeadline(Some(Box::pin(end)))
-    }
-
-    /// Ready with an error after the deadline.
-    pub(crate) fn poll<T>(&mut self, cx: &mut Context<'_>) -> Poll<Result<T, Status>> {
-        let due = self
-            .0
-            .get_or_insert_with(|| Box::pin(tokio::time::sleep(MESSAGE_TIME)));
-        ready!(due.as_mut().poll(cx));
-        Poll::Ready(Err(Status::deadline_exceeded(
-            "timed out waiting for the request body",
-        )))
-    }
-}
 
 /// Returns the next data of a body, or `None` at its end.
 fn poll_data<B>(body: &mut B, cx: &mut Context<'_>) -> Poll<Result<Option<Bytes>, Status>>
@@ -61,7 +34,7 @@ where
 /// Reads the body of a plain HTTP request to its end.
 ///
 /// # Errors
-/// Fails if the body is larger than `limit` or late, if the memory budget has no room, or if the client has left.
+/// Fails if the body is larger than `limit` or was evicted, if the memory budget has no room, or if the client has left.
 pub(crate) async fn read_http<B>(
     mut body: B,
     limit: usize,
@@ -107,7 +80,6 @@ pub(crate) struct RequestBody<B> {
     /// Charge for the messages of a stream.
     charge: Charge,
     has_failed: bool,
-    due: BodyDeadline,
 }
 
 impl<B: Body<Data = Bytes, Error: Into<BoxError>> + Unpin> RequestBody<B> {
@@ -123,7 +95,6 @@ impl<B: Body<Data = Bytes, Error: Into<BoxError>> + Unpin> RequestBody<B> {
             messages,
             charge,
             has_failed: false,
-            due: BodyDeadline::default(),
         }
     }
 
@@ -191,7 +162,7 @@ impl<B: Body<Data = Bytes, Error: Into<BoxError>> + Unpin> RequestBody<B> {
     }
 }
 
-/// The messages of a client stream, which has no time limit as a whole.
+/// The messages of a client stream.
 impl<B: Body<Data = Bytes, Error: Into<BoxError>> + Unpin> Body for RequestBody<B> {
     type Data = Bytes;
     type Error = Status;
@@ -204,11 +175,7 @@ impl<B: Body<Data = Bytes, Error: Into<BoxError>> + Unpin> Body for RequestBody<
         if this.has_failed {
             return Poll::Ready(None);
         }
-        let next = match this.poll_next(cx) {
-            Poll::Pending if this.messages.is_unfinished() => ready!(this.due.poll(cx)),
-            next => ready!(next),
-        };
-        this.due = BodyDeadline::default();
+        let next = ready!(this.poll_next(cx));
         if next.is_err() {
             this.messages.clear();
             this.charge.set(0);

@@ -21,10 +21,8 @@ use crate::settings::Settings;
 use crate::wire::io::ServerIo;
 use crate::wire::pings::PingRule;
 
-/// Maximum time until a client has sent its HTTP/2 preface and settings, or the first bytes of an HTTP/1.1 request.
+/// Maximum time until a client has sent its HTTP/2 preface and settings, or the head of its first HTTP/1.1 request.
 const HANDSHAKE_TIME: Duration = Duration::from_secs(10);
-/// Maximum time until an HTTP/1.1 client has sent the headers of its next request, including idle time.
-const HTTP1_HEADER_TIME: Duration = Duration::from_secs(30);
 /// Buffer size of an HTTP/1.1 connection in bytes. It also limits the request line and headers.
 const HTTP1_BUFFER: usize = 64 << 10;
 const HTTP1_HEADERS: usize = 64;
@@ -46,8 +44,8 @@ fn builder(settings: &Settings, executor: RequestExecutor) -> auto::Builder<Requ
     let mut builder = auto::Builder::new(executor);
     builder
         .http1()
-        .timer(TokioTimer::new())
-        .header_read_timeout(HTTP1_HEADER_TIME)
+        // This timeout would include idle time. The connection limit replaces idle connections when it needs to.
+        .header_read_timeout(None)
         .max_buf_size(HTTP1_BUFFER)
         .max_headers(HTTP1_HEADERS)
         // Otherwise hyper copies each frame into a buffer that never shrinks, where the memory budget can't count it.

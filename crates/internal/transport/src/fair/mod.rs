@@ -8,7 +8,12 @@ mod pool;
 mod queue;
 mod semaphore;
 
+use std::time::Duration;
+
 pub use ledger::Ledger;
-pub use pool::STALL_TIME;
 pub(crate) use pool::{MemoryPool, Reservation};
 pub use semaphore::{FairSemaphore, Permits};
+
+/// Time after which a client that keeps the server waiting counts as stalled. That ends nothing by itself, but such a
+/// client may lose what it holds if others need it.
+pub const STALL_TIME: Duration = Duration::from_secs(30);

@@ -9,9 +9,6 @@ use tokio::time::sleep;
 use super::semaphore::{FairSemaphore, Permits};
 use crate::client::WorkAccount;
 
-/// Time after which a transfer that doesn't move is given up, even if nobody waits for its memory.
-pub const STALL_TIME: Duration = Duration::from_secs(30);
-
 /// Number of seconds for which any client may pause while calls wait for memory.
 const PAUSE_SECONDS: usize = 2;
 
@@ -53,7 +50,6 @@ impl MemoryPool {
         };
         Reservation {
             permits,
-            moved: Arc::default(),
             progress: WorkAccount::progress(),
         }
     }
@@ -63,8 +59,6 @@ impl MemoryPool {
 #[derive(Debug)]
 pub(crate) struct Reservation {
     permits: Permits,
-    /// Bytes that were received since the last check.
-    moved: Arc<AtomicUsize>,
     /// Progress of the whole connection, whose messages may take turns on a slow link.
     progress: Arc<AtomicUsize>,
 }
@@ -72,35 +66,26 @@ pub(crate) struct Reservation {
 impl Reservation {
     /// Records that the client has sent more bytes of the message.
     pub(crate) fn advance(&self, bytes: usize) {
-        self.moved.fetch_add(bytes, Relaxed);
         self.progress.fetch_add(bytes, Relaxed);
     }
 
     /// Returns a future that ends when the upload must be given up:
     ///
-    /// - it hasn't moved for [`STALL_TIME`], or
     /// - calls are waiting, and no transfer of its connection is moving, or
     /// - its client holds far more than its share while others wait, and won't finish soon.
     pub(crate) fn evicted(&self) -> impl Future<Output = ()> + use<> {
         let inspect = self.permits.inspector();
-        let moved = self.moved.clone();
         let progress = self.progress.clone();
         let mut before = progress.load(Relaxed);
         async move {
             // Counts checks instead of time, so that a pause of the server doesn't count against its clients.
-            let mut still = 0;
             let mut slow = 0;
             let mut paused = 0;
-            while still < STALL_TIME.as_secs() {
+            loop {
                 sleep(Duration::from_secs(1)).await;
                 let client = inspect();
                 let bytes = progress.load(Relaxed).wrapping_sub(before);
                 before = before.wrapping_add(bytes);
-                still = if moved.swap(0, Relaxed) == 0 {
-                    still + 1
-                } else {
-                    0
-                };
                 slow = if bytes < client.held / GREEDY_SECONDS {
                     slow + 1
                 } else {
@@ -160,7 +145,7 @@ mod tests {
     async fn only_stalled_and_greedy_clients_forfeit_their_memory() {
         // Size of the message, bytes of each burst, seconds between them, the waiter, and seconds until the end.
         for (length, burst, pause, waiter, expected) in [
-            (MIB, 0, 1, None, Some(30)),
+            (MIB, 0, 1, None, None),
             (MIB, 1, 20, None, None),
             (MIB, 0, 1, Some((1, 1)), Some(2)),
             (MIB, 1, 1, Some((2, 2)), Some(2)),

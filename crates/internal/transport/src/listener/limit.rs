@@ -170,11 +170,8 @@ impl Table {
             let stage = slot.stage();
             let is_stuck = stage < Stage::Established && now >= slot.opened + HANDSHAKE_GRACE;
             let goes_first = is_stuck || Some(stage) == flood;
-            let is_busy = port != Port::Metrics
-                && slot
-                    .state
-                    .get()
-                    .is_some_and(|state| state.open_streams() > 0);
+            let is_busy =
+                port != Port::Metrics && slot.state.get().is_some_and(|state| state.is_busy());
             // With a difference of one, two addresses would keep interrupting each other's calls.
             let may_go = if is_busy {
                 port == Port::Clients && held > own + 1

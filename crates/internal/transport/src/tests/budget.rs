@@ -237,7 +237,7 @@ async fn stalled_uploads_make_room_and_their_connection_stays_open() {
         );
         let begun = Instant::now();
         harness.serves_another_client().await;
-        // One more upload of the stalled client is ahead in the queue, so it takes two pauses instead of 30 s.
+        // One more upload of the stalled client is ahead in the queue, so it takes two pauses.
         assert!(
             begun.elapsed() <= Duration::from_secs(6),
             "{:?}",

@@ -5,6 +5,7 @@ use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::sync::watch;
 use tokio::time::Instant;
 
+use super::messages::{echo, framed};
 use super::*;
 use crate::wire::frames::PREFACE;
 
@@ -87,28 +88,58 @@ async fn slow_handshakes_and_headers_time_out() {
     assert_eq!(lifetime(&harness, &settings).await, Duration::MAX);
 }
 
-/// Regression test for GHSA-6vch-q96h-7gc3, with slow request bodies.
 #[tokio::test(start_paused = true)]
-async fn a_slow_body_times_out_alone() {
-    let harness = Harness::new(app(|request: Request<Body>| async move {
-        match request.into_body().collect().await {
-            Ok(_) => unary_ok(),
-            Err(_) => tonic::Status::cancelled("body").into_http::<Body>(),
-        }
-    }));
+async fn a_request_may_pause_while_nothing_is_short() {
+    let harness = Harness::new(app(echo));
     let (mut send, _) = harness.h2().await;
-    let (slow, mut body) = send.send_request(grpc(PUT), false).unwrap();
-    body.send_data(message(1), false).unwrap();
-    let begun = Instant::now();
-    let (quick, _) = send.send_request(grpc(PUT), true).unwrap();
-    assert_eq!(finish(quick).await.unwrap().0["grpc-status"], "0");
-    assert!(begun.elapsed() < Duration::from_secs(1));
-    assert_eq!(finish(slow).await.unwrap().0["grpc-status"], "4");
-    assert!(
-        begun.elapsed() <= Duration::from_secs(61),
-        "{:?}",
-        begun.elapsed()
-    );
+
+    for (path, bytes) in [(PUT, 100), (PUT, 100_000), (WATCH, 100)] {
+        let mut rest = Bytes::from(framed(0, &vec![0; bytes]));
+        let (response, mut body) = send.send_request(grpc(path), false).unwrap();
+        body.send_data(rest.split_to(bytes / 2), false).unwrap();
+        tokio::time::sleep(Duration::from_secs(600)).await;
+
+        body.send_data(rest, true).unwrap();
+        assert_eq!(finish(response).await.unwrap().0["grpc-status"], "0");
+    }
+}
+
+/// Regression test for GHSA-6vch-q96h-7gc3, with idle connections and slow requests.
+#[tokio::test(start_paused = true)]
+async fn an_idle_or_stalled_http_connection_stays_until_its_place_is_needed() {
+    const REQUEST: &[u8] = b"POST / HTTP/1.1\r\nHost: localhost\r\nContent-Length: 2\r\n\r\n{}";
+
+    async fn is_served(pipe: &mut DuplexStream, bytes: &[u8]) -> bool {
+        let mut response = [0; 1024];
+        pipe.write_all(bytes).await.is_ok()
+            && pipe.read(&mut response).await.is_ok()
+            && response.starts_with(b"HTTP/1.1 404")
+    }
+
+    // The client pauses between two requests, within a head, or within a body.
+    for sent in [0, 10, REQUEST.len() - 1] {
+        let (start, rest) = REQUEST.split_at(sent);
+        let harness = Harness::new(app(echo));
+        let port = MemoryPort::default();
+        let limit = ConnectionLimit::new(Port::Clients, 1, &harness.metrics);
+        harness
+            .server
+            .serve(Limited::new(port.listen(), limit), app(echo));
+        let mut pipe = port.connect().unwrap();
+        assert!(is_served(&mut pipe, REQUEST).await);
+
+        pipe.write_all(start).await.unwrap();
+        tokio::time::sleep(Duration::from_secs(3600)).await;
+        assert!(is_served(&mut pipe, rest).await, "{sent}");
+
+        pipe.write_all(start).await.unwrap();
+        tokio::time::sleep(2 * STALL_TIME).await;
+        assert!(
+            is_served(&mut port.connect().unwrap(), REQUEST).await,
+            "{sent}"
+        );
+        assert!(!is_served(&mut pipe, rest).await, "{sent}");
+    }
 }
 
 #[tokio::test(start_paused = true)]
