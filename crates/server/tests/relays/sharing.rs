@@ -213,20 +213,54 @@ async fn a_caller_without_permission_displaces_no_snapshot() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_response_is_dropped_if_its_client_reads_nothing_for_30_seconds() {
+async fn a_paused_snapshot_ends_only_if_another_needs_its_place() {
     let pair = with_large_source().await;
-    let start = async || call(&pair.relay.channel(), SNAPSHOT, framed(&SnapshotRequest {})).await;
-    let (paused, stalled) = (start().await, start().await);
-    sleep(Duration::from_secs(29)).await;
-    assert_eq!(status_of(paused).await.code(), Code::Ok);
-    assert!(metric(&pair.source, UNSENT_BYTES) > 0);
-    sleep(Duration::from_secs(2)).await;
-    assert_eq!(metric(&pair.source, UNSENT_BYTES), 0);
-    let status = status_of(stalled).await;
+    let request = framed(&SnapshotRequest {});
+    let mut paused = Vec::new();
+    for _ in 0..4 {
+        paused.push(call(&pair.relay.channel(), SNAPSHOT, request.clone()).await);
+    }
+    sleep(Duration::from_secs(70)).await;
+
+    let another = call(&pair.relay.channel(), SNAPSHOT, request).await;
+    assert_eq!(status_of(another).await.code(), Code::Ok);
+
+    let status = status_of(paused.remove(3)).await;
     assert!(
         status.code() == Code::Unavailable && status.message().contains("from the source"),
         "{status}"
     );
+    for snapshot in paused {
+        assert_eq!(status_of(snapshot).await.code(), Code::Ok);
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_paused_snapshot_ends_if_the_source_holds_up_others_for_it() {
+    let pair = with_large_source().await;
+    let request = framed(&SnapshotRequest {});
+    let attacker = pair.relay.channel();
+    let first = call(&attacker, SNAPSHOT, request.clone()).await;
+    let mut unread = vec![call(&attacker, SNAPSHOT, request.clone()).await];
+    // The source's own clients use up half of its buffers.
+    while metric(&pair.source, UNSENT_BYTES) < 36 << 20 {
+        sleep(Duration::from_millis(10)).await;
+        unread.push(call(&pair.source.channel(), SNAPSHOT, request.clone()).await);
+    }
+    sleep(Duration::from_secs(40)).await;
+
+    let versions = framed(&VersionsRequest {
+        key: "big/0".into(),
+        ..VersionsRequest::default()
+    });
+    let other = call(
+        &pair.relay.channel(),
+        "/stentor.history.v1.History/Versions",
+        versions,
+    )
+    .await;
+    assert_eq!(status_of(other).await.code(), Code::Ok);
+    assert_eq!(status_of(first).await.code(), Code::Unavailable);
 }
 
 #[tokio::test(start_paused = true)]

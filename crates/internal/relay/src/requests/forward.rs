@@ -1,9 +1,10 @@
 //! Passes calls to the source and their responses back, as bytes: methods, messages and errors needn't be known here.
 //!
 //! All clients share a few connections to the source, so none of them may use up a connection's window or its streams,
-//! keep the source's memory for long, or make an endpoint look unhealthy.
+//! keep memory that the source needs, or make an endpoint look unhealthy.
 
 use std::future::poll_fn;
+use std::sync::Arc;
 use std::time::Duration;
 
 use async_stream::stream;
@@ -11,8 +12,8 @@ use axum::body::Body;
 use bytes::{Bytes, BytesMut};
 use futures::stream::BoxStream;
 use futures::{StreamExt as _, stream};
-use http::header::{CONTENT_LENGTH, HOST};
-use http::{Request, Response};
+use http::header::{CONTENT_LENGTH, CONTENT_TYPE, HOST};
+use http::{HeaderValue, Method, Request, Response, Uri};
 use http_body::Frame;
 use http_body_util::{BodyExt as _, BodyStream};
 use stentor_client::raw::{PooledChannel, Purpose, STREAM_WINDOW_BYTES};
@@ -22,13 +23,14 @@ use stentor_proto::grpc::methods;
 use stentor_transport::ClientId;
 use tokio_util::sync::{CancellationToken, DropGuard};
 use tonic::Status;
+use tonic::transport::Channel;
 use tower::Service as _;
 
 use super::Requests;
 use super::credentials::Credentials;
 use super::messages::{self, trailers};
 use super::read_ahead::{Discarded, Limits, MAX_WAITING_BYTES, QUEUE_BYTES, ReadAhead};
-use super::shares::Share;
+use super::shares::{Holder, Share};
 
 /// Maximum time to wait for a connection to the source. etcd also waits about that long for a leader.
 pub(super) const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
@@ -39,19 +41,18 @@ const SMALL_RESPONSE_BYTES: usize = 16 << 10;
 /// Size in bytes below which received data is copied, since it would keep the connection's whole buffer in memory.
 const COPIED_BYTES: usize = 4 << 10;
 
-/// Maximum time for which a client may read nothing of a large response, as on a member. The source frees its buffers
-/// for a call only when the relay reads or ends it.
-const STALL_TIMEOUT: Duration = Duration::from_secs(30);
+/// A method that costs the source nothing and needs no user. Unlike `Check`, it waits for memory like any other call.
+const PROBE: &str = "/grpc.health.v1.Health/List";
 
 /// Maximum number of snapshots at a time. The source buffers megabytes for each, and makes all calls of a connection
 /// wait while it holds too much.
 const MAX_SNAPSHOTS: usize = 4;
 
-/// Message for a call that has stalled or lost its share.
+/// Message for a call that had to make room for others.
 const REVOKED: &str = "stentor: this client uses too much of the relay's connections to its source: read responses \
                        faster, or keep fewer calls open";
 
-/// Message for a snapshot that has stalled or lost its share. Other clients' backups can cause this, so the advice
+/// Message for a snapshot that had to make room for others. Other clients' backups can cause this, so the advice
 /// differs.
 const SNAPSHOT_REVOKED: &str = "stentor: the relay has ended this snapshot, because it forwards too many at once or \
                                 this one wasn't read: try again later, or take the snapshot from the source";
@@ -79,8 +80,8 @@ impl Requests {
             .unwrap_or_default();
         let method = methods::find(request.uri().path());
         let is_stream = method.is_some_and(|method| method.kind.server_streams());
-        let revoked = CancellationToken::new();
-        let stream_share = self.stream_share(&connection, purpose, client, &revoked);
+        let holder = Arc::new(Holder::default());
+        let stream_share = self.stream_share(&connection, purpose, client, &holder);
         let mut end_requests = None;
         if is_stream {
             let ended = CancellationToken::new();
@@ -91,8 +92,8 @@ impl Requests {
         }
         let sent = tokio::select! {
             biased;
-            () = revoked.cancelled() => Err(Status::unavailable(REVOKED)),
-            sent = send(&connection, request) => sent.map_err(|status| interrupted(&status)),
+            () = holder.revoked() => Err(Status::unavailable(REVOKED)),
+            sent = send(&connection.channel, request) => sent.map_err(|status| interrupted(&status)),
         };
         let (parts, body) = match sent {
             Ok(response) => response.into_parts(),
@@ -112,10 +113,8 @@ impl Requests {
         connection.succeeded();
         // The share is taken after the source has accepted the call, so an unauthorized caller can't displace a backup.
         let is_snapshot = method.is_some_and(|method| method.name == "Snapshot");
-        let snapshot_share = is_snapshot.then(|| {
-            self.snapshots
-                .one_of(MAX_SNAPSHOTS, client, revoked.clone())
-        });
+        let snapshot_share =
+            is_snapshot.then(|| self.snapshots.one_of(MAX_SNAPSHOTS, client, holder.clone()));
         let resources = CallResources {
             _shares: [stream_share, snapshot_share],
             _end_requests: end_requests,
@@ -142,7 +141,7 @@ impl Requests {
             .max_streams()
             .map_or(0, |max| MAX_WAITING_BYTES / (max as usize / 2).max(2));
         let size = |frame: &Frame<Bytes>| frame.data_ref().map_or(0, Bytes::len);
-        let share = self.waiting_bytes.share(client, revoked);
+        let share = self.waiting_bytes.share(client, holder);
         // `renewals.rs` limits the open renewals. etcd responds to each in a frame of its own, and h2 would close the
         // shared connection if too many small frames stayed unread.
         let queue_bytes = if matches!(purpose, Purpose::Lease) {
@@ -153,7 +152,7 @@ impl Requests {
         let limits = Limits {
             queue_bytes,
             unread_bytes: unread_bytes.max(for_stream),
-            stall_time: Some(STALL_TIMEOUT),
+            connection: Some(connection.channel.clone()),
         };
         let frames = ReadAhead::start(frames, size, limits, share);
         let reason = if is_snapshot {
@@ -173,14 +172,14 @@ impl Requests {
         connection: &PooledChannel,
         purpose: Purpose,
         client: ClientId,
-        revoked: &CancellationToken,
+        holder: &Arc<Holder>,
     ) -> Option<Share> {
         let streams = match purpose {
             Purpose::Waiting => &self.waiting_streams,
             Purpose::Lease => &self.renewal_streams,
             Purpose::Call | Purpose::Bulk | Purpose::Watch => return None,
         };
-        Some(streams.one_of(connection.max_streams()? as usize, client, revoked.clone()))
+        Some(streams.one_of(connection.max_streams()? as usize, client, holder.clone()))
     }
 }
 
@@ -191,8 +190,23 @@ struct CallResources {
     _end_requests: Option<DropGuard>,
 }
 
+/// Returns whether the source lets the calls of a connection wait. A member does so while it is short of memory and the
+/// connection has unread responses. Any response shows that it doesn't, even an error.
+pub(super) async fn is_held_up(connection: &Channel) -> bool {
+    let mut request = Request::new(Body::from(Prefix::encode(0).to_vec()));
+    *request.method_mut() = Method::POST;
+    *request.uri_mut() = Uri::from_static(PROBE);
+    request
+        .headers_mut()
+        .insert(CONTENT_TYPE, HeaderValue::from_static("application/grpc"));
+
+    tokio::time::timeout(CONNECT_TIMEOUT, send(connection, request))
+        .await
+        .is_err()
+}
+
 async fn send(
-    connection: &PooledChannel,
+    connection: &Channel,
     request: Request<Body>,
 ) -> Result<Response<tonic::body::Body>, Status> {
     let mut request = request.map(tonic::body::Body::new);
@@ -208,7 +222,7 @@ async fn send(
     ] {
         request.headers_mut().remove(name);
     }
-    let mut channel = connection.channel.clone();
+    let mut channel = connection.clone();
     let of_transport = |error: tonic::transport::Error| Status::from_error(Box::new(error));
     poll_fn(|cx| channel.poll_ready(cx))
         .await

@@ -7,18 +7,19 @@ use std::collections::VecDeque;
 use std::pin::Pin;
 use std::sync::Arc;
 use std::task::{Context, Poll, Waker};
-use std::time::Duration;
 
-use futures::future::OptionFuture;
 use futures::stream::BoxStream;
 use futures::{Stream, StreamExt as _};
 use parking_lot::Mutex;
 use stentor_client::raw::CONNECTION_WINDOW_BYTES;
+use stentor_transport::STALL_TIME;
 use tokio::sync::Notify;
 use tokio::time::sleep;
 use tokio_util::task::AbortOnDropHandle;
+use tonic::transport::Channel;
 
-use super::shares::Share;
+use super::forward::is_held_up;
+use super::shares::{Holder, Share};
 
 /// Maximum number of bytes that wait for all clients together. The rest of a connection's window stays free for the
 /// clients that read.
@@ -36,17 +37,17 @@ pub(super) struct ReadAhead<T> {
     _task: AbortOnDropHandle<()>,
 }
 
-/// How much may wait for a client, and for how long.
+/// How much may wait for a client.
 pub(super) struct Limits {
     /// Size at which the queue is full.
     pub queue_bytes: usize,
     /// What may pile up in the stream behind a full queue.
     pub unread_bytes: usize,
-    /// The client has stalled if it takes nothing from a full queue for this time.
-    pub stall_time: Option<Duration>,
+    /// The connection of a forwarded call, whose other calls the source may hold up until this one is read.
+    pub connection: Option<Channel>,
 }
 
-/// Last item of a [`ReadAhead`] whose queue was discarded, because the client stalled or its share was revoked.
+/// Last item of a [`ReadAhead`] whose queue was discarded, because others needed what it held.
 pub(super) struct Discarded;
 
 struct Buffer<T> {
@@ -114,7 +115,7 @@ impl<T> Buffer<T> {
             share.resize(waiting.min(MAX_WAITING_BYTES / 2), MAX_WAITING_BYTES);
             tokio::select! {
                 biased;
-                () = share.revoked() => break,
+                () = share.holder().revoked() => break,
                 item = items.next(), if !is_full && !has_ended => {
                     has_ended = item.is_none();
                     self.change(|queue| {
@@ -126,8 +127,8 @@ impl<T> Buffer<T> {
                         }
                     });
                 }
-                () = self.taken.notified() => {}
-                Some(()) = OptionFuture::from(limits.stall_time.filter(|_| is_full).map(sleep)) => break,
+                () = self.taken.notified() => share.holder().set_stalled(false),
+                () = until_in_the_way(share.holder(), limits.connection.as_ref()), if is_full => break,
             }
         }
         self.change(|queue| {
@@ -142,6 +143,19 @@ impl<T> Buffer<T> {
         let reader = queue.reader.take();
         drop(queue);
         reader.into_iter().for_each(Waker::wake);
+    }
+}
+
+/// Runs while the client takes nothing from a full queue. Marks the call as stalled, and ends if it holds up others.
+async fn until_in_the_way(holder: &Holder, connection: Option<&Channel>) {
+    loop {
+        sleep(STALL_TIME).await;
+        holder.set_stalled(true);
+        if let Some(connection) = connection
+            && Box::pin(is_held_up(connection)).await
+        {
+            return;
+        }
     }
 }
 

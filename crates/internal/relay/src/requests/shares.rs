@@ -2,12 +2,14 @@
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 
 use parking_lot::Mutex;
 use stentor_transport::{ClientId, Ledger};
 use tokio_util::sync::CancellationToken;
 
-/// A resource. When it is short, the client that holds the most loses its largest share. Clones refer to the same one.
+/// A resource. When it is short, a stalled call loses its share, or else the client that holds the most loses its
+/// largest one. Clones refer to the same resource.
 #[derive(Clone, Default)]
 pub(super) struct Shares(Arc<Mutex<Holdings>>);
 
@@ -16,7 +18,26 @@ pub(super) struct Share {
     shares: Shares,
     client: ClientId,
     key: Key,
+    holder: Arc<Holder>,
+}
+
+/// A call, which may hold shares of several resources.
+#[derive(Default)]
+pub(super) struct Holder {
     revoked: CancellationToken,
+    is_stalled: AtomicBool,
+}
+
+impl Holder {
+    /// Waits until one of the shares is revoked. The call must then release what it holds. Cancel safe.
+    pub(super) async fn revoked(&self) {
+        self.revoked.cancelled().await;
+    }
+
+    /// Records whether the client has stopped reading the response.
+    pub(super) fn set_stalled(&self, is_stalled: bool) {
+        self.is_stalled.store(is_stalled, Relaxed);
+    }
 }
 
 /// Orders the shares of a client. Of equal ones, the newest is revoked first, so that older calls can finish.
@@ -30,12 +51,12 @@ struct Key {
 #[derive(Default)]
 struct Holdings {
     created: u64,
-    ledger: Ledger<BTreeMap<Key, CancellationToken>>,
+    ledger: Ledger<BTreeMap<Key, Arc<Holder>>>,
 }
 
 impl Shares {
-    /// Returns an empty share for a call of `client`. The shares of one call can have the same token `revoked`.
-    pub(super) fn share(&self, client: ClientId, revoked: CancellationToken) -> Share {
+    /// Returns an empty share for a call of `client`.
+    pub(super) fn share(&self, client: ClientId, holder: Arc<Holder>) -> Share {
         let mut state = self.0.lock();
         state.created += 1;
         let key = Key {
@@ -46,18 +67,13 @@ impl Shares {
             shares: self.clone(),
             client,
             key,
-            revoked,
+            holder,
         }
     }
 
     /// Takes one of `count` slots. If none is free, a share is revoked, which may be the new one.
-    pub(super) fn one_of(
-        &self,
-        count: usize,
-        client: ClientId,
-        revoked: CancellationToken,
-    ) -> Share {
-        let mut share = self.share(client, revoked);
+    pub(super) fn one_of(&self, count: usize, client: ClientId, holder: Arc<Holder>) -> Share {
+        let mut share = self.share(client, holder);
         share.resize(1, count);
         share
     }
@@ -73,21 +89,21 @@ impl Share {
         let mut state = self.shares.0.lock();
         state.remove(self.client, self.key);
         self.key.amount = amount;
-        if amount == 0 || self.revoked.is_cancelled() {
+        if amount == 0 || self.holder.revoked.is_cancelled() {
             return;
         }
-        state.insert(self.client, self.key, self.revoked.clone());
+        state.insert(self.client, self.key, self.holder.clone());
         while state.ledger.total() > limit
-            && let Some((client, key)) = state.heaviest()
-            && let Some(revoked) = state.remove(client, key)
+            && let Some((client, key)) = state.next_to_revoke()
+            && let Some(holder) = state.remove(client, key)
         {
-            revoked.cancel();
+            holder.revoked.cancel();
         }
     }
 
-    /// Waits until the share is revoked. Its owner must then release what it holds. Cancel safe.
-    pub(super) async fn revoked(&self) {
-        self.revoked.cancelled().await;
+    /// Returns the call that holds the share.
+    pub(super) fn holder(&self) -> &Holder {
+        &self.holder
     }
 }
 
@@ -98,26 +114,36 @@ impl Drop for Share {
 }
 
 impl Holdings {
-    fn insert(&mut self, client: ClientId, key: Key, revoked: CancellationToken) {
+    fn insert(&mut self, client: ClientId, key: Key, holder: Arc<Holder>) {
         self.ledger.update(client, |total, shares| {
-            shares.insert(key, revoked);
+            shares.insert(key, holder);
             total + key.amount
         });
     }
 
-    fn remove(&mut self, client: ClientId, key: Key) -> Option<CancellationToken> {
-        let revoked = self.ledger.note(client)?.remove(&key)?;
+    fn remove(&mut self, client: ClientId, key: Key) -> Option<Arc<Holder>> {
+        let holder = self.ledger.note(client)?.remove(&key)?;
         self.ledger.update(client, |total, _| total - key.amount);
-        Some(revoked)
+        Some(holder)
     }
 
-    /// Returns the largest share of the heaviest connection of the heaviest address.
-    fn heaviest(&self) -> Option<(ClientId, Key)> {
-        let (client, shares) = self
-            .ledger
-            .heaviest(|address, own, shares| (address, own, shares.keys().next_back().copied()))?;
-        Some((client, *shares.keys().next_back()?))
+    /// Returns the largest share of the heaviest connection of the heaviest address. If any calls have stalled, it is
+    /// one of theirs: otherwise they could keep newer calls out for good.
+    fn next_to_revoke(&self) -> Option<(ClientId, Key)> {
+        let (client, shares) = self.ledger.heaviest(|address, own, shares| {
+            weakest(shares).map(|(is_stalled, key)| (is_stalled, address, own, key))
+        })?;
+        let (_, key) = weakest(shares)?;
+        Some((client, key))
     }
+}
+
+/// Returns the share that a connection loses first, and whether its call has stalled.
+fn weakest(shares: &BTreeMap<Key, Arc<Holder>>) -> Option<(bool, Key)> {
+    shares
+        .iter()
+        .map(|(key, holder)| (holder.is_stalled.load(Relaxed), *key))
+        .max()
 }
 
 #[cfg(test)]
@@ -130,7 +156,7 @@ mod tests {
         let take = |host: u8, connection, amount| {
             let mut share = shares.share(
                 ClientId::new(([10, 0, 0, host], 1).into(), connection),
-                CancellationToken::new(),
+                Arc::default(),
             );
             share.resize(amount, 100);
             share
@@ -141,8 +167,9 @@ mod tests {
             take(2, 3, 10),
             take(2, 3, 20),
         ];
-        let revoked =
-            |held: &[Share]| Vec::from_iter(held.iter().map(|share| share.revoked.is_cancelled()));
+        let revoked = |held: &[Share]| {
+            Vec::from_iter(held.iter().map(|share| share.holder.revoked.is_cancelled()))
+        };
         assert_eq!(revoked(&held), [false; 4]);
         held.push(take(3, 4, 10));
         assert_eq!(revoked(&held), [false, false, false, true, false]);
@@ -152,6 +179,6 @@ mod tests {
         assert_eq!(revoked(&held), [false, false, false, true, false, true]);
         drop(held);
         let state = shares.0.lock();
-        assert!(state.ledger.total() == 0 && state.heaviest().is_none());
+        assert!(state.ledger.total() == 0 && state.next_to_revoke().is_none());
     }
 }

@@ -17,7 +17,6 @@ use stentor_transport::ClientId;
 use stentor_watch::engine::{PermissionCheck, Source, SourceItem, SourceWatch};
 use tokio::sync::{Notify, Semaphore};
 use tokio::time::{Instant, sleep};
-use tokio_util::sync::CancellationToken;
 
 use super::requests::range_of;
 use crate::copy::CopyError;
@@ -121,17 +120,16 @@ impl SourceWatch for SourceFeed {
                     self.request.clone(),
                     self.progress.clone(),
                 );
-                // A watcher may pause for as long as it likes.
                 let limits = Limits {
                     queue_bytes: QUEUE_BYTES,
                     unread_bytes: BUFFER_BYTES,
-                    stall_time: None,
+                    connection: None,
                 };
                 ReadAhead::start(
                     items.boxed(),
                     size,
                     limits,
-                    waiting_bytes.share(self.client, CancellationToken::new()),
+                    waiting_bytes.share(self.client, Arc::default()),
                 )
             });
             match ready!(read_ahead.poll_next_unpin(cx)) {
