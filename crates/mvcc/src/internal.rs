@@ -3,6 +3,7 @@
 
 pub use crate::progress_log::ProgressLog;
 pub use crate::read::encoder::{Encoder, FirstPairs};
+pub use crate::read::footprint::Footprint;
 pub use crate::read::hash::hash_while;
 #[cfg(feature = "rocksdb")]
 pub use crate::salvage::{Losses, salvage};

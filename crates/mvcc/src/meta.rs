@@ -6,7 +6,7 @@ use stentor_proto::Revision;
 use stentor_proto::storagepb::{Compaction, Progress};
 
 use crate::checksum::Sums;
-use crate::engine::{Engine, Family};
+use crate::engine::{Engine, Family, Read};
 use crate::{Error, LogPosition};
 
 pub(crate) const PROGRESS: &[u8] = b"progress";
@@ -50,7 +50,7 @@ pub(crate) fn persisted_progress(engine: &dyn Engine) -> Result<Option<Progress>
     decode(engine.get_persisted(Family::Meta, PROGRESS)?, PROGRESS)
 }
 
-pub(crate) fn compaction(engine: &dyn Engine) -> Result<Option<Compaction>, Error> {
+pub(crate) fn compaction(engine: &dyn Read) -> Result<Option<Compaction>, Error> {
     decode(engine.get(Family::Meta, COMPACTION)?, COMPACTION)
 }
 

@@ -8,7 +8,9 @@ use axum::Router;
 use futures::future::{BoxFuture, FutureExt};
 use stentor_kv_watch::{interceptor, wake_streams};
 use stentor_node::journal::Attached;
-use stentor_node::{Environment, Joined, Node, Received, StartError, Storage, Tasks, Workers};
+use stentor_node::{
+    Environment, Joined, LowDiskSpace, Node, Received, StartError, Storage, Tasks, Workers,
+};
 use stentor_relay::requests::Requests;
 use stentor_state::Store;
 use stentor_transport::{self as transport, App, BrowserRules, Interceptor, Listener, LocalGrpc};
@@ -28,6 +30,7 @@ use crate::ops::backups::Scheduler;
 use crate::ops::metrics::Metrics;
 use crate::ops::prefix_usage;
 use crate::ops::watchers::Sampler;
+use crate::os::files;
 
 /// Maximum time for client calls to finish during a shutdown. It is fixed, so that a stuck client can't delay a stop.
 const CLIENTS_STOP_TIME: Duration = Duration::from_millis(800);
@@ -162,6 +165,11 @@ impl Member {
         )?;
         let checking = track_permissions(node.accounts.permission_changes(), hub.clone());
         spawn(Workers::Tasks, "permissions", until(stop, checking))?;
+        let evicting = node
+            .reads
+            .clone()
+            .evict_slow_readers(low_disk_space(config));
+        spawn(Workers::Tasks, "slow-readers", until(stop, evicting))?;
         let maintaining = maintain_memory(node.store().clone(), hub.clone(), metrics.clone());
         spawn(
             workers,
@@ -338,6 +346,15 @@ fn until(stop: &CancellationToken, work: impl Future + Send + 'static) -> BoxFut
         .run_until_cancelled_owned(work)
         .map(drop)
         .boxed()
+}
+
+/// Returns the function that tells whether the store's disk is nearly full.
+fn low_disk_space(config: &Config) -> LowDiskSpace {
+    if config.node.is_in_memory {
+        return Arc::new(|| None);
+    }
+    let path = config.data_dir.clone();
+    Arc::new(move || files::free_bytes(&path).filter(|bytes| *bytes < files::LOW_BYTES))
 }
 
 /// Lets idle watch streams check their permissions after each change.

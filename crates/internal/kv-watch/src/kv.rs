@@ -241,7 +241,7 @@ impl KvService {
             .encode(&self.local.header_without_revision())
             .map_err(store_status)?;
         let after_write = |status: Status| match status.code() {
-            // The client has stalled, or gRPC can't carry the response. This code would imply that nothing was written.
+            // The response was evicted, or gRPC can't carry it. This code would imply that nothing was written.
             Code::ResourceExhausted => EtcdError::Timeout.into(),
             _ => status,
         };

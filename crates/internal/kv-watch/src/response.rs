@@ -11,11 +11,14 @@ use futures::stream::{self, BoxStream, StreamExt as _};
 use parking_lot::Mutex;
 use stentor_mvcc::Error;
 use stentor_mvcc::internal::Encoder;
-use stentor_node::{MEDIUM_BYTES, Reads, SMALL_BYTES, Share, store_status};
+use stentor_node::{
+    Holdings, MEDIUM_BYTES, Reads, SMALL_BYTES, Share, Shortage, SlowReader, store_status,
+};
 use stentor_proto::EtcdError;
 use stentor_proto::grpc::framing::{PREFIX_BYTES, Prefix};
 use stentor_state::Store;
 use stentor_transport::{MemoryAccount, STALL_TIME, WorkAccount};
+use tokio::time::{sleep, timeout};
 use tokio_util::task::AbortOnDropHandle;
 use tonic::Status;
 
@@ -25,8 +28,8 @@ const SLICE_BYTES: usize = 32 << 10;
 /// Size up to which a response is kept whatever memory is left: the state of its call takes as much.
 const TINY_BYTES: usize = 4 << 10;
 
-/// Maximum time for which a response keeps an old copy of the key index, which no budget counts.
-const OLD_INDEX_TIME: Duration = Duration::from_secs(600);
+/// Time between two checks of a large response.
+const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
 /// The bytes of messages, each with its prefix.
 pub(crate) type Slices = BoxStream<'static, Result<Bytes, Status>>;
@@ -187,7 +190,7 @@ impl Held {
 struct Large {
     /// The watchdog replaces it by an error, since the stream isn't polled while its client stalls. The store takes its
     /// locks within this one.
-    held: Arc<Mutex<Result<Held, &'static str>>>,
+    held: Arc<Mutex<Result<Held, Shortage>>>,
     responder: Responder,
     /// Counts the bytes of all large responses on the connection. On a slow link, one may wait long for the others.
     progress: Arc<AtomicUsize>,
@@ -202,6 +205,10 @@ impl Large {
             Arc::downgrade(&held),
             responder.store.clone(),
             progress.clone(),
+            responder
+                .reads
+                .slow_readers()
+                .register(WorkAccount::client()),
         ));
         Large {
             held,
@@ -216,7 +223,7 @@ impl Large {
             .lock()
             .as_mut()
             .map(call)
-            .map_err(|reason| Status::resource_exhausted(*reason))
+            .map_err(|shortage| Status::from(*shortage))
     }
 
     /// Runs a step on a thread, in its turn.
@@ -264,41 +271,49 @@ impl Large {
     }
 }
 
-/// Keeps a response from holding an old state of the store, and drops it if its client has stalled.
+/// Keeps a response from holding an old state of the store, reports what it still holds, and drops it if it is evicted.
 async fn watchdog(
-    held: Weak<Mutex<Result<Held, &'static str>>>,
+    held: Weak<Mutex<Result<Held, Shortage>>>,
     store: Arc<Store>,
     progress: Arc<AtomicUsize>,
+    reader: SlowReader,
 ) {
     // Counts checks instead of time, so that a pause of the server doesn't count as a stall of its clients.
-    let mut stalled = 0;
-    let mut outdated = 0;
-    loop {
+    let mut still = Duration::ZERO;
+    let shortage = loop {
         let before = progress.load(Relaxed);
-        tokio::time::sleep(Duration::from_secs(1)).await;
+        if let Ok(shortage) = timeout(CHECK_INTERVAL, reader.evicted()).await {
+            break shortage;
+        }
+
         let Some(held) = held.upgrade() else { return };
         let Some(mut state) = held.try_lock() else {
             progress.fetch_add(1, Relaxed);
             continue;
         };
-        let Ok(Held {
-            encoder, is_queued, ..
-        }) = &mut *state
-        else {
-            return;
-        };
-        progress.fetch_add(usize::from(*is_queued), Relaxed);
-        stalled = if progress.load(Relaxed) == before {
-            stalled + 1
+        let Ok(response) = &mut *state else { return };
+
+        progress.fetch_add(usize::from(response.is_queued), Relaxed);
+        still = if progress.load(Relaxed) == before {
+            still + CHECK_INTERVAL
         } else {
-            0
+            Duration::ZERO
         };
-        outdated += u64::from(!encoder.follow(&store.view()));
-        if stalled >= STALL_TIME.as_secs() {
-            *state = Err("stentor: the client has stopped reading the response");
-        } else if outdated >= OLD_INDEX_TIME.as_secs() {
-            *state = Err("stentor: the response has taken too long: read fewer keys at a time");
+        reader.report(Holdings {
+            footprint: response.encoder.follow(&store.view()),
+            share_bytes: response.encoder.memory_bytes(),
+            is_stalled: still >= STALL_TIME,
+        });
+    };
+
+    // A thread may hold the lock while it waits for the disk.
+    while let Some(held) = held.upgrade() {
+        if let Some(mut state) = held.try_lock() {
+            *state = Err(shortage);
+            return;
         }
+        drop(held);
+        sleep(CHECK_INTERVAL).await;
     }
 }
 

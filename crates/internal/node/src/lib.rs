@@ -65,8 +65,9 @@ pub mod journal {
 }
 
 pub use admission::{
-    Backlog, Backpressure, Delivery, FADE, FairThreads, FanOut, Growth, Lateness,
-    MAX_BACKLOG_BYTES, MEDIUM_BYTES, ReadAdmission, SMALL_BYTES, Share, TICK,
+    Backlog, Backpressure, Delivery, FADE, FairThreads, FanOut, Growth, Holdings, Lateness,
+    LowDiskSpace, MAX_BACKLOG_BYTES, MEDIUM_BYTES, ReadAdmission, SMALL_BYTES, Share, Shortage,
+    SlowReader, SlowReaders, TICK,
 };
 pub use auth::{Accounts, Attempt, KeyError, LoginClient, LoginThrottle, Outcome, TokenError};
 #[cfg(feature = "jwt")]

@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use futures::future::BoxFuture;
-use stentor_mvcc::internal::hash_while;
+use stentor_mvcc::internal::{Footprint, hash_while};
 use stentor_mvcc::snapshot::{SnapshotReader, Trailer};
 use stentor_mvcc::{Error, Hashed, KvHash};
 use stentor_proto::peerpb::HashKvResponse;
@@ -42,6 +42,11 @@ impl Snapshot {
     /// Returns the memory in bytes that holds what was read ahead.
     pub fn buffered_bytes(&self) -> usize {
         self.reader.buffered_bytes()
+    }
+
+    /// Lets compaction go on without waiting for the snapshot, and returns what it keeps instead. Call this at most once.
+    pub fn detach(&mut self) -> Footprint {
+        self.reader.detach()
     }
 
     /// Reads the next chunk of up to `max_bytes`, or `None` at the end. The last chunk is the hash.

@@ -6,7 +6,7 @@ use stentor_proto::EtcdError;
 use stentor_state::auth::Request;
 use stentor_state::{Caller, View};
 
-use crate::admission::{InlineTurns, ReadAdmission};
+use crate::admission::{InlineTurns, LowDiskSpace, ReadAdmission, SlowReaders};
 use crate::error::ProposeError;
 use crate::integrity::Integrity;
 use crate::local::LocalState;
@@ -38,6 +38,7 @@ pub struct Reads {
     integrity: Arc<Integrity>,
     barrier: Barrier,
     admission: ReadAdmission,
+    slow_readers: Arc<SlowReaders>,
     inline: InlineTurns,
 }
 
@@ -58,6 +59,7 @@ impl Reads {
             integrity,
             barrier,
             admission,
+            slow_readers: Arc::default(),
             inline: InlineTurns::new(),
         }
     }
@@ -65,6 +67,18 @@ impl Reads {
     /// Returns the limits for large reads.
     pub fn admission(&self) -> &ReadAdmission {
         &self.admission
+    }
+
+    /// Returns the readers that are evicted if memory or space runs short.
+    pub fn slow_readers(&self) -> &Arc<SlowReaders> {
+        &self.slow_readers
+    }
+
+    /// Evicts slow readers whenever others need what they keep. Run this for as long as the member serves clients.
+    pub async fn evict_slow_readers(self: Arc<Self>, disk: LowDiskSpace) {
+        self.slow_readers
+            .run(&self.local, &self.admission, disk)
+            .await;
     }
 
     /// Runs a short read or check on the async thread, and charges its [work](stentor_mvcc::internal::work) to the current

@@ -150,10 +150,16 @@ impl Log {
         sum
     }
 
-    /// Returns the heap memory in bytes.
-    pub(super) fn memory_bytes(&self) -> usize {
+    fn contains(&self, wanted: &Arc<Block>) -> bool {
+        let mut blocks = self.levels.blocks.iter().flatten();
+        blocks.any(|block| Arc::ptr_eq(block, wanted))
+    }
+
+    /// Returns the heap memory in bytes, without the blocks that `other` has too.
+    pub(super) fn memory_bytes(&self, other: Option<&Log>) -> usize {
         let blocks = self.levels.blocks.iter().flatten();
         blocks
+            .filter(|block| other.is_none_or(|other| !other.contains(block)))
             .map(|block| {
                 block.keys.memory_bytes() + heap_bytes(&block.revisions) + heap_bytes(&block.sums)
             })

@@ -1,4 +1,5 @@
 use std::sync::Arc;
+use std::{iter, ptr};
 
 use stentor_proto::{KeyInterval, Revision};
 
@@ -218,8 +219,11 @@ impl Node {
         nearest.unwrap_or(keys.len() / 2)
     }
 
-    /// Returns the heap memory in bytes.
-    pub(super) fn memory_bytes(&self) -> usize {
+    /// Returns the heap memory in bytes, without the subtrees that the tree `other` has too.
+    pub(super) fn memory_bytes(&self, other: Option<&Node>) -> usize {
+        if other.is_some_and(|other| other.contains(self)) {
+            return 0;
+        }
         size_of::<Node>()
             + match self {
                 Node::Leaf(leaf) => leaf.memory_bytes(),
@@ -227,11 +231,28 @@ impl Node {
                     let below: usize = inner
                         .children
                         .iter()
-                        .map(|child| child.node.memory_bytes())
+                        .map(|child| child.node.memory_bytes(other))
                         .sum();
                     inner.lows.memory_bytes() + heap_bytes(&inner.children) + below
                 }
             }
+    }
+
+    /// Returns whether `wanted` itself, and not only a copy, is a part of this tree.
+    fn contains(&self, wanted: &Node) -> bool {
+        let key = wanted.first_key().unwrap_or_default();
+        let mut path = iter::successors(Some(self), |node| match node {
+            Node::Leaf(_) => None,
+            Node::Inner(inner) => Some(&*inner.children.get(inner.route(key))?.node),
+        });
+        path.any(|node| ptr::eq(node, wanted))
+    }
+
+    fn first_key(&self) -> Option<&[u8]> {
+        match self {
+            Node::Leaf(leaf) => (!self.is_empty()).then(|| leaf.keys.get(0)),
+            Node::Inner(inner) => inner.children.first()?.node.first_key(),
+        }
     }
 }
 

@@ -250,7 +250,12 @@ impl IndexView {
     /// Returns the memory use in bytes, accurate to a few percent. Visits every node, and includes nodes shared with
     /// other views.
     pub fn memory_bytes(&self) -> usize {
-        self.root.memory_bytes() + self.log.memory_bytes()
+        self.root.memory_bytes(None) + self.log.memory_bytes(None)
+    }
+
+    /// Like [`IndexView::memory_bytes`], but neither visits nor counts the nodes that are shared with `other`.
+    pub(crate) fn memory_bytes_beside(&self, other: &IndexView) -> usize {
+        self.root.memory_bytes(Some(&other.root)) + self.log.memory_bytes(Some(&other.log))
     }
 
     pub(super) fn entry(&self, key: &[u8]) -> Option<Entry<'_>> {

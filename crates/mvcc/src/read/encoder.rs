@@ -9,9 +9,10 @@ use stentor_proto::debug_fields;
 use stentor_proto::etcdserverpb::{RangeRequest, RangeResponse, ResponseHeader};
 
 use super::cursor::{Cursor, End, Field};
+use super::footprint::{Footprint, Moment};
 use super::pairs::encode_head;
 use super::range::CHUNK;
-use super::state::{Epoch, Pinned, PublishedState};
+use super::state::Pinned;
 use crate::write::txn;
 use crate::{Error, View, work};
 
@@ -63,7 +64,7 @@ pub struct Encoder {
     has_forgotten: bool,
     /// True once it is too late to forget.
     is_settled: bool,
-    pinned: Option<Arc<Pinned>>,
+    pinned: Option<(Arc<Pinned>, Moment)>,
 }
 
 pub(crate) enum Step {
@@ -423,39 +424,33 @@ impl Encoder {
     /// Lets go of the views from which the pairs are read, so that a slow reader neither delays compaction nor keeps an old
     /// copy of the key index. The message stays the same. Call it regularly with the store's newest view.
     ///
-    /// Returns false if some pairs need their old index, because their revision was compacted, or because they were
+    /// Returns what the encoder still keeps. Pairs need their old index if their revision was compacted, or if they were
     /// selected in the middle of a transaction.
-    pub fn follow(&mut self, newest: &View) -> bool {
+    pub fn follow(&mut self, newest: &View) -> Footprint {
         let measured = self.parts.iter_mut().filter_map(Part::cursor);
         let others = self.steps.iter_mut().filter_map(Step::cursor);
-        let mut has_followed = true;
+        let mut footprint = Footprint::default();
         let mut shared = None;
+
         for cursor in measured.chain(others) {
             // The engine is pinned while the first view still keeps compaction from deleting its records.
-            let pin = || {
-                Arc::new(Pinned::new(cursor.view.state().engine.clone(), |engine| {
-                    engine.view()
-                }))
-            };
-            let pinned = &*self.pinned.get_or_insert_with(pin);
-            let detached = |view: &View| {
-                let state = PublishedState::clone(view.state());
-                View::new(PublishedState {
-                    pinned: Some(pinned.clone()),
-                    epoch: Arc::new(Epoch),
-                    ..state
-                })
-            };
+            let (pinned, _) = self
+                .pinned
+                .get_or_insert_with(|| (cursor.view.state().pin(), Moment::of(&cursor.view)));
             if cursor.can_read(newest) {
-                cursor.view = shared.get_or_insert_with(|| detached(newest)).clone();
+                cursor.view = shared
+                    .get_or_insert_with(|| View::new(newest.state().detached(pinned.clone())))
+                    .clone();
             } else {
                 if cursor.view.state().pinned.is_none() {
-                    cursor.view = detached(&cursor.view);
+                    cursor.view = View::new(cursor.view.state().detached(pinned.clone()));
                 }
-                has_followed = false;
+                footprint.add_index(&cursor.view);
             }
         }
-        has_followed
+
+        footprint.pinned_at = self.pinned.as_ref().map(|(_, moment)| *moment);
+        footprint
     }
 
     /// Returns the whole message of a new encoder.

@@ -31,6 +31,8 @@ pub(crate) struct PublishedState {
     pub(crate) logical_bytes: u64,
     /// Size in bytes of records kept only for watches from the compacted revision. The next compaction removes them.
     pub(crate) retained_bytes: u64,
+    /// Logical size in bytes of all records that were deleted since the store was opened, or replaced along with it.
+    pub(crate) reclaimed_bytes: u64,
     pub(crate) applied: LogPosition,
     pub(crate) latest_unix_ms: u64,
     pub(crate) sums: Sums,
@@ -65,7 +67,24 @@ impl PublishedState {
         result.inspect_err(|error| self.engine.damage().raise(error))
     }
 
-    fn history(&self) -> &dyn Read {
+    /// Pins the engine's current content. That has the records of this state as long as compaction waits for it.
+    pub(crate) fn pin(&self) -> Arc<Pinned> {
+        Arc::new(Pinned::new(self.engine.clone(), |engine| engine.view()))
+    }
+
+    /// Returns a copy for which compaction doesn't wait, since it reads its records from `pinned`. It can't tell the
+    /// keys of a lease.
+    pub(crate) fn detached(&self, pinned: Arc<Pinned>) -> PublishedState {
+        PublishedState {
+            pinned: Some(pinned),
+            epoch: Arc::new(Epoch),
+            attachments: Attachments::default(),
+            ..self.clone()
+        }
+    }
+
+    /// Returns the content of the engine that has the records of this state.
+    pub(crate) fn history(&self) -> &dyn Read {
         self.pinned
             .as_ref()
             .map_or(&*self.engine, |pinned| &**pinned.borrow_dependent())

@@ -98,7 +98,7 @@ fn a_response_is_the_same_in_any_memory_whatever_happens_meanwhile() {
             }
             encoder.shrink_order_to(room);
             assert!(encoder.memory_bytes() <= 2 * room);
-            overtaken += usize::from(!encoder.follow(&store.view()));
+            overtaken += usize::from(!encoder.follow(&store.view()).indexes.is_empty());
             let n = rng.random_range(0..300);
             match rng.random_range(0..100) {
                 // This would never end if the encoder had a view.

@@ -11,6 +11,8 @@ use stentor_proto::storagepb::SnapshotHeader;
 use super::frame::{Encoder, FRAME_BYTES};
 use crate::engine::Family;
 use crate::history::record::Parts;
+use crate::key_index::KeyIndex;
+use crate::read::footprint::{Footprint, Moment};
 use crate::read::view::RECORDS_PER_YIELD;
 use crate::{ChangeId, Error, Extension, ProgressLog, Store, View, meta, work};
 
@@ -125,6 +127,26 @@ impl SnapshotReader {
         &self.view
     }
 
+    /// Lets compaction go on without waiting for the snapshot, whose bytes stay the same. Returns what it keeps instead.
+    /// Call this at most once, and don't use [`SnapshotReader::view`] afterwards.
+    #[doc(hidden)]
+    pub fn detach(&mut self) -> Footprint {
+        let mut state = self.view.state().detached(self.view.state().pin());
+        let mut footprint = Footprint::default();
+        footprint.pinned_at = Some(Moment::of(&self.view));
+
+        // The index only tells what to leave out, and what to summarize.
+        let is_reclaimed = state.compacted <= Some(state.compaction_finished);
+        if is_reclaimed && self.summary_bytes.is_none() {
+            state.index = KeyIndex::new().view();
+        } else {
+            footprint.add_index(&self.view);
+        }
+
+        self.view = View::new(state);
+        footprint
+    }
+
     /// Returns the memory in bytes that holds what was read ahead.
     pub fn buffered_bytes(&self) -> usize {
         self.encoder.capacity()
@@ -149,9 +171,12 @@ impl SnapshotReader {
 
     /// Reads history until `wanted` bytes are ready, or the work of a step is done.
     fn step(&mut self, from: ChangeId, wanted: usize) -> Result<(), Error> {
-        let engine = self.view.state().engine.clone();
+        let state = self.view.state().clone();
+        let engine = state.history();
         // Asks the engine, since reclaiming continues while the view is held.
-        let finished = meta::compaction(&*engine)?.map_or(0, |compaction| compaction.finished);
+        let finished = meta::compaction(engine)?.map_or(0, |compaction| compaction.finished);
+        // A detached snapshot has relied on the state's value when it dropped its index.
+        let finished = finished.max(state.compaction_finished.get());
         let unreclaimed = self
             .view
             .compacted()

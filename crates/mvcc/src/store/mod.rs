@@ -403,6 +403,7 @@ impl<E: Extension> Store<E> {
             discarded: base.discarded.with_floor(group.floor),
             logical_bytes,
             retained_bytes: base.retained_bytes,
+            reclaimed_bytes: base.reclaimed_bytes,
             applied,
             latest_unix_ms: group.latest_unix_ms,
             sums,
@@ -497,7 +498,7 @@ impl<E: Extension> Store<E> {
     pub fn replace(&self, engine: Arc<dyn Engine>) -> Result<(), Error> {
         let _responding = ResponseGuard::new(self);
         // Load before taking the locks: this is slow, and the only step that can fail.
-        let opened = open::load::<E>(engine, self.options.cache_bytes, &|| false)?;
+        let mut opened = open::load::<E>(engine, self.options.cache_bytes, &|| false)?;
         let mut compactor = self.compactor.lock();
         let mut checkpoint = self.checkpoint.lock();
         let mut writer = self.writer();
@@ -505,6 +506,15 @@ impl<E: Extension> Store<E> {
         self.history_cost.store(opened.cost, Ordering::Relaxed);
         compactor.replace(opened.compactor);
         *writer = Writer::new(opened.index);
+
+        // Readers that have pinned the old engine now keep all of its content.
+        let old = self.view();
+        opened.published.view = View::new(PublishedState {
+            reclaimed_bytes: old.state().reclaimed_bytes + old.logical_bytes(),
+            ..PublishedState::clone(opened.published.view.state())
+        });
+        drop(old);
+
         let view = &opened.published.view;
         let commit = Commit {
             records: Arc::new([]),

@@ -97,6 +97,7 @@ pub(crate) fn load<E: Extension>(
         discarded,
         logical_bytes,
         retained_bytes: 0,
+        reclaimed_bytes: 0,
         applied: meta::applied(progress),
         latest_unix_ms: progress.latest_unix_ms,
         sums,

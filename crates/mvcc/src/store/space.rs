@@ -54,7 +54,7 @@ impl<E: Extension> Store<E> {
         compacted: Revision,
         begun: Revision,
     ) -> Result<(), Error> {
-        let freed_bytes = obsolete.iter().map(|(_, bytes)| bytes).sum();
+        let freed_bytes: u64 = obsolete.iter().map(|(_, bytes)| bytes).sum();
         let mut batch = Batch::default();
         for (id, _) in obsolete {
             batch.delete(Family::History, id.to_bytes());
@@ -103,6 +103,7 @@ impl<E: Extension> Store<E> {
             index: writer.index.view(),
             logical_bytes,
             retained_bytes,
+            reclaimed_bytes: base.reclaimed_bytes + freed_bytes,
             compaction_begun,
             ..PublishedState::clone(base)
         };

@@ -8,6 +8,7 @@ use rand::{Rng, SeedableRng};
 use stentor_harness::settings;
 use stentor_mvcc::engine::Family;
 use stentor_mvcc::engine::memory::{Disk, MemoryEngine};
+use stentor_mvcc::internal::Footprint;
 use stentor_mvcc::snapshot::{RestoreError, RestoreOptions, Restored, Trailer, restore};
 use stentor_mvcc::{ChangeId, Hashed, LogPosition, Options, Store};
 use stentor_proto::etcdserverpb::{DeleteRangeRequest, PutRequest, RangeRequest};
@@ -121,6 +122,36 @@ fn restored_snapshots_equal_the_original() {
         copy.view().logical_bytes(),
         "compacted records must be left out"
     );
+}
+
+#[test]
+fn a_detached_snapshot_outlasts_compactions() {
+    for is_reclaimed in [false, true] {
+        let store = filled();
+        if is_reclaimed {
+            store.finish_compactions().unwrap();
+        }
+        let expected = bytes(&store, 1000);
+        let logical_bytes = store.view().logical_bytes();
+        let mut snapshot = store.snapshot("9.8.7").unwrap();
+        let readers = [((), snapshot.detach())];
+
+        store.compact(store.view().revision()).unwrap();
+        store.finish_compactions().unwrap();
+        let view = store.view();
+        let history = Footprint::history_bytes(&readers, &view);
+        assert_eq!(history, [((), logical_bytes - view.logical_bytes())]);
+        assert_eq!(
+            Footprint::index_bytes(&readers, view.index()).is_empty(),
+            is_reclaimed
+        );
+
+        let mut taken = Vec::new();
+        while let Some(chunk) = snapshot.next_chunk(1000).unwrap() {
+            taken.extend_from_slice(&chunk);
+        }
+        assert!(taken == expected);
+    }
 }
 
 #[test]

@@ -24,9 +24,6 @@ pub(super) const SET_ASIDE: &str = "history.aside";
 /// Free space in bytes that the archive leaves to the log and the store.
 const RESERVED_BYTES: u64 = 512 << 20;
 
-/// Free space in bytes below which the archive stops growing.
-const LOW_BYTES: u64 = 768 << 20;
-
 /// Storage for compacted history in a data directory.
 pub(super) struct HistoryDir {
     parent: PathBuf,
@@ -104,7 +101,7 @@ impl ArchiveDisk for HistoryDir {
     fn space(&self) -> Space {
         match files::free_bytes(&self.parent) {
             Some(..RESERVED_BYTES) => Space::Exhausted,
-            Some(RESERVED_BYTES..LOW_BYTES) => Space::Low,
+            Some(RESERVED_BYTES..files::LOW_BYTES) => Space::Low,
             // A failed write shows a full disk as well.
             _ => Space::Enough,
         }

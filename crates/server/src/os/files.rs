@@ -42,6 +42,10 @@ pub(crate) fn remove_atomically(path: &Path, removed: &Path) -> io::Result<()> {
     remove_all(removed)
 }
 
+/// Free space in bytes below which the store's disk is nearly full. The archive then stops growing, and slow readers may
+/// lose their history.
+pub(crate) const LOW_BYTES: u64 = 768 << 20;
+
 /// Returns the free space of the disk with this path, if it is known.
 pub(crate) fn free_bytes(path: &Path) -> Option<u64> {
     let disk = rustix::fs::statvfs(path).ok()?;

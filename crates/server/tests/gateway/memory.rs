@@ -176,6 +176,19 @@ async fn slow_readers_of_large_values_hold_only_pieces() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn a_reader_of_json_may_pause() {
+    let server = TestMember::start(&[]).await;
+    for key in ["k1", "k2", "k3", "k4"] {
+        server.put(key, "v".repeat(1_000_000)).await;
+    }
+    let range = r#"{"key":"aw==","range_end":"bA=="}"#;
+    let mut response = Response::to(&server, "POST /v3/kv/range", &[], range).await;
+    tokio::time::sleep(Duration::from_secs(60)).await;
+
+    assert_eq!(count(&response.body().await, "/kvs"), 4);
+}
+
+#[tokio::test(start_paused = true)]
 async fn unfinished_bodies_do_not_keep_others_from_writing() {
     let server = TestMember::start(&["--memory-bytes=1GiB"]).await;
     let spaces = vec![b' '; 4 << 20];

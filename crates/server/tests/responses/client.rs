@@ -8,6 +8,7 @@ use tokio::task::JoinHandle;
 
 use crate::harness::TestMember;
 
+pub(super) const DELETE: &str = "/etcdserverpb.KV/DeleteRange";
 pub(super) const RANGE: &str = "/etcdserverpb.KV/Range";
 pub(super) const RANGE_STREAM: &str = "/etcdserverpb.KV/RangeStream";
 pub(super) const SNAPSHOT: &str = "/etcdserverpb.Maintenance/Snapshot";

@@ -12,20 +12,23 @@ use stentor_proto::EtcdError;
 use stentor_proto::etcdserverpb::request_op::Request;
 use stentor_proto::etcdserverpb::response_op::Response;
 use stentor_proto::etcdserverpb::{
-    CompactionRequest, DeleteRangeRequest, RangeRequest, RangeResponse, RequestOp, SnapshotRequest,
-    TxnRequest,
+    CompactionRequest, DeleteRangeRequest, DeleteRangeResponse, RangeRequest, RangeResponse,
+    RequestOp, SnapshotRequest, TxnRequest,
 };
 use tokio::time::{Instant, sleep, timeout};
 
 use crate::harness::{TIMEOUT, TestMember, get, prefixed, put, quick_or_full, refused, until};
 use crate::watch::client::{UNSENT_BYTES, metric};
-use client::{RANGE, RANGE_STREAM, SNAPSHOT, SlowCall, TXN, Taken};
+use client::{DELETE, RANGE, RANGE_STREAM, SNAPSHOT, SlowCall, TXN, Taken};
 
 /// Memory budget in these tests.
 const BUDGET: u64 = 4 << 20;
 
-/// Time after which a client that reads nothing has been disconnected.
+/// Time after which a client that reads nothing counts as stalled.
 const STALLED: Duration = Duration::from_secs(32);
+
+/// The reset that gRPC clients report as "resource exhausted".
+const EVICTED: Taken = Taken::Reset(Reason::ENHANCE_YOUR_CALM);
 
 async fn start_member() -> TestMember {
     TestMember::start(&["--memory-bytes", &(6 * BUDGET).to_string()]).await
@@ -51,6 +54,18 @@ async fn fill(server: &TestMember, prefix: &str, pairs: usize, bytes: usize) {
     for chunk in 0..pairs.div_ceil(100) {
         join_all((chunk * 100..pairs.min((chunk + 1) * 100)).map(write)).await;
     }
+}
+
+/// Compacts all history, and waits until its space is reclaimed.
+async fn compact(server: &TestMember) {
+    let physical = CompactionRequest {
+        revision: server.put("compacted", "").await,
+        physical: true,
+    };
+    timeout(TIMEOUT, server.kv().compact(physical))
+        .await
+        .unwrap()
+        .unwrap();
 }
 
 fn in_flight(server: &TestMember) -> u64 {
@@ -265,30 +280,11 @@ async fn a_response_in_pieces_neither_delays_compaction_nor_suffers_from_it() {
     let server = filled(3000).await;
     let expected = server.list("k").await;
     let mut call = stalled(&server, RANGE, &prefixed("k")).await;
-    let mut endless = stalled(&server, RANGE, &prefixed("k")).await;
     fill(&server, "k", 3000, 1).await;
-    let physical = CompactionRequest {
-        revision: server.revision(),
-        physical: true,
-    };
-    timeout(TIMEOUT, server.kv().compact(physical))
-        .await
-        .unwrap()
-        .unwrap();
+    compact(&server).await;
+    sleep(Duration::from_secs(700)).await;
     assert_eq!(call.finish().await, ok());
     assert!(RangeResponse::decode(&call.taken[5..]).unwrap() == expected);
-
-    // The old index isn't kept for ever.
-    let begun = Instant::now();
-    while endless.take().await == Taken::Data {
-        tokio::time::sleep_until(begun + Duration::from_millis(endless.taken.len() as u64 / 4))
-            .await;
-    }
-    assert!(
-        (590..700).contains(&begun.elapsed().as_secs()),
-        "{:?}",
-        begun.elapsed()
-    );
 }
 
 /// Returns a valid transaction with 64 times this many operations.
@@ -350,81 +346,122 @@ async fn the_metric_shows_caches_fill_and_return_their_memory() {
     );
 }
 
-/// An unread snapshot prevents compaction from freeing space, so the store would grow until it rejects writes.
 #[tokio::test(start_paused = true)]
-async fn unread_snapshots_are_aborted() {
+async fn a_client_may_pause_while_nothing_is_short() {
     let server = filled(3000).await;
-    let mut call = stalled(&server, SNAPSHOT, &SnapshotRequest {}).await;
-    let revision = server.put("k00000", "v").await;
+    let expected = server.list("k").await.kvs;
+    let delete = DeleteRangeRequest {
+        key: "k".into(),
+        range_end: "l".into(),
+        prev_kv: true,
+    };
+    let mut calls = [
+        stalled(&server, RANGE, &prefixed("k")).await,
+        stalled(&server, RANGE_STREAM, &prefixed("k")).await,
+        stalled(&server, TXN, &txn([Request::RequestRange(prefixed("k"))])).await,
+        stalled(&server, SNAPSHOT, &SnapshotRequest {}).await,
+        stalled(&server, DELETE, &delete).await,
+    ];
+    sleep(2 * STALLED).await;
+
+    let ends = join_all(calls.iter_mut().map(SlowCall::finish)).await;
+    assert!(ends.iter().all(|end| *end == ok()), "{ends:?}");
+    assert!(calls.iter().all(|call| call.taken.len() > 3000 * 1024));
+    let deleted = DeleteRangeResponse::decode(&calls[4].taken[5..]).unwrap();
+    assert!(deleted.prev_kvs == expected);
+}
+
+/// Starts a member whose quota is less than three times the size of its 20 pairs under "k".
+async fn with_small_quota() -> TestMember {
+    let server = TestMember::start(&["--memory-bytes=12MiB", "--quota-backend-bytes=5MB"]).await;
+    overwrite(&server).await;
     server
-        .kv()
-        .compact(CompactionRequest {
-            revision,
-            physical: false,
-        })
-        .await
-        .unwrap();
-    let finished = || server.node.store().compaction_finished().get() == revision;
-    sleep(Duration::from_secs(20)).await;
-    assert!(!finished());
-    sleep(Duration::from_secs(11)).await;
-    until(finished).await;
-    assert_eq!(call.finish().await, Taken::End("8".to_owned()));
+}
+
+/// Replaces the pairs of [`with_small_quota`], and compacts the old ones.
+async fn overwrite(server: &TestMember) {
+    fill(server, "k", 20, 100_000).await;
+    compact(server).await;
 }
 
 #[tokio::test(start_paused = true)]
-async fn the_last_chunk_of_an_aborted_snapshot_counts_until_it_is_dropped() {
-    let server = filled(3000).await;
-    let call = stalled(&server, SNAPSHOT, &SnapshotRequest {}).await;
-    sleep(Duration::from_secs(20)).await;
-    let held = metric(&server, UNSENT_BYTES);
-    assert!(held > 512 << 10, "{held}");
-    sleep(Duration::from_secs(11)).await;
-    assert_eq!(metric(&server, UNSENT_BYTES), held);
-    drop(call);
+async fn a_paused_snapshot_takes_none_of_the_quota() {
+    let server = with_small_quota().await;
+    let mut call = stalled(&server, SNAPSHOT, &SnapshotRequest {}).await;
+    for _ in 0..4 {
+        overwrite(&server).await;
+    }
+    sleep(STALLED).await;
+
+    assert_eq!(call.finish().await, ok());
+    assert!(call.taken.len() > 2_000_000);
+}
+
+#[tokio::test(start_paused = true)]
+async fn the_oldest_readers_end_if_too_much_compacted_history_is_kept() {
+    let server = with_small_quota().await;
+    let mut snapshot = stalled(&server, SNAPSHOT, &SnapshotRequest {}).await;
+    let mut lists = Vec::new();
+    for _ in 0..4 {
+        lists.push(stalled(&server, RANGE, &prefixed("k")).await);
+        overwrite(&server).await;
+    }
+    sleep(Duration::from_secs(3)).await;
+
+    let ends = join_all(lists.iter_mut().map(SlowCall::finish)).await;
+    assert_eq!(ends, [EVICTED, ok(), ok(), ok()]);
+
+    // The last chunk of an evicted snapshot counts until it is taken.
+    assert!(metric(&server, UNSENT_BYTES) > 512 << 10);
+    assert_eq!(snapshot.finish().await, Taken::End("8".to_owned()));
     until(|| metric(&server, UNSENT_BYTES) == 0).await;
 }
 
 #[tokio::test(start_paused = true)]
-async fn stalled_clients_lose_their_responses() {
-    let server = filled(3000).await;
-    let txn = txn([Request::RequestRange(prefixed("k"))]);
-    for round in 0..3 {
-        let mut first = match round {
-            0 => stalled(&server, RANGE, &prefixed("k")).await,
-            1 => stalled(&server, TXN, &txn).await,
-            // A stream holds no more than one chunk.
-            _ => stalled(&server, RANGE_STREAM, &prefixed("k")).await,
-        };
-        sleep(STALLED).await;
-        assert_eq!(in_flight(&server), 0, "round {round}");
-        // Data in flight still arrives, followed by the reset that gRPC clients map to "resource exhausted".
-        assert_eq!(
-            first.finish().await,
-            Taken::Reset(Reason::ENHANCE_YOUR_CALM),
-            "round {round}"
-        );
-        assert!(first.taken.len() < 1 << 20, "{}", first.taken.len());
+async fn the_oldest_readers_end_if_old_indexes_take_too_much_memory() {
+    let server = start_member().await;
+    let mut lists = Vec::new();
+    for round in 0..4 {
+        // These keys make an index of over half of the budget.
+        for n in 0..100 {
+            server
+                .put(&format!("k{n:02}{}", "x".repeat(24_000)), "")
+                .await;
+        }
+        compact(&server).await;
+        if round < 3 {
+            lists.push(stalled(&server, RANGE, &prefixed("k")).await);
+        }
     }
+
+    sleep(Duration::from_secs(3)).await;
+    assert_eq!(lists[0].finish().await, EVICTED);
+
+    // Stalled readers may keep less.
+    sleep(STALLED).await;
+    assert_eq!(lists[1].finish().await, EVICTED);
+    assert_eq!(lists[2].finish().await, ok());
 }
 
-/// A slow client may finish as long as it reads some data from time to time.
 #[tokio::test(start_paused = true)]
-async fn slow_clients_are_not_disconnected() {
-    let server = filled(1000).await;
-    for path in [RANGE, RANGE_STREAM] {
-        let mut call = SlowCall::begin(&server, path, &prefixed("k")).await;
-        let mut paused_at = 0;
-        let end = loop {
-            match call.take().await {
-                Taken::Data if call.taken.len() >= paused_at + 32_000 => {
-                    paused_at = call.taken.len();
-                    sleep(Duration::from_secs(9)).await;
-                }
-                Taken::Data => {}
-                end => break end,
-            }
+async fn a_stalled_client_loses_its_response_once_another_needs_the_memory() {
+    let server = filled(1500).await;
+    let mut calls = Vec::new();
+    for limit in [1500, 500] {
+        let request = RangeRequest {
+            limit,
+            ..prefixed("k")
         };
-        assert_eq!(end, ok(), "{path}");
+        calls.push(stalled(&server, RANGE, &request).await);
     }
+    let mut rest = server.node.reads.admission().share();
+    rest.set((BUDGET - in_flight(&server)) as usize);
+    sleep(2 * STALLED).await;
+    assert_eq!(in_flight(&server), BUDGET);
+
+    server.list("k").await;
+    sleep(Duration::from_secs(2)).await;
+    assert!(in_flight(&server) < BUDGET / 4 * 3);
+    assert_eq!(calls[0].finish().await, EVICTED);
+    assert_eq!(calls[1].finish().await, ok());
 }

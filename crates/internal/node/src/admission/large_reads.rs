@@ -3,7 +3,7 @@
 //! Medium and large reads have separate threads, so a list of a few hundred kilobytes never waits for one of many megabytes.
 
 use std::sync::Arc;
-use std::sync::atomic::{AtomicUsize, Ordering::Relaxed};
+use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering::Relaxed};
 
 use stentor_proto::EtcdError;
 
@@ -21,9 +21,17 @@ pub const MEDIUM_BYTES: u64 = 4 << 20;
 pub struct ReadAdmission {
     workers: Workers,
     budget_bytes: usize,
-    used: Arc<AtomicUsize>,
+    usage: Arc<Usage>,
     medium: FairThreads,
     large: FairThreads,
+}
+
+/// The sum of all shares.
+#[derive(Debug, Default)]
+struct Usage {
+    bytes: AtomicUsize,
+    /// True if a share has grown since the last call of [`ReadAdmission::take_lacking_bytes`].
+    is_wanted: AtomicBool,
 }
 
 impl ReadAdmission {
@@ -36,7 +44,7 @@ impl ReadAdmission {
         ReadAdmission {
             workers,
             budget_bytes,
-            used: Arc::default(),
+            usage: Arc::default(),
             medium,
             large,
         }
@@ -46,14 +54,24 @@ impl ReadAdmission {
     pub fn share(&self) -> Share {
         Share {
             budget_bytes: self.budget_bytes,
-            used: self.used.clone(),
+            usage: self.usage.clone(),
             bytes: 0,
         }
     }
 
     /// Returns the sum of all shares.
     pub fn in_flight_bytes(&self) -> u64 {
-        self.used.load(Relaxed) as u64
+        self.usage.bytes.load(Relaxed) as u64
+    }
+
+    /// Returns how much memory the responses lack that have asked for some since the last call. Memory is short once
+    /// whole responses have used up their part, and half of the part for pieces is gone too.
+    pub(super) fn take_lacking_bytes(&self) -> usize {
+        if !self.usage.is_wanted.swap(false, Relaxed) {
+            return 0;
+        }
+        let used_bytes = self.usage.bytes.load(Relaxed);
+        used_bytes.saturating_sub(self.budget_bytes / 16 * 13)
     }
 
     /// Returns the number of medium and large reads that are running.
@@ -84,7 +102,7 @@ impl ReadAdmission {
 #[derive(Debug)]
 pub struct Share {
     budget_bytes: usize,
-    used: Arc<AtomicUsize>,
+    usage: Arc<Usage>,
     bytes: usize,
 }
 
@@ -107,13 +125,18 @@ impl Share {
 
     /// Returns the number of bytes of the budget that other shares don't hold.
     fn available(&self) -> usize {
-        (self.budget_bytes + self.bytes).saturating_sub(self.used.load(Relaxed))
+        (self.budget_bytes + self.bytes).saturating_sub(self.usage.bytes.load(Relaxed))
     }
 
     /// Changes the number of bytes.
     pub fn set(&mut self, bytes: usize) {
+        if bytes > self.bytes {
+            self.usage.is_wanted.store(true, Relaxed);
+        }
         // A decrease wraps around, and so does the sum.
-        self.used.fetch_add(bytes.wrapping_sub(self.bytes), Relaxed);
+        self.usage
+            .bytes
+            .fetch_add(bytes.wrapping_sub(self.bytes), Relaxed);
         self.bytes = bytes;
     }
 }

@@ -6,6 +6,7 @@
 //! | [`backpressure`] | watchers and compactions that fall behind | is delayed |
 //! | [`turns`] | the applier and the async threads | waits for its client's turn |
 //! | [`large_reads`] | memory and blocking threads | waits for a thread, and responds in smaller pieces |
+//! | [`slow_readers`] | memory and disk space | loses its unread response |
 //!
 //! The limits are independent of each other, and know nothing of the log. [`writes`](crate::writes) shows the order in
 //! which a write passes them, and explains that order.
@@ -14,6 +15,7 @@ mod backpressure;
 mod large_reads;
 mod pacer;
 mod quota;
+mod slow_readers;
 mod threads;
 mod turns;
 
@@ -22,5 +24,6 @@ pub use self::backpressure::{
 };
 pub use self::large_reads::{MEDIUM_BYTES, ReadAdmission, SMALL_BYTES, Share};
 pub use self::quota::Growth;
+pub use self::slow_readers::{Holdings, LowDiskSpace, Shortage, SlowReader, SlowReaders};
 pub use self::threads::FairThreads;
 pub(crate) use self::turns::{InlineTurns, WriteTurns, work_of};

@@ -46,6 +46,24 @@ impl RocksDbEngine {
         })))
     }
 
+    fn visit_with(
+        &self,
+        family: Family,
+        from: &[u8],
+        to: Option<&[u8]>,
+        options: ReadOptions,
+        visitor: &mut Visitor<'_>,
+    ) -> Result<(), EngineError> {
+        let mut iterator = self.seek(family, from, to, options)?;
+        while iterator
+            .item()
+            .is_some_and(|(key, value)| visitor(key, value).is_continue())
+        {
+            iterator.next();
+        }
+        iterator.status().map_err(|error| self.read_error(error))
+    }
+
     fn seek(
         &self,
         family: Family,
@@ -86,14 +104,7 @@ impl Read for RocksDbEngine {
         to: Option<&[u8]>,
         visitor: &mut Visitor<'_>,
     ) -> Result<(), EngineError> {
-        let mut iterator = self.seek(family, from, to, ReadOptions::default())?;
-        while iterator
-            .item()
-            .is_some_and(|(key, value)| visitor(key, value).is_continue())
-        {
-            iterator.next();
-        }
-        iterator.status().map_err(|error| self.read_error(error))
+        self.visit_with(family, from, to, ReadOptions::default(), visitor)
     }
 
     fn visit_many(
@@ -146,6 +157,17 @@ impl Read for View<'_> {
     ) -> Result<Scan<'_>, EngineError> {
         self.engine
             .scan_with(family, from, to, as_of(&self.snapshot))
+    }
+
+    fn visit(
+        &self,
+        family: Family,
+        from: &[u8],
+        to: Option<&[u8]>,
+        visitor: &mut Visitor<'_>,
+    ) -> Result<(), EngineError> {
+        self.engine
+            .visit_with(family, from, to, as_of(&self.snapshot), visitor)
     }
 
     fn visit_many(

@@ -147,7 +147,7 @@ fn keys_cost_at_most_250_bytes() {
         ("in order", in_order, 120),
         ("built", builder.finish(), 100),
     ] {
-        let tree = index.root.memory_bytes() as i64 / KEYS;
+        let tree = index.root.memory_bytes(None) as i64 / KEYS;
         let all = index.memory_bytes() as i64 / KEYS;
         assert!(tree <= most, "{tree} bytes a key, {what}");
         // The log has its highest share here, since it contains almost all keys.
@@ -158,7 +158,7 @@ fn keys_cost_at_most_250_bytes() {
 #[test]
 fn mass_deletes_leave_a_small_tree() {
     let mut index = filled();
-    let log = index.log.memory_bytes();
+    let log = index.log.memory_bytes(None);
     let full = index.memory_bytes() - log;
     let mut revision = KEYS + 2;
     for n in 0..KEYS {
@@ -174,7 +174,7 @@ fn mass_deletes_leave_a_small_tree() {
         (index.keys(), index.live_keys()),
         (KEYS as u64 / 50, KEYS as u64 / 50)
     );
-    let left = index.root.memory_bytes();
+    let left = index.root.memory_bytes(None);
     assert!(left <= full / 35, "{left} bytes are left of {full}");
 }
 
@@ -195,4 +195,25 @@ fn the_transition_log_is_bounded_in_bytes() {
 
 fn key_suffix(n: i64) -> [u8; 8] {
     n.to_be_bytes()
+}
+
+#[test]
+fn an_old_view_costs_only_the_nodes_that_have_changed() {
+    let mut index = KeyIndex::new();
+    for n in 0..5_000 {
+        index.put(&key(n), id(n + 2, 0));
+    }
+    let old = index.view();
+    assert_eq!(old.memory_bytes_beside(&index), 0);
+
+    index.put(&key(2_500), id(6_000, 0));
+    let path_bytes = old.memory_bytes_beside(&index);
+    assert!(
+        (1..old.memory_bytes() / 20).contains(&path_bytes),
+        "{path_bytes}"
+    );
+    assert_eq!(
+        old.memory_bytes_beside(&KeyIndex::new()),
+        old.memory_bytes()
+    );
 }

@@ -1,11 +1,15 @@
 //! Maintenance service: status, hashes, alarms, snapshots and defragmentation.
 
+use std::pin::pin;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use async_stream::try_stream;
 use bytes::Bytes;
-use stentor_node::{Consistency, Leadership, LocalState, Maintenance, Reads, Writes, store_status};
+use stentor_node::{
+    Consistency, Holdings, Leadership, LocalState, Maintenance, Reads, SlowReader, Snapshot,
+    Writes, store_status,
+};
 use stentor_proto::etcdserverpb::alarm_request::AlarmAction;
 use stentor_proto::etcdserverpb::downgrade_request::DowngradeAction;
 use stentor_proto::etcdserverpb::maintenance_server;
@@ -16,12 +20,12 @@ use stentor_proto::etcdserverpb::{
     StatusResponse,
 };
 use stentor_proto::{EtcdError, Revision};
-use stentor_transport::{MemoryAccount, STALL_TIME};
+use stentor_transport::{Charge, MemoryAccount, STALL_TIME, WorkAccount};
 use tokio::sync::mpsc;
 use tokio::time::timeout;
 use tokio_util::task::AbortOnDropHandle;
 use tonic::{Request, Response, Status};
-use tracing::{info, warn};
+use tracing::info;
 
 use super::call::{Replies, Reply, split};
 use crate::version;
@@ -149,7 +153,7 @@ impl maintenance_server::Maintenance for MaintenanceService {
             .cloned()
             .unwrap_or_default()
             .for_response();
-        let mut snapshot = self
+        let snapshot = self
             .maintenance
             .snapshot(version::STENTOR_VERSION)
             .await
@@ -160,39 +164,18 @@ impl maintenance_server::Maintenance for MaintenanceService {
         );
         // Has room for a whole chunk, so that reading the next one overlaps with sending.
         let (parts, mut taken) = mpsc::channel(READ_BYTES / SEND_BYTES);
+        let reader = self.reads.slow_readers().register(WorkAccount::client());
         let reading = async move {
-            let sent = async {
-                loop {
-                    let (rest, chunk) = snapshot
-                        .next_chunk(READ_BYTES)
-                        .await
-                        .map_err(store_status)?;
-                    snapshot = rest;
-                    let Some(mut chunk) = chunk else { break };
-                    // Earlier chunks may still be in the channel.
-                    charge.set(
-                        charge
-                            .bytes()
-                            .max(2 * chunk.len() + snapshot.buffered_bytes()),
-                    );
-                    while !chunk.is_empty() {
-                        let blob = chunk.split_to(chunk.len().min(SEND_BYTES));
-                        send_part(
-                            &parts,
-                            part(blob, snapshot.remaining_bytes() + chunk.len() as u64),
-                        )
-                        .await?;
-                    }
-                }
-                snapshot.sent();
-                Ok::<_, Status>(())
+            let sent = tokio::select! {
+                biased;
+                shortage = reader.evicted() => Err(shortage.into()),
+                sent = send_snapshot(snapshot, &parts, &reader, &mut charge) => sent,
             };
-            let sent = sent.await;
             // The last chunk stays in the channel until the stream takes it or ends.
             (sent, charge)
         };
-        // Snapshots are read in a separate task, so that a client that reads nothing doesn't hold the snapshot, which
-        // would delay compaction. The task ends with the stream.
+        // The stream isn't polled while its client reads nothing, so only a separate task can drop an evicted snapshot.
+        // The task ends with the stream.
         let reading = AbortOnDropHandle::new(tokio::spawn(reading));
         let sent_unix_ms = self.snapshot_sent_unix_ms.clone();
         let now_unix_ms = self.local.environment.wall_unix_ms.clone();
@@ -241,18 +224,60 @@ impl maintenance_server::Maintenance for MaintenanceService {
     }
 }
 
-/// Waits until the client takes the message, up to a time limit.
-async fn send_part(
+/// Reads a snapshot as fast as the client takes its parts.
+async fn send_snapshot(
+    mut snapshot: Snapshot,
     parts: &mpsc::Sender<SnapshotResponse>,
-    part: SnapshotResponse,
+    reader: &SlowReader,
+    charge: &mut Charge,
 ) -> Result<(), Status> {
-    let gone = |_| Status::cancelled("the client is gone");
-    let place = timeout(STALL_TIME, parts.reserve()).await.map_err(|_| {
-        warn!("aborted a snapshot, because its client stopped reading and this blocks compaction");
-        Status::resource_exhausted(
-            "stentor: the snapshot was aborted, because the client stopped reading it",
-        )
-    })?;
-    place.map_err(gone)?.send(part);
+    let holdings = Holdings {
+        footprint: snapshot.detach(),
+        ..Holdings::default()
+    };
+    reader.report(holdings.clone());
+
+    loop {
+        let (rest, chunk) = snapshot
+            .next_chunk(READ_BYTES)
+            .await
+            .map_err(store_status)?;
+        snapshot = rest;
+        let Some(mut chunk) = chunk else { break };
+
+        // Earlier chunks may still be in the channel.
+        let bytes = 2 * chunk.len() + snapshot.buffered_bytes();
+        charge.set(charge.bytes().max(bytes));
+
+        while !chunk.is_empty() {
+            let place = wait_for_client(parts.reserve(), reader, &holdings)
+                .await
+                .map_err(|_| Status::cancelled("the client is gone"))?;
+            let blob = chunk.split_to(chunk.len().min(SEND_BYTES));
+            place.send(part(blob, snapshot.remaining_bytes() + chunk.len() as u64));
+        }
+    }
+
+    snapshot.sent();
     Ok(())
+}
+
+/// Waits for `room`, and reports the reader as stalled while that takes long.
+async fn wait_for_client<F: Future>(
+    room: F,
+    reader: &SlowReader,
+    holdings: &Holdings,
+) -> F::Output {
+    let mut room = pin!(room);
+    if let Ok(room) = timeout(STALL_TIME, &mut room).await {
+        return room;
+    }
+
+    reader.report(Holdings {
+        is_stalled: true,
+        ..holdings.clone()
+    });
+    let room = room.await;
+    reader.report(holdings.clone());
+    room
 }

@@ -14,7 +14,6 @@ use std::time::Duration;
 use stentor_mvcc::snapshot::RestoreError;
 use stentor_node::{Halt, Node, Stopping};
 use stentor_state::AlarmKind;
-use stentor_transport::STALL_TIME;
 use tokio::time::{sleep, timeout};
 use tracing::{info, warn};
 
@@ -29,6 +28,9 @@ const CHUNK_BYTES: usize = 4 << 20;
 
 /// Time after which an attempt fails if the member has not caught up with its cluster.
 const CATCH_UP_TIME: Duration = Duration::from_secs(60);
+
+/// Time after which an attempt fails if a write to its file hasn't finished.
+const STALL_TIME: Duration = Duration::from_secs(30);
 
 /// Pause after a failed attempt. It doubles with each further one, up to [`MAX_RETRY_PAUSE`].
 const MIN_RETRY_PAUSE: Duration = Duration::from_secs(15);

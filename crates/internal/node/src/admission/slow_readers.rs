@@ -1,0 +1,253 @@
+//! Ends large responses and snapshots when others need what they keep; see docs/design/memory.md. Without a shortage,
+//! a client may read as slowly as it likes.
+
+use std::cmp::Reverse;
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
+use std::time::Duration;
+
+use parking_lot::Mutex;
+use stentor_mvcc::internal::Footprint;
+use stentor_transport::ClientId;
+use tokio::sync::watch;
+use tokio::time::{Instant, sleep};
+use tracing::warn;
+
+use super::ReadAdmission;
+use crate::environment::Stopping;
+use crate::local::LocalState;
+use crate::wait::until_found;
+
+/// Minimum time between two checks for a shortage.
+const CHECK_INTERVAL: Duration = Duration::from_secs(1);
+
+/// The pause after a check is at least this many times as long as the check, which may visit a whole key index.
+const PAUSE_FACTOR: u32 = 20;
+
+/// Returns the free bytes of the store's disk if it is nearly full. May block.
+pub type LowDiskSpace = Arc<dyn Fn() -> Option<u64> + Send + Sync>;
+
+/// The reason for which a reader is evicted.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum Shortage {
+    /// The memory for responses or for old key indexes has run out.
+    #[error(
+        "the member needs the memory that this response keeps: read faster, or raise --memory-bytes"
+    )]
+    Memory,
+    /// Compacted history takes too much of the disk.
+    #[error(
+        "the member needs the space of the compacted history that this response keeps: read faster, and check its disk"
+    )]
+    Space,
+}
+
+impl From<Shortage> for tonic::Status {
+    fn from(shortage: Shortage) -> tonic::Status {
+        tonic::Status::resource_exhausted(format!("stentor: {shortage}"))
+    }
+}
+
+/// What a reader keeps.
+#[derive(Clone, Default)]
+pub struct Holdings {
+    /// Its part of the store's past.
+    pub footprint: Footprint,
+    /// The size of its [`Share`](super::Share).
+    pub share_bytes: usize,
+    /// True if its client has taken nothing for [`STALL_TIME`](stentor_transport::STALL_TIME).
+    pub is_stalled: bool,
+}
+
+/// The readers whose pace depends on their clients.
+#[derive(Default)]
+pub struct SlowReaders {
+    registered: AtomicU64,
+    /// Entries are dropped outside of the lock, since freeing a key index takes a while.
+    entries: Mutex<BTreeMap<u64, Entry>>,
+}
+
+struct Entry {
+    client: ClientId,
+    holdings: Holdings,
+    eviction: watch::Sender<Option<Shortage>>,
+}
+
+/// The place of a reader among the [`SlowReaders`], until it is dropped.
+pub struct SlowReader {
+    readers: Arc<SlowReaders>,
+    id: u64,
+    client: ClientId,
+    eviction: watch::Sender<Option<Shortage>>,
+}
+
+impl SlowReader {
+    /// Replaces the record of what the reader keeps.
+    pub fn report(&self, holdings: Holdings) {
+        let entry = Entry {
+            client: self.client,
+            holdings,
+            eviction: self.eviction.clone(),
+        };
+        let _previous = self.readers.entries.lock().insert(self.id, entry);
+    }
+
+    /// Waits until the reader must release everything. Cancel safe.
+    pub async fn evicted(&self) -> Shortage {
+        until_found(self.eviction.subscribe(), |shortage| *shortage).await
+    }
+}
+
+impl Drop for SlowReader {
+    fn drop(&mut self) {
+        let _entry = self.readers.entries.lock().remove(&self.id);
+    }
+}
+
+impl SlowReaders {
+    /// Adds a reader, which keeps nothing until it reports otherwise.
+    pub fn register(self: &Arc<Self>, client: ClientId) -> SlowReader {
+        SlowReader {
+            readers: self.clone(),
+            id: self.registered.fetch_add(1, Relaxed),
+            client,
+            eviction: watch::Sender::default(),
+        }
+    }
+
+    /// Evicts readers whenever something is short, until the runtime stops.
+    pub(crate) async fn run(
+        &self,
+        local: &LocalState,
+        admission: &ReadAdmission,
+        disk: LowDiskSpace,
+    ) {
+        loop {
+            let begun = Instant::now();
+            self.free_shares(admission.take_lacking_bytes());
+            if self.free_past(local, disk.clone()).await.is_err() {
+                return;
+            }
+            sleep(CHECK_INTERVAL.max(begun.elapsed() * PAUSE_FACTOR)).await;
+        }
+    }
+
+    /// Evicts the stalled readers with the largest shares, until that frees `lacking_bytes`.
+    fn free_shares(&self, mut lacking_bytes: usize) {
+        let mut stalled: Vec<_> = self
+            .entries
+            .lock()
+            .iter()
+            .filter(|(_, entry)| entry.holdings.is_stalled)
+            .map(|(id, entry)| (*id, entry.holdings.share_bytes))
+            .collect();
+        stalled.sort_by_key(|(_, bytes)| Reverse(*bytes));
+
+        for (id, bytes) in stalled {
+            if lacking_bytes == 0 || bytes == 0 {
+                break;
+            }
+            self.evict(id, Shortage::Memory);
+            lacking_bytes = lacking_bytes.saturating_sub(bytes);
+        }
+    }
+
+    /// Evicts the oldest readers if compacted history or old key indexes take too much.
+    async fn free_past(&self, local: &LocalState, disk: LowDiskSpace) -> Result<(), Stopping> {
+        let footprints: Vec<_> = self
+            .entries
+            .lock()
+            .iter()
+            .map(|(id, entry)| (*id, entry.holdings.footprint.clone()))
+            .collect();
+        if footprints.is_empty() {
+            return Ok(());
+        }
+
+        // The thread gets no view, which would delay compaction, and keep the engine open after a stop.
+        let history = Footprint::history_bytes(&footprints, &local.view());
+        let index = local.view().index().clone();
+        let workers = local.environment.workers;
+        let (indexes, free_bytes) = workers
+            .blocking(move || (Footprint::index_bytes(&footprints, &index), disk()))
+            .await?;
+
+        for id in beyond_space(&history, local.settings.quota.left(0), free_bytes) {
+            self.evict(id, Shortage::Space);
+        }
+
+        let memory_bytes = local.settings.memory.read_bytes as u64;
+        for id in beyond(&indexes, memory_bytes).filter(|id| self.is_stalled(*id)) {
+            self.evict(id, Shortage::Memory);
+        }
+        for id in beyond(&indexes, with_largest(&indexes, memory_bytes)) {
+            self.evict(id, Shortage::Memory);
+        }
+        Ok(())
+    }
+
+    fn is_stalled(&self, id: u64) -> bool {
+        let entries = self.entries.lock();
+        entries
+            .get(&id)
+            .is_some_and(|entry| entry.holdings.is_stalled)
+    }
+
+    fn evict(&self, id: u64, shortage: Shortage) {
+        let Some(entry) = self.entries.lock().remove(&id) else {
+            return;
+        };
+        warn!(remote = %entry.client.peer(), reason = %shortage, "ended the response of a slow client");
+        entry.eviction.send_replace(Some(shortage));
+    }
+}
+
+/// Returns the readers from the one on with which the sum of `sizes` exceeds `limit`.
+fn beyond(sizes: &[(u64, u64)], limit: u64) -> impl Iterator<Item = u64> {
+    let mut total = 0;
+    sizes.iter().filter_map(move |(id, bytes)| {
+        total += bytes;
+        (total > limit).then_some(*id)
+    })
+}
+
+/// Raises a limit by the largest of `sizes`, so that one reader can finish however large the store is.
+fn with_largest(sizes: &[(u64, u64)], limit: u64) -> u64 {
+    let largest = sizes.iter().map(|(_, bytes)| *bytes).max();
+    limit.saturating_add(largest.unwrap_or(0))
+}
+
+/// Returns the readers whose history has no room. On a nearly full disk, they may keep as much as is still free: ending
+/// a backup that keeps less would hardly help.
+fn beyond_space(
+    history: &[(u64, u64)],
+    quota_bytes: u64,
+    free_bytes: Option<u64>,
+) -> impl Iterator<Item = u64> {
+    let limit = with_largest(history, quota_bytes);
+    beyond(history, limit.min(free_bytes.unwrap_or(u64::MAX)))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_oldest_readers_make_room_on_the_disk() {
+        // Reader 1 keeps the same history as reader 2.
+        let history = [(4, 0), (3, 10), (2, 100), (1, 0)];
+
+        for (quota_bytes, free_bytes, evicted) in [
+            (u64::MAX, None, &[][..]),
+            (10, None, &[]),
+            (9, None, &[2, 1]),
+            (1000, Some(110), &[]),
+            (1000, Some(109), &[2, 1]),
+            (1000, Some(0), &[3, 2, 1]),
+        ] {
+            let found = Vec::from_iter(beyond_space(&history, quota_bytes, free_bytes));
+            assert_eq!(found, evicted, "quota {quota_bytes}, free {free_bytes:?}");
+        }
+    }
+}
