@@ -403,7 +403,7 @@ impl Node {
                 "shrink",
                 compactor
                     .clone()
-                    .shrink_files(backend.clone(), stop.clone()),
+                    .shrink_files(backend.clone(), self.reads.clone(), stop.clone()),
             )?,
         ];
         for (name, task) in tasks {

@@ -17,7 +17,7 @@ use tracing::warn;
 use super::ReadAdmission;
 use crate::environment::Stopping;
 use crate::local::LocalState;
-use crate::wait::until_found;
+use crate::wait::{until, until_found};
 
 /// Minimum time between two checks for a shortage.
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
@@ -64,6 +64,8 @@ pub struct Holdings {
 #[derive(Default)]
 pub struct SlowReaders {
     registered: AtomicU64,
+    /// Number of checks that have begun.
+    checks: watch::Sender<u64>,
     /// Entries are dropped outside of the lock, since freeing a key index takes a while.
     entries: Mutex<BTreeMap<u64, Entry>>,
 }
@@ -116,6 +118,15 @@ impl SlowReaders {
         }
     }
 
+    /// Waits until the readers that keep too much by now were evicted, and have had a moment to let go. Cancel safe.
+    pub(crate) async fn settled(&self) {
+        if self.entries.lock().is_empty() {
+            return;
+        }
+        let next = *self.checks.borrow() + 1;
+        until(self.checks.subscribe(), |begun| *begun > next).await;
+    }
+
     /// Evicts readers whenever something is short, until the runtime stops.
     pub(crate) async fn run(
         &self,
@@ -124,6 +135,7 @@ impl SlowReaders {
         disk: LowDiskSpace,
     ) {
         loop {
+            self.checks.send_modify(|checks| *checks += 1);
             let begun = Instant::now();
             self.free_shares(admission.take_lacking_bytes());
             if self.free_past(local, disk.clone()).await.is_err() {
@@ -218,15 +230,18 @@ fn with_largest(sizes: &[(u64, u64)], limit: u64) -> u64 {
     limit.saturating_add(largest.unwrap_or(0))
 }
 
-/// Returns the readers whose history has no room. On a nearly full disk, they may keep as much as is still free: ending
-/// a backup that keeps less would hardly help.
+/// Returns the readers whose history has no room. On a nearly full disk, they may keep a quarter of what is free.
+/// The engine needs the rest, since it copies their history along with the store when it rewrites files.
 fn beyond_space(
     history: &[(u64, u64)],
     quota_bytes: u64,
     free_bytes: Option<u64>,
 ) -> impl Iterator<Item = u64> {
     let limit = with_largest(history, quota_bytes);
-    beyond(history, limit.min(free_bytes.unwrap_or(u64::MAX)))
+    beyond(
+        history,
+        limit.min(free_bytes.map_or(u64::MAX, |free| free / 4)),
+    )
 }
 
 #[cfg(test)]
@@ -242,8 +257,8 @@ mod tests {
             (u64::MAX, None, &[][..]),
             (10, None, &[]),
             (9, None, &[2, 1]),
-            (1000, Some(110), &[]),
-            (1000, Some(109), &[2, 1]),
+            (1000, Some(440), &[]),
+            (1000, Some(439), &[2, 1]),
             (1000, Some(0), &[3, 2, 1]),
         ] {
             let found = Vec::from_iter(beyond_space(&history, quota_bytes, free_bytes));

@@ -26,6 +26,7 @@ use crate::effects::{Effect, Signal};
 use crate::error::{Halt, ProposeError};
 use crate::leases::Lessor;
 use crate::local::LocalState;
+use crate::reads::Reads;
 use crate::settings::AutoCompaction;
 use crate::writes::Writes;
 
@@ -256,6 +257,7 @@ impl Compactor {
     pub(crate) async fn shrink_files(
         self: Arc<Self>,
         backend: Arc<dyn Backend>,
+        reads: Arc<Reads>,
         stop: CancellationToken,
     ) {
         while stop
@@ -264,6 +266,13 @@ impl Compactor {
             .is_some()
         {
             backend.purge_log();
+
+            // A rewrite copies the history that slow readers keep, which could fill the disk.
+            let settled = reads.slow_readers().settled();
+            if stop.run_until_cancelled(settled).await.is_none() {
+                return;
+            }
+
             let store = self.local.store.clone();
             let shrunk = self
                 .local
