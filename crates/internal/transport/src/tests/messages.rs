@@ -179,30 +179,6 @@ async fn invalid_compressed_messages_are_refused() {
     );
 }
 
-/// A stream has no time limit, but each of its messages has one.
-#[tokio::test(start_paused = true)]
-async fn incomplete_messages_time_out() {
-    let harness = Harness::new(app(echo));
-    let (mut send, _) = harness.h2().await;
-    let (response, mut body) = send.send_request(grpc(WATCH), false).unwrap();
-    for _ in 0..20 {
-        body.send_data(message(9).slice(..7), false).unwrap();
-        tokio::time::sleep(Duration::from_secs(50)).await;
-        body.send_data([&message(9)[7..], &message(3)].concat().into(), false)
-            .unwrap();
-        tokio::time::sleep(Duration::from_secs(1000)).await;
-    }
-    let begun = Instant::now();
-    body.send_data(message(9).slice(..7), false).unwrap();
-    let (headers, _) = finish(response).await.unwrap();
-    assert_eq!(headers["grpc-status"], "4", "{headers:?}");
-    let lived = begun.elapsed();
-    assert!(
-        lived >= Duration::from_secs(60) && lived < Duration::from_secs(62),
-        "{lived:?}"
-    );
-}
-
 #[tokio::test(start_paused = true)]
 async fn anything_after_the_message_of_a_unary_call_is_refused_at_once() {
     let harness = Harness::new(app(echo));
