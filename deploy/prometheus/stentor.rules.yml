@@ -140,6 +140,12 @@ groups:
         annotations:
           summary: The scheduled snapshots of {{ $labels.instance }} keep failing.
 
+      - alert: StentorCacheDisagrees
+        expr: max by (namespace, job) (stentor_journal_disagreements) > 0
+        labels: {severity: critical}
+        annotations:
+          summary: "A cache of {{ $labels.job }} has changes that its database lacks, so writes may be lost."
+
       - alert: StentorJournalGrowing
         expr: |
           sum by (namespace, job) (increase(stentor_journal_failed_snapshots_total[30m])) > 0

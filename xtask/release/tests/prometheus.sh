@@ -281,13 +281,22 @@ fires StentorRequestsSlow "$(on 7)"
 kill $!
 stop 7
 
-step "a database becomes slow, refuses snapshots, and stops"
+step "a member returns from a copy of a database, which then becomes slow, refuses snapshots, and stops"
 start_postgres
 stentor journal create --journal postgres://stentor@127.0.0.1/stentor
+as_postgres psql --quiet --host 127.0.0.1 --username postgres -c 'CREATE DATABASE copy TEMPLATE stentor OWNER stentor'
 stentor --journal postgres://stentor@127.0.0.1/stentor --data-dir data/m10 --snapshot-count 1 \
     --listen-client-urls http://127.0.0.10:2379 --advertise-client-urls http://127.0.0.10:2379 >m10.log 2>&1 &
 ready 10
 scrape stentor-journal 10
+rehearsal=(--data-dir data/m11 --listen-client-urls http://127.0.0.11:2379 --advertise-client-urls http://127.0.0.11:2379)
+stentor --journal postgres://stentor@127.0.0.1/copy "${rehearsal[@]}" >m11.log 2>&1 &
+ready 11
+put 11 rehearsed 1
+kill $!
+wait $! || true
+stentor --journal postgres://stentor@127.0.0.1/stentor "${rehearsal[@]}" >>m11.log 2>&1 &
+fires StentorCacheDisagrees 'job="stentor-journal"'
 sql() { as_postgres psql --quiet --host 127.0.0.1 --username stentor -c "$1"; }
 sql "CREATE FUNCTION slow() RETURNS trigger LANGUAGE plpgsql AS 'BEGIN PERFORM pg_sleep(0.6); RETURN NEW; END'"
 sql "CREATE TRIGGER slow BEFORE INSERT ON stentor_rows FOR EACH ROW EXECUTE FUNCTION slow()"

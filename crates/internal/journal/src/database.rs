@@ -62,8 +62,11 @@ pub trait Database: Send + Sync {
     /// Sets [`Head::is_lost`], if the head has this label.
     fn mark_lost(&self, label: Bytes) -> Call<'_, ()>;
 
-    /// If the head has the label `old`: gives it the label `new`, clears [`Head::is_lost`], and appends `batch`.
-    /// Returns whether it did.
+    /// Sets [`Head::disagreements`] to `new`, if it is `old` and the head has this label. Returns whether it did.
+    fn swap_disagreements(&self, label: Bytes, old: Bytes, new: Bytes) -> Call<'_, bool>;
+
+    /// If the head has the label `old`: gives it the label `new`, clears [`Head::is_lost`] and
+    /// [`Head::disagreements`], and appends `batch`. Returns whether it did.
     fn reopen(&self, old: Bytes, new: Bytes, batch: Batch) -> Call<'_, bool>;
 
     /// Makes snapshot `id` the head's *draft*, the only one that can be published. It replaces any earlier draft.
@@ -141,8 +144,10 @@ pub struct Head {
     pub label: Bytes,
     /// Place of the last row.
     pub end: Place,
-    /// True if a member has found that confirmed rows are missing.
+    /// True if a running member has found that confirmed rows are missing.
     pub is_lost: bool,
+    /// Encoded [`Disagreements`](crate::Disagreements). Usually empty.
+    pub disagreements: Bytes,
     /// The snapshot that was published last.
     pub snapshot: Option<Snapshot>,
 }

@@ -37,6 +37,7 @@
 //! ```
 
 mod database;
+mod disagreements;
 mod format;
 #[cfg(feature = "postgres")]
 pub mod postgres;
@@ -47,6 +48,7 @@ pub use database::{
     Append, Batch, Call, Database, DatabaseError, ErrorKind, Exchange, Head, Heartbeat, Place,
     Response, Row, Snapshot,
 };
+pub use disagreements::{Disagreement, Disagreements};
 pub use format::{Label, PeerMessage, Summary};
 pub use prefix::{Fault, verify};
 pub use protocol::{Committed, Cursor, Options, Peer, Protocol, Ready};

@@ -9,7 +9,8 @@ pub enum Fault {
     /// The journal has this label now: it is that of another cluster, or of a later generation.
     #[error("the journal was replaced by another one")]
     Replaced(Label),
-    /// The journal lacks rows that were confirmed. The member must [mark](crate::Database::mark_lost) it.
+    /// The journal lacks rows that were confirmed. A running member must [mark](crate::Database::mark_lost) it, and a
+    /// starting one must store a [`Disagreement`](crate::Disagreement).
     #[error(
         "this member has applied row {known}, which the database doesn't have: its journal ends with row {end}"
     )]

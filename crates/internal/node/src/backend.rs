@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use futures::stream::{self, BoxStream};
-use stentor_journal::DatabaseError;
+use stentor_journal::{DatabaseError, Disagreement};
 use stentor_proto::EtcdError;
 use stentor_proto::peerpb::peer_call::Request;
 use stentor_proto::peerpb::peer_reply::Response;
@@ -85,6 +85,11 @@ pub(crate) trait Backend: Subscriber + Any {
     /// Returns a warning if something is known to slow the database down.
     fn database_warning(&self) -> Option<String> {
         None
+    }
+
+    /// Returns the caches that disagree with the journal, and wait for an operator.
+    fn disagreements(&self) -> Vec<Disagreement> {
+        Vec::new()
     }
 
     /// Checks that clients may add and remove members.

@@ -61,7 +61,7 @@ mod start; // Wires everything together, and lists the tasks and locks.
 /// [`attach`](journal::attach) prepares a cache, and [`Node::start_on_journal`] starts a member on it.
 pub mod journal {
     pub use crate::error::JournalError;
-    pub use crate::replication::journal::{Attached, attach, create, restore};
+    pub use crate::replication::journal::{Attached, attach, create, declare_foreign, restore};
 }
 
 pub use admission::{

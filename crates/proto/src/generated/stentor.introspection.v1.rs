@@ -607,6 +607,9 @@ pub struct DiagnosticsResponse {
     /// folders with writes that the cluster has continued without
     #[prost(string, repeated, tag = "20")]
     pub lost_writes: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+    /// describes each cache with changes that the journal lacks, until an operator decides
+    #[prost(string, repeated, tag = "21")]
+    pub journal_disagreements: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
 }
 /// An address on which a member listens.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]

@@ -85,6 +85,11 @@ pub enum JournalCommand {
         /// The data directory with a snapshot to restore, or with a cache.
         from: PathBuf,
     },
+    /// Declare that a cache has run on a copy of the database.
+    DeclareForeign {
+        /// Id of the cache.
+        cache: u64,
+    },
     /// Delete a cluster.
     Delete {
         /// If false, only print what would be deleted.
@@ -146,6 +151,10 @@ fn parse(
     let verb = args
         .first()
         .is_some_and(|verb| is_journal && !verb.starts_with('-'))
+        .then(|| args.remove(0));
+    let cache = args
+        .first()
+        .is_some_and(|cache| verb.as_deref() == Some("declare-foreign") && !cache.starts_with('-'))
         .then(|| args.remove(0));
     // These options are not in the table of flags, so that neither a variable nor a file can set them.
     let is_forced = (is_salvage || verb.as_deref() == Some("delete"))
@@ -217,7 +226,13 @@ fn parse(
     let config = relay::relay(&values, is_relay, build::build(&values, &mut warnings)?)?;
     let config = journal::journal(&values, &variable, config)?;
     if is_journal && !is_check {
-        return journal_command(verb.as_deref(), is_forced, &by_flag, config);
+        return journal_command(
+            verb.as_deref(),
+            cache.as_deref(),
+            is_forced,
+            &by_flag,
+            config,
+        );
     }
     if is_salvage && config.journal.is_some() {
         return Err(usage!(
@@ -252,6 +267,7 @@ fn parse(
 /// Returns the command `stentor journal VERB`.
 fn journal_command(
     verb: Option<&str>,
+    cache: Option<&str>,
     is_forced: bool,
     by_flag: &Values,
     config: Config,
@@ -268,6 +284,14 @@ fn journal_command(
                 "`stentor journal restore` needs the flag --data-dir, with what to restore"
             ));
         }
+        Some("declare-foreign") => {
+            let Some(Ok(cache)) = cache.map(|cache| u64::from_str_radix(cache, 16)) else {
+                return Err(usage!(
+                    "`stentor journal declare-foreign` must be followed by the id of a cache, which `stentor journal list` prints"
+                ));
+            };
+            JournalCommand::DeclareForeign { cache }
+        }
         Some("delete") if by_flag.is_given("journal-cluster") => {
             JournalCommand::Delete { is_forced }
         }
@@ -278,7 +302,7 @@ fn journal_command(
         }
         _ => {
             return Err(usage!(
-                "`stentor journal` needs one of the commands create, list, restore and delete (--help explains them)"
+                "`stentor journal` needs one of the commands create, list, restore, declare-foreign and delete (--help explains them)"
             ));
         }
     };

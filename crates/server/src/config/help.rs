@@ -32,6 +32,7 @@ pub(crate) const JOURNAL: &str = "\
 Usage: stentor journal create --journal=URL [--journal-cluster=NAME]
        stentor journal list --journal=URL
        stentor journal restore --journal=URL [--journal-cluster=NAME] --data-dir=DIR
+       stentor journal declare-foreign CACHE --journal=URL [--journal-cluster=NAME]
        stentor journal delete --journal=URL --journal-cluster=NAME --force
 
 Manages the clusters in a PostgreSQL database. The variables of the server and --config-file are
@@ -41,10 +42,13 @@ accepted too, and flags take precedence over them.
       Create an empty cluster, and the tables if they are missing. Changes nothing if the cluster
       exists. Don't run it while the database is being restored
   list
-      Print the clusters in the database
+      Print the clusters in the database, and the caches that disagree with them
   restore
       Create a cluster from a directory that `stentorctl snapshot restore` has prepared, or from the
       cache of a stopped member. The name must be free
+  declare-foreign
+      Declare that a cache disagrees only because it has run on a copy of the database. CACHE is its
+      id, which `list` prints. Its member discards it at the next start
   delete
       Delete all data of a cluster whose members have stopped. This can't be undone. Without --force,
       only print what would be deleted
@@ -55,7 +59,7 @@ pub(crate) fn text() -> String {
     let mut out = String::from(
         "Usage: stentor [FLAGS]\n       stentor demo\n       stentor relay --source=URL [FLAGS]\n       \
          stentor salvage --data-dir=DIR [--wal-dir=DIR] [--force]\n       \
-         stentor journal create|list|restore|delete --journal=URL [FLAGS]\n\n\
+         stentor journal create|list|restore|declare-foreign|delete --journal=URL [FLAGS]\n\n\
          An etcd-compatible key-value store that puts Watch first. To try it, run `stentor demo`.\n\n\
          Write flags as --name=value, --name value, or with a single dash. If a flag is repeated, the last\n\
          value is used. Each flag has an environment variable STENTOR_NAME, and etcd's flags also ETCD_NAME.\n\

@@ -276,6 +276,7 @@ mod tests {
                 &["journal", "delete", JOURNAL, "--force"],
                 "--journal-cluster",
             ),
+            (&["journal", "declare-foreign", JOURNAL], "id of a cache"),
             (&["journal", "list"], "--journal"),
             (&["journal", "drop", JOURNAL], "delete"),
         ] {

@@ -61,22 +61,27 @@ impl Failure {
 
     /// Returns true if the cache may have acknowledged writes that the database lacks.
     pub(super) fn is_loss(&self) -> bool {
-        use JournalError::{Foreign, Lost, Unreadable};
+        use JournalError::{Disagrees, Foreign, Lost, Undecided, Unreadable};
         matches!(
             self.of_journal(),
-            Some(Lost(_) | Foreign { .. } | Unreadable(_))
+            Some(Lost(_) | Disagrees(_) | Undecided(_) | Foreign { .. } | Unreadable(_))
         )
     }
 
     /// Adds the place of the cache to the report of a loss. Returns other failures as they are.
     pub(super) fn with_cache(self, directory: Option<&Path>) -> Failure {
-        const GUIDE: &str = "see `The database has lost data` in docs/guides/postgresql.md";
         if !self.is_loss() {
             return self;
         }
-        self.unrepaired(directory.map_or(GUIDE.to_owned(), |directory| {
+
+        let section = match self.of_journal() {
+            Some(JournalError::Disagrees(_) | JournalError::Undecided(_)) => "A cache disagrees",
+            _ => "The database has lost data",
+        };
+        let guide = format!("see `{section}` in docs/guides/postgresql.md");
+        self.unrepaired(directory.map_or(guide.clone(), |directory| {
             let directory = directory.display();
-            format!("the cache in {directory} may have writes that the database lacks. Before you delete it, {GUIDE}")
+            format!("the cache in {directory} may have writes that the database lacks. Before you delete it, {guide}")
         }))
     }
 }

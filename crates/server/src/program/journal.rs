@@ -1,11 +1,12 @@
-//! The commands `stentor journal`, which create, list, restore and delete the clusters in a database.
+//! The commands `stentor journal`, which manage the clusters in a database.
 
 use std::error::Error;
 use std::fmt::Write as _;
 use std::path::Path;
 use std::time::Duration;
 
-use stentor_journal::{Database, DatabaseError, ErrorKind, Exchange};
+use stentor_journal::postgres::ClusterInfo;
+use stentor_journal::{Database, DatabaseError, Disagreements, ErrorKind, Exchange};
 use stentor_node::Environment;
 use stentor_node::journal::{self, JournalError};
 use tokio::time::{sleep, timeout};
@@ -35,14 +36,13 @@ pub(super) fn run(command: &JournalCommand, journal: &JournalConfig) -> Outcome 
                 JournalCommand::Create => create(journal).await,
                 JournalCommand::List => list(journal).await,
                 JournalCommand::Restore { from } => restore(journal, from).await,
+                JournalCommand::DeclareForeign { cache } => declare_foreign(journal, *cache).await,
                 JournalCommand::Delete { is_forced } => delete(journal, *is_forced).await,
             }
         })
 }
 
-async fn clusters(
-    journal: &JournalConfig,
-) -> Result<Vec<stentor_journal::postgres::ClusterInfo>, Box<dyn Error>> {
+async fn clusters(journal: &JournalConfig) -> Result<Vec<ClusterInfo>, Box<dyn Error>> {
     let database = journal.postgres().ok_or("this command needs PostgreSQL")?;
     let listed = timeout(LIST_TIME, database.clusters()).await;
     Ok(listed.map_err(|_| {
@@ -67,7 +67,7 @@ async fn list(journal: &JournalConfig) -> Outcome {
         "CLUSTER", "ROWS", "BYTES"
     );
     for cluster in clusters {
-        let state = if cluster.is_lost { "lost" } else { "ok" };
+        let state = state_of(&cluster);
         let _ = writeln!(
             text,
             "{:width$}  {:>10}  {:>14}  {state}",
@@ -77,6 +77,21 @@ async fn list(journal: &JournalConfig) -> Outcome {
         );
     }
     Ok(text)
+}
+
+fn state_of(cluster: &ClusterInfo) -> String {
+    if cluster.is_lost {
+        return "lost".to_owned();
+    }
+
+    match Disagreements::from_bytes(&cluster.disagreements) {
+        Ok(all) if all.open.is_empty() => "ok".to_owned(),
+        Ok(all) => {
+            let open: Vec<_> = all.open.iter().map(ToString::to_string).collect();
+            format!("undecided: {}", open.join("; "))
+        }
+        Err(fault) => fault.to_string(),
+    }
 }
 
 async fn create(journal: &JournalConfig) -> Outcome {
@@ -111,6 +126,13 @@ async fn restore(journal: &JournalConfig, from: &Path) -> Outcome {
     Ok(format!(
         "Created the cluster {0} from revision {revision}, with {keys} keys. Start its members with --journal-cluster={0}.\n",
         journal.cluster
+    ))
+}
+
+async fn declare_foreign(journal: &JournalConfig, cache: u64) -> Outcome {
+    journal::declare_foreign(&*journal.database(), cache, &Environment::system()).await?;
+    Ok(format!(
+        "Declared the cache {cache:x} foreign. Its member discards it at the next start.\n"
     ))
 }
 

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use stentor_client::{Client, KeyRange};
 use stentor_harness::cluster::Cluster as _;
-use stentor_harness::database::{Fate, Replication, Service, Tables};
+use stentor_harness::database::{Fate, Mishap, Replication, Service, Tables};
 use stentor_harness::in_process::{Disks, Setup, TestCluster};
 use stentor_journal::ErrorKind;
 use stentor_node::Halt;
@@ -16,8 +16,8 @@ use stentor_proto::etcdserverpb::kv_client::KvClient;
 use stentor_proto::etcdserverpb::maintenance_client::MaintenanceClient;
 use stentor_proto::etcdserverpb::request_op::Request;
 use stentor_proto::etcdserverpb::{
-    Compare, LeaseGrantRequest, MemberListRequest, MemberRemoveRequest, MoveLeaderRequest,
-    PutRequest, RequestOp, TxnRequest,
+    CompactionRequest, Compare, LeaseGrantRequest, MemberListRequest, MemberRemoveRequest,
+    MoveLeaderRequest, PutRequest, RequestOp, TxnRequest,
 };
 use stentor_proto::historypb::Moment;
 use stentor_proto::historypb::moment::At;
@@ -456,54 +456,144 @@ async fn a_dropped_renewal_of_a_checkpointed_lease_is_a_loss() {
     );
 }
 
-#[tokio::test(start_paused = true)]
-async fn a_loss_is_found_after_its_rows_were_trimmed() {
-    let database = Service::with_journal();
-    let disks = Disks::new();
-    let mut cluster = TestCluster::start_on_journal(&database, 1, &["--snapshot-count=10"]).await;
+const DISAGREEMENTS: &str = "stentor_journal_disagreements";
+
+/// Returns a stopped cluster whose database has lost a write that only the cache of member 3 has, and its revision.
+async fn lose_a_write(flags: &[&str]) -> (TestCluster, Service, i64) {
+    let (mut cluster, database) = start(flags).await;
+    cluster.put(1, "k", "kept").await.unwrap();
+    cluster.stop(1).await;
+    cluster.stop(2).await;
+
+    let backup = database.backup();
+    let lost = cluster.put(3, "k", "lost").await.unwrap();
+    cluster.stop(3).await;
+    database.restore(backup);
+    (cluster, database, lost)
+}
+
+/// Starts a member that must end before it serves clients, and returns why.
+async fn refusal(database: &Service, disks: &Disks) -> String {
     let mut config = Config::from_flags(&[]).unwrap();
     config.use_database(database.connect());
-    let start = |seed| {
-        Member::start(
-            &disks,
-            &config,
-            Setup::new(&[]).with_seed(seed).environment(),
-            None,
-            &|it| it,
-        )
-    };
-    let observer = start(101).await.unwrap();
-    observer.node.leadership.caught_up().await.unwrap();
-    database.set_replication(Replication::Lagging);
-    let lost = cluster.put(1, "k", "lost").await.unwrap();
-    until(|| observer.node.view().revision().get() == lost).await;
-    cluster.kill(1).await;
-    observer.stop().await;
-    disks.close();
-    let position = database.with_tables(|tables| *tables.rows.keys().last().unwrap());
+    let environment = Setup::new(&[]).with_seed(101).environment();
 
-    database.fail_over();
-    cluster.set_disks(1, Disks::new());
-    cluster.restart(1).await;
-    while database.with_tables(|tables| {
-        tables
-            .rows
-            .keys()
-            .next()
-            .is_some_and(|first| *first <= position + 1)
-    }) {
-        assert!(
-            cluster.put(1, "k", &"v".repeat(1_000)).await.unwrap() < 1_000,
-            "the journal is never trimmed"
-        );
-        sleep(Duration::from_millis(200)).await;
-    }
-    let observer = start(102).await.unwrap();
-    let halt = timeout(TIMEOUT, observer.node.writes.failed())
+    let reason = match Member::start(disks, &config, environment, None, &|it| it).await {
+        Ok(member) => {
+            let caught_up = timeout(TIMEOUT, member.node.leadership.caught_up()).await;
+            member.stop().await;
+            caught_up.unwrap().unwrap_err().to_string()
+        }
+        Err(error) => error.to_string(),
+    };
+    disks.close();
+    reason
+}
+
+async fn declare_foreign(database: &Service) {
+    let cache = database.disagreements().open[0].cache;
+    let environment = Setup::new(&[]).with_seed(102).environment();
+    stentor_node::journal::declare_foreign(&*database.connect(), cache, &environment)
         .await
         .unwrap();
-    assert!(matches!(halt, Halt::Journal(_)), "{halt}");
-    assert!(database.with_tables(|tables| tables.head.as_ref().is_some_and(|head| head.is_lost)));
+}
+
+/// Writes at member 1 until all rows so far are trimmed, and the next ten, since a cache may be a few rows ahead.
+async fn trim(cluster: &TestCluster, database: &Service) {
+    let position = database.backup().head.unwrap().end.position + 10;
+    while database.with_tables(|tables| tables.rows.range(..=position).next().is_some()) {
+        let revision = cluster.put(1, "other", &"v".repeat(1_000)).await.unwrap();
+        assert!(revision < 1_000, "the journal is never trimmed");
+        sleep(Duration::from_millis(200)).await;
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_disagreement_outlasts_its_cache_and_all_members_until_the_loss_is_accepted() {
+    let (mut cluster, database, lost) = lose_a_write(&[]).await;
+    cluster.restart(1).await;
+    let reason = refusal(&database, cluster.disks(3)).await;
+    assert_eq!(cluster.put(1, "other", "v").await.unwrap(), lost);
+    assert!(reason.contains("this member doesn't start"), "{reason}");
+
+    cluster.stop(1).await;
+    cluster.set_disks(3, Disks::new());
+    cluster.restart(3).await;
+    assert_eq!(cluster.scrape(3, DISAGREEMENTS).await, Some(1.0));
+
+    cluster.restart_with(2, "--force-new-cluster").await;
+    assert_eq!(cluster.scrape(2, DISAGREEMENTS).await, Some(0.0));
+    let mut watching = Watching::open(cluster.channel(2)).await;
+    let id = watching.watch(from(lost + 1, everything())).await;
+    assert!(watching.until_compacted(id).await > lost);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_disagreement_keeps_a_stopped_cluster_from_starting_until_it_is_decided() {
+    let (mut cluster, database, _) = lose_a_write(&[]).await;
+    refusal(&database, cluster.disks(3)).await;
+    for disks in [cluster.disks(1), &Disks::new()] {
+        let reason = refusal(&database, disks).await;
+        assert!(reason.contains("the cluster stays stopped"), "{reason}");
+    }
+
+    declare_foreign(&database).await;
+    cluster.restart(3).await;
+    assert_eq!(cluster.get(3, "k").await.unwrap().unwrap(), "kept");
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_disagreement_does_not_stop_a_member_that_was_cut_off_meanwhile() {
+    let (mut cluster, database, _) = lose_a_write(&[]).await;
+    let connection = database.connect();
+    let mut config = Config::from_flags(&[]).unwrap();
+    config.use_database(connection.clone());
+    let environment = Setup::new(&[]).with_seed(100).environment();
+    let running = Member::start(cluster.disks(1), &config, environment, None, &|it| it)
+        .await
+        .unwrap();
+    running.node.leadership.caught_up().await.unwrap();
+
+    connection.set_fates(|| Fate {
+        mishap: Some(Mishap::Refused),
+        ..Fate::default()
+    });
+    refusal(&database, cluster.disks(3)).await;
+    assert!(database.disagreements().blocker().is_some());
+    connection.set_fates(Fate::default);
+    running.node.leadership.caught_up().await.unwrap();
+
+    cluster.restart(2).await;
+    let revision = cluster.put(2, "k", "v").await.unwrap();
+    until(|| running.node.view().revision().get() == revision).await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_disagreement_is_found_after_its_rows_were_trimmed_and_is_kept_after_a_compaction() {
+    let (mut cluster, database, _) = lose_a_write(&["--snapshot-count=10"]).await;
+    cluster.restart(1).await;
+    trim(&cluster, &database).await;
+    let reason = refusal(&database, cluster.disks(3)).await;
+    let revision = cluster.put(1, "k", "new").await.unwrap();
+    assert!(reason.contains("this member doesn't start"), "{reason}");
+
+    // Now not even the snapshot shows the difference.
+    let request = CompactionRequest {
+        revision,
+        physical: true,
+    };
+    cluster.kv(1).compact(request).await.unwrap();
+    trim(&cluster, &database).await;
+    let reason = refusal(&database, cluster.disks(3)).await;
+    assert!(reason.contains("this member doesn't start"), "{reason}");
+    assert_eq!(cluster.scrape(1, DISAGREEMENTS).await, Some(1.0));
+
+    declare_foreign(&database).await;
+    cluster.restart(3).await;
+    assert_eq!(cluster.get(3, "k").await.unwrap().unwrap(), "new");
+    cluster
+        .until_metric(1, DISAGREEMENTS, |open| open == Some(0.0))
+        .await;
 }
 
 /// Neither is listed as a member until the lineage has begun, which needs the clocks of both.

@@ -2,9 +2,11 @@
 
 use stentor_harness::process::{Postgres, READY, Server, ctl_command, free_port, to_text};
 use stentor_harness::programs;
+use stentor_proto::etcdserverpb::LeaseGrantRequest;
+use stentor_proto::etcdserverpb::lease_client::LeaseClient;
 
 use super::systemd::{spawn_as_service, wait_for};
-use super::{http_get, kv, output, refusal, start, stop, unstarted};
+use super::{channel, http_get, kv, output, refusal, retry, start, stop, unstarted};
 use crate::harness::{get, put, revision};
 
 const WAITING: &str = "waiting for the journal";
@@ -312,6 +314,108 @@ async fn the_default_cache_shows_a_loss_at_another_host_and_has_the_lost_write()
     assert!(journal(&standby, &restore).unwrap().contains("with 1 keys"));
 }
 
+fn copy_database(original: &mut Postgres, copy: &mut Postgres) {
+    let dump = original.primary().run("pg_dump", &[]).unwrap();
+    copy.primary().write_file("dump", &dump).unwrap();
+    copy.primary()
+        .run("psql", &["--set=ON_ERROR_STOP=1", "--file=data/dump"])
+        .unwrap();
+}
+
+/// Runs a member on a copy of the database, where it grants a lease without keys, and points it at the original.
+async fn rehearse(server: &mut Server, copy: &Postgres, original: &Postgres) {
+    server.set_variable("STENTOR_JOURNAL", Some(&copy.url()));
+    server.restart().unwrap();
+    let mut leases = LeaseClient::new(channel(server).await);
+    leases
+        .lease_grant(LeaseGrantRequest { id: 0, ttl: 1 })
+        .await
+        .unwrap();
+    stop(server).await;
+    server.set_variable("STENTOR_JOURNAL", Some(&original.url()));
+}
+
+/// Waits until a server reports so many disagreements. Returns the output of `doctor`, which is an error if it fails.
+async fn doctor_at(server: &Server, disagreements: u32) -> Result<String, String> {
+    let line = format!("\nstentor_journal_disagreements {disagreements}\n");
+    retry(async || {
+        let metrics = http_get(server.port, "/metrics");
+        metrics.contains(&line).then_some(()).ok_or(metrics)
+    })
+    .await;
+
+    let output = ctl_command(programs::stentorctl())
+        .args(["--endpoints", &server.endpoint(), "doctor"])
+        .arg("--skip=compaction,quota,backups,disk,clock")
+        .output()
+        .unwrap();
+    let text = to_text(&output.stdout);
+    if output.status.success() {
+        Ok(text)
+    } else {
+        Err(text)
+    }
+}
+
+#[tokio::test]
+async fn a_cache_that_disagrees_stops_only_its_member_until_the_operator_decides() {
+    let (Some(mut postgres), Some(mut copy)) = (postgres(), postgres()) else {
+        return;
+    };
+    let url = postgres.url();
+    journal(&url, &["create"]).unwrap();
+    copy_database(&mut postgres, &mut copy);
+    let mut staying = member(&url, &[]);
+    staying.restart().unwrap();
+    let before = replace(&staying, None, "real").await;
+
+    let mut returning = member(&url, &["--name=returning"]);
+    rehearse(&mut returning, &copy, &postgres).await;
+    let reason = refusal(&mut returning).await.to_string();
+    assert_eq!(replace(&staying, Some("real"), "on").await, before + 1);
+    let (_, advice) = reason.split_once("declare-foreign ").unwrap();
+    let (cache, _) = advice.split_once('`').unwrap();
+    let described = format!("cache {cache} of member returning");
+    assert!(
+        doctor_at(&staying, 1)
+            .await
+            .unwrap_err()
+            .contains(&described)
+    );
+    assert!(journal(&url, &["list"]).unwrap().contains(&described));
+
+    // The first decision: the cache is foreign, and revisions continue.
+    let mistyped = journal(&url, &["declare-foreign", "1"]).unwrap_err();
+    assert!(mistyped.contains("nothing was changed"), "{mistyped}");
+    journal(&url, &["declare-foreign", cache]).unwrap();
+    doctor_at(&staying, 0).await.unwrap();
+    returning.restart().unwrap();
+    assert_eq!(replace(&returning, Some("on"), "back").await, before + 2);
+    stop(&mut returning).await;
+
+    // That decision doesn't cover another cache, and deleting that one settles nothing.
+    let mut other = member(&url, &[]);
+    rehearse(&mut other, &copy, &postgres).await;
+    refusal(&mut other).await;
+    std::fs::remove_dir_all(other.data_dir()).unwrap();
+    other.restart().unwrap();
+    doctor_at(&other, 1).await.unwrap_err();
+    stop(&mut other).await;
+
+    // The second decision: it was a loss. The running member follows into the new lineage by itself.
+    assert_eq!(staying.logged(READY), 1);
+    other.flags.push("--force-new-cluster".to_owned());
+    other.restart().unwrap();
+    retry(async || {
+        (staying.logged(READY) == 2)
+            .then_some(())
+            .ok_or("not ready again")
+    })
+    .await;
+    assert!(replace(&staying, Some("back"), "new").await > before + 3);
+    assert!(journal(&url, &["list"]).unwrap().ends_with(" ok\n"));
+}
+
 #[tokio::test]
 async fn a_member_returns_from_a_copy_of_the_database_without_stopping_the_others() {
     let (Some(mut postgres), Some(mut copy)) = (postgres(), postgres()) else {
@@ -324,11 +428,7 @@ async fn a_member_returns_from_a_copy_of_the_database_without_stopping_the_other
     rehearsing.restart().unwrap();
     let before = replace(&rehearsing, None, "copied").await;
     stop(&mut rehearsing).await;
-    let dump = postgres.primary().run("pg_dump", &[]).unwrap();
-    copy.primary().write_file("dump", &dump).unwrap();
-    copy.primary()
-        .run("psql", &["--set=ON_ERROR_STOP=1", "--file=data/dump"])
-        .unwrap();
+    copy_database(&mut postgres, &mut copy);
 
     rehearsing.set_variable("STENTOR_JOURNAL", Some(&copy.url()));
     rehearsing.restart().unwrap();

@@ -10,7 +10,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use stentor_checks::random::Random;
 use stentor_harness::database::{Connection, Fate, Lie, Mishap, Replication, Service};
-use stentor_journal::{ErrorKind, Place};
+use stentor_journal::{ErrorKind, Label, Place};
 
 use crate::check::Disruptions;
 use crate::world::{World, WorldState, now};
@@ -27,6 +27,8 @@ pub(crate) struct Database {
     pub(crate) is_calm: bool,
     /// Label of the last journal that has lost confirmed rows.
     pub(crate) lost_label: Option<Bytes>,
+    /// Label of the last journal to which a member has returned from a copy.
+    pub(crate) copied_label: Option<Bytes>,
 }
 
 /// The link between a member and the database.
@@ -81,6 +83,7 @@ impl Database {
             links: vec![Link::default(); hosts],
             is_calm: false,
             lost_label: None,
+            copied_label: None,
         }
     }
 
@@ -93,6 +96,17 @@ impl Database {
                 .map(|head| head.end)
                 .unwrap_or_default()
         })
+    }
+
+    /// Returns the label of the primary's journal.
+    pub(crate) fn label(&self) -> Option<Bytes> {
+        self.service
+            .with_tables(|tables| Some(tables.head.as_ref()?.label.clone()))
+    }
+
+    /// Returns the generation of the primary's journal.
+    pub(crate) fn generation(&self) -> Option<u64> {
+        Some(Label::from_bytes(&self.label()?).ok()?.generation)
     }
 
     /// Returns the label of the journal if a member has marked it as lost.
@@ -217,7 +231,7 @@ impl DatabaseFaults {
         self.has_ended = true;
     }
 
-    /// Starts and ends the faults that are due, and checks that the journal isn't marked as lost without a reason.
+    /// Starts and ends the faults that are due, and checks that the journal has no mark or disagreement without a reason.
     pub(crate) fn step(
         &mut self,
         now: Duration,
@@ -285,6 +299,16 @@ impl DatabaseFaults {
             .is_some_and(|label| Some(label) != database.lost_label)
         {
             state.report("the journal is marked as lost, but has all confirmed rows".to_owned());
+        }
+
+        let label = database.label();
+        if label != database.lost_label
+            && label != database.copied_label
+            && let Some(open) = database.service.disagreements().open.first()
+        {
+            state.report(format!(
+                "the journal has all confirmed rows, but says: {open}"
+            ));
         }
     }
 

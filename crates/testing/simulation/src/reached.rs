@@ -203,6 +203,10 @@ reached! {
     journal_losses_while_running,
     journal_losses_found_at_start,
     journal_losses_without_caches,
+    /// Caches from a copy of the database with which a member has tried to start.
+    journal_foreign_caches,
+    /// Those of them for which the operator has accepted a loss, instead of declaring them foreign.
+    journal_disagreements_accepted,
 }
 
 /// Counters that only runs without relays need. Those with relays keep their members, and are too short for the

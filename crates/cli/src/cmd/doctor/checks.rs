@@ -153,6 +153,15 @@ fn health(cluster: &Cluster, found: &mut Findings) -> String {
             };
             found.problem(server, health_error, advice);
         }
+        for disagreement in server
+            .diagnostics
+            .iter()
+            .flat_map(|report| &report.journal_disagreements)
+        {
+            let advice = "Keep that cache: unless it has run on a copy of the database, it has writes that were lost.\n\
+                          See \"A cache disagrees\" in docs/guides/postgresql.md.";
+            found.problem(server, disagreement, advice);
+        }
         for folder in server
             .diagnostics
             .iter()

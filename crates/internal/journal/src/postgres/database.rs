@@ -47,6 +47,8 @@ pub struct ClusterInfo {
     pub name: String,
     /// True if a member has found that confirmed rows are missing, or if the head is missing.
     pub is_lost: bool,
+    /// [`Head::disagreements`].
+    pub disagreements: Bytes,
     /// Number of its stored rows.
     pub rows: u64,
     /// Size of its rows and snapshots, without PostgreSQL's overhead.
@@ -89,13 +91,12 @@ impl Postgres {
     /// Lists all clusters of the database, in the order of their names. Has no time limit, and is cancel safe.
     pub fn clusters(&self) -> Call<'_, Vec<ClusterInfo>> {
         let cluster = |row: &Row| {
-            let rows = number(row, "count")?;
-            let bytes = number(row, "bytes")?;
             Ok(ClusterInfo {
                 name: get(row, "cluster")?,
                 is_lost: get(row, "is_lost")?,
-                rows,
-                bytes,
+                disagreements: bytes(row, "disagreements")?,
+                rows: number(row, "count")?,
+                bytes: number(row, "bytes")?,
             })
         };
         Box::pin(async move {
@@ -372,6 +373,13 @@ impl Database for Postgres {
         })
     }
 
+    fn swap_disagreements(&self, label: Bytes, old: Bytes, new: Bytes) -> Call<'_, bool> {
+        Box::pin(async move {
+            let values = [Value::Bytes(&label), Value::Bytes(&old), Value::Bytes(&new)];
+            self.change(statements::SWAP_DISAGREEMENTS, &values).await
+        })
+    }
+
     fn reopen(&self, old: Bytes, new: Bytes, batch: Batch) -> Call<'_, bool> {
         Box::pin(async move {
             let digest = count(batch.digest % Place::MODULUS);
@@ -485,6 +493,7 @@ fn head(row: &Row) -> Result<Head, DatabaseError> {
         label: bytes(row, "label")?,
         end: place(row, "position", "checksum")?,
         is_lost,
+        disagreements: bytes(row, "disagreements")?,
         snapshot,
     })
 }

@@ -5,7 +5,7 @@ use super::error;
 use crate::{DatabaseError, ErrorKind};
 
 /// Version of the tables, as in `stentor_version`.
-const VERSION: i32 = 3;
+const VERSION: i32 = 4;
 
 /// The tables. No indexed column ever changes, so updates add nothing to an index. Messages are worthless after
 /// seconds, so their table is unlogged.
@@ -18,6 +18,7 @@ const TABLES: &str = r#"
         position bigint NOT NULL DEFAULT 0,
         checksum bigint NOT NULL DEFAULT 0,
         is_lost boolean NOT NULL DEFAULT false,
+        disagreements bytea NOT NULL DEFAULT '',
         draft bigint,
         snapshot_id bigint,
         snapshot_position bigint,
@@ -52,7 +53,7 @@ const TABLES: &str = r#"
         data bytea NOT NULL
     ) WITH (vacuum_truncate = false, toast.vacuum_truncate = false);
     CREATE INDEX ON stentor_messages (cluster, member);
-    INSERT INTO stentor_version VALUES (3);
+    INSERT INTO stentor_version VALUES (4);
 "#;
 
 /// Storage parameters:

@@ -95,7 +95,7 @@ pub(crate) const EXCHANGE: &str = concat!(
     server!(),
     " AS server, current_setting('fsync', true) IS DISTINCT FROM 'off' AS has_fsync, members, statuses, has_appended,
         $10 AND EXISTS (SELECT FROM stentor_messages WHERE cluster = $1 AND member = $2) AS has_messages,
-        label, position, checksum, is_lost,
+        label, position, checksum, is_lost, disagreements,
         snapshot_id, snapshot_position, snapshot_checksum, snapshot_chunks, snapshot_summary
     FROM (
         SELECT array_agg(member) AS members, array_agg(status) AS statuses
@@ -180,11 +180,20 @@ pub(crate) const MARK_LOST: &str = changing!(
     "changed AS (UPDATE stentor_heads SET is_lost = true FROM settings WHERE cluster = $1 AND label = $2 RETURNING 1)"
 );
 
+/// Parameters: label, old disagreements, new disagreements.
+pub(crate) const SWAP_DISAGREEMENTS: &str = changing!(
+    "changed AS (
+        UPDATE stentor_heads SET disagreements = $4 FROM settings
+        WHERE cluster = $1 AND label = $2 AND disagreements = $3 RETURNING 1
+    )"
+);
+
 /// Parameters: old label, new label, digest, data.
 pub(crate) const REOPEN: &str = changing!(
     "changed AS (
         UPDATE stentor_heads
-        SET label = $3, is_lost = false, position = position + 1, checksum = (checksum * 3 + $4) % 2305843009213693951
+        SET label = $3, is_lost = false, disagreements = '',
+            position = position + 1, checksum = (checksum * 3 + $4) % 2305843009213693951
         FROM settings WHERE cluster = $1 AND label = $2 RETURNING position, checksum
     ), appended AS (
         INSERT INTO stentor_rows (cluster, position, checksum, data) SELECT $1, position, checksum, $5 FROM changed
@@ -248,9 +257,11 @@ pub(crate) const TRIM: &str = concat!(
 
 /// Has no parameters. What is left of a cluster without a head counts as lost.
 pub(crate) const CLUSTERS: &str = "
-    SELECT cluster, coalesce(bool_or(is_lost), true) AS is_lost, sum(count) AS count, sum(bytes) AS bytes FROM (
-        SELECT cluster, is_lost, 0 AS count, 0 AS bytes FROM stentor_heads
-        UNION ALL SELECT cluster, NULL, 1, octet_length(data) FROM stentor_rows
-        UNION ALL SELECT cluster, NULL, 0, octet_length(data) FROM stentor_chunks
-        UNION ALL SELECT cluster, NULL, 0, 0 FROM stentor_members
+    SELECT cluster, coalesce(bool_or(is_lost), true) AS is_lost, sum(count) AS count, sum(bytes) AS bytes,
+        coalesce(string_agg(disagreements, ''), '') AS disagreements
+    FROM (
+        SELECT cluster, is_lost, disagreements, 0 AS count, 0 AS bytes FROM stentor_heads
+        UNION ALL SELECT cluster, NULL, NULL, 1, octet_length(data) FROM stentor_rows
+        UNION ALL SELECT cluster, NULL, NULL, 0, octet_length(data) FROM stentor_chunks
+        UNION ALL SELECT cluster, NULL, NULL, 0, 0 FROM stentor_members
     ) parts GROUP BY cluster ORDER BY cluster";

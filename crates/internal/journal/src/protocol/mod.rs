@@ -17,7 +17,9 @@ pub use self::peers::Peer;
 use self::peers::Peers;
 use crate::format::{Claim, Content, MemberStatus};
 use crate::prefix::follows;
-use crate::{Append, Exchange, Fault, Label, Place, Response, Snapshot, verify};
+use crate::{
+    Append, Disagreement, Disagreements, Exchange, Fault, Label, Place, Response, Snapshot, verify,
+};
 
 /// Maximum number of rows that one exchange reads.
 const MAX_ROWS: u32 = 1_024;
@@ -152,6 +154,8 @@ pub struct Protocol {
     /// Position and snapshot of the head in the last response.
     end: u64,
     snapshot: Option<Snapshot>,
+    /// The open disagreements when the members were last listed.
+    disagreements: Vec<Disagreement>,
     /// Position in the last hint since the last exchange began.
     hinted: u64,
     /// True if the last exchange returned rows of peers. More may follow, and hints may not work.
@@ -202,6 +206,7 @@ impl Protocol {
             cursor,
             end: 0,
             snapshot: None,
+            disagreements: Vec::new(),
             hinted: 0,
             expects_rows: false,
             is_paused: false,
@@ -246,6 +251,17 @@ impl Protocol {
     /// Returns the newest snapshot that this member knows.
     pub fn snapshot(&self) -> Option<&Snapshot> {
         self.snapshot.as_ref()
+    }
+
+    /// Returns the disagreements that wait for an operator. They are updated together with [`Protocol::peers`].
+    pub fn disagreements(&self) -> &[Disagreement] {
+        &self.disagreements
+    }
+
+    /// Returns true until an exchange has found this member's rows in the journal. Before that, they may stem from a
+    /// copy of the database, so [`Fault::Lost`] doesn't prove a loss.
+    pub fn is_starting(&self) -> bool {
+        self.status.beats == 0
     }
 
     /// Returns the leader of the cursor's term, if it is known to be active. A leader that has lost contact with the
@@ -612,6 +628,7 @@ impl Protocol {
         self.peers.record_server(server);
         if in_flight.lists_members {
             self.peers.listed(heartbeats, in_flight.began..now);
+            self.disagreements = Disagreements::from_bytes(&head.disagreements)?.open;
         }
         let read_position = self.peers.trusted_server().map(|_| self.end);
         let mut ready = Ready {

@@ -1,6 +1,6 @@
 //! Failures of a journal in a database.
 
-use stentor_journal::{DatabaseError, Fault};
+use stentor_journal::{DatabaseError, Disagreement, Fault};
 
 /// Reason why a member can't use its journal.
 #[derive(Clone, Debug, thiserror::Error)]
@@ -16,6 +16,18 @@ pub enum JournalError {
          member that has run on a copy of the database: its changes were never made here"
     )]
     Lost(#[source] Fault),
+    /// This member was starting with a cache that the journal doesn't continue. Running members aren't stopped.
+    #[error("this member doesn't start, because {0}. {advice}", advice = how_to_decide(.0))]
+    Disagrees(Disagreement),
+    /// Another member has reported such a cache while the cluster was stopped.
+    #[error("the cluster stays stopped, because {0}. {advice}", advice = how_to_decide(.0))]
+    Undecided(Disagreement),
+    /// An operator has named a cache that no member has reported.
+    #[error(
+        "no cache {0:x} disagrees with this cluster, and nothing was changed: check the id and --journal-cluster with \
+         `stentor journal list`"
+    )]
+    UnknownCache(u64),
     /// The cache belongs to another cluster.
     #[error(
         "the cache belongs to cluster {cache:x}, but the database has cluster {journal:x}: check --journal and \
@@ -57,6 +69,16 @@ pub enum JournalError {
     /// The store can't be read for a snapshot.
     #[error(transparent)]
     Store(#[from] stentor_mvcc::Error),
+}
+
+fn how_to_decide(disagreement: &Disagreement) -> String {
+    format!(
+        "If those changes were made on a copy of the database, run `stentor journal declare-foreign {:x}` with this \
+         member's --journal and --journal-cluster. Otherwise the database has lost acknowledged writes: keep a copy of \
+         that cache, and to continue without them, start one member once with --force-new-cluster. Deleting the cache \
+         settles nothing",
+        disagreement.cache
+    )
 }
 
 impl From<Fault> for JournalError {

@@ -9,7 +9,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures::future::BoxFuture;
-use stentor_journal::DatabaseError;
+use stentor_journal::{DatabaseError, Disagreement};
 use stentor_proto::EtcdError;
 use stentor_proto::peerpb::ProgressResponse;
 use stentor_raft::RaftStatus;
@@ -150,6 +150,11 @@ impl Leadership {
     /// Returns what slows the database of the journal down. Always `None` with Raft.
     pub fn database_warning(&self) -> Option<String> {
         self.backend.database_warning()
+    }
+
+    /// Returns the caches that disagree with the journal, and wait for an operator. Always empty with Raft.
+    pub fn disagreements(&self) -> Vec<Disagreement> {
+        self.backend.disagreements()
     }
 
     /// Returns the id of the leader that this member follows, which may be its own.

@@ -12,6 +12,7 @@ use super::{Register as _, from_1_ms};
 pub(crate) struct JournalMetrics {
     pub(crate) failing: Gauge,
     pub(crate) lost: Gauge,
+    pub(crate) disagreements: Gauge,
     pub(crate) position: Gauge,
     pub(crate) bytes_since_snapshot: Gauge,
     pub(crate) exchanges: Counter,
@@ -34,6 +35,10 @@ impl JournalMetrics {
             lost: registry.add(
                 "stentor_journal_lost",
                 "1 while this member exits because the database has lost acknowledged writes",
+            ),
+            disagreements: registry.add(
+                "stentor_journal_disagreements",
+                "Number of caches with changes that the journal lacks, until an operator decides",
             ),
             position: registry.add(
                 "stentor_journal_position",

@@ -115,6 +115,7 @@ impl Diagnostics {
             true => &self.local.metrics.disk.wal_fsync_duration,
             false => self.local.metrics.journal_append_duration(),
         };
+        let disagreements = self.leadership.disagreements();
         DiagnosticsResponse {
             header: Some(self.local.current_header()),
             certificates: certificates(&self.tls),
@@ -134,6 +135,7 @@ impl Diagnostics {
             log_syncs: syncs.count_above(Duration::ZERO),
             write_error: self.write_error(DatabaseError::to_string),
             journal_warning: self.leadership.database_warning().unwrap_or_default(),
+            journal_disagreements: disagreements.iter().map(ToString::to_string).collect(),
             #[cfg(feature = "rocksdb")]
             lost_writes: lost_writes(&self.data_dir),
             ..self.fixed.clone()

@@ -4,12 +4,13 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use stentor_journal::{
-    Batch, Cursor, Head, Heartbeat, Label, Options, Place, Protocol, Response, Row,
+    Batch, Cursor, Disagreements, Head, Heartbeat, Label, Options, Place, Protocol, Response, Row,
 };
 
 use crate::{Outcome, Target};
 
-/// Input: a row without its CRC, so that the decoder behind that is reached. It also serves as a status and as a label.
+/// Input: a row without its CRC, so that the decoder behind that is reached. It also serves as a status, as a
+/// label and as disagreements.
 pub const JOURNAL_ROW: Target = Target {
     name: "journal_row",
     decode,
@@ -27,6 +28,7 @@ const LABEL: Label = Label {
 
 fn decode(bytes: &[u8]) -> Outcome {
     let _ = Label::from_bytes(bytes);
+    let _ = Disagreements::from_bytes(bytes);
     let data = [bytes, &crc32c::crc32c(bytes).to_be_bytes()].concat();
     let Some(batch) = Batch::from_data(data.into()) else {
         return Outcome::Refused;

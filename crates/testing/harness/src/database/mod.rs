@@ -21,7 +21,8 @@ use std::time::Duration;
 use bytes::Bytes;
 use parking_lot::Mutex;
 use stentor_journal::{
-    Batch, Call, Database, DatabaseError, ErrorKind, Exchange, Label, Response, Snapshot,
+    Batch, Call, Database, DatabaseError, Disagreements, ErrorKind, Exchange, Label, Response,
+    Snapshot,
 };
 use tokio::sync::{Notify, oneshot, watch};
 use tokio::time::sleep;
@@ -165,6 +166,12 @@ impl Service {
     /// Reads or damages the tables of the primary.
     pub fn with_tables<T>(&self, call: impl FnOnce(&mut Tables) -> T) -> T {
         call(&mut self.0.lock().tables)
+    }
+
+    /// Returns the disagreements in the primary's head, or none if they can't be read.
+    pub fn disagreements(&self) -> Disagreements {
+        let head = self.with_tables(|tables| tables.head.clone().unwrap_or_default());
+        Disagreements::from_bytes(&head.disagreements).unwrap_or_default()
     }
 
     /// Changes how commits are replicated. With [`Replication::Working`], the standby catches up at once.
@@ -499,6 +506,10 @@ impl Database for Connection {
 
     fn mark_lost(&self, label: Bytes) -> Call<'_, ()> {
         self.write(move |tables| tables.mark_lost(&label))
+    }
+
+    fn swap_disagreements(&self, label: Bytes, old: Bytes, new: Bytes) -> Call<'_, bool> {
+        self.write(move |tables| tables.swap_disagreements(&label, &old, new))
     }
 
     fn reopen(&self, old: Bytes, new: Bytes, batch: Batch) -> Call<'_, bool> {

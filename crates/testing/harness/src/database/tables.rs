@@ -138,12 +138,23 @@ impl Tables {
         }
     }
 
+    pub(super) fn swap_disagreements(&mut self, label: &Bytes, old: &Bytes, new: Bytes) -> bool {
+        match &mut self.head {
+            Some(head) if head.label == label && head.disagreements == old => {
+                head.disagreements = new;
+                true
+            }
+            _ => false,
+        }
+    }
+
     pub(super) fn reopen(&mut self, old: &Bytes, new: Bytes, batch: Batch) -> bool {
         let Some(head) = self.head.as_mut().filter(|head| head.label == old) else {
             return false;
         };
         head.label = new;
         head.is_lost = false;
+        head.disagreements.clear();
         self.append(batch);
         true
     }

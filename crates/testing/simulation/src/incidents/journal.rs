@@ -1,20 +1,21 @@
-//! Incidents of runs on a journal: caches that are deleted or damaged, and a database that loses confirmed rows.
+//! Incidents of runs on a journal: caches that are deleted, damaged or foreign, and a database that loses confirmed rows.
 
 use std::time::Duration;
 
 use stentor_checks::history::{ClientRequest, ClientResponse};
 use stentor_checks::lineages::Origin;
 use stentor_harness::database::{Replication, Tables};
+use stentor_mvcc::engine::memory::MemoryEngine;
 
 use super::{Incidents, Step, Theme};
 use crate::check::Disruptions;
-use crate::harm::{Harm, Part};
+use crate::harm::{self, Harm, Part};
 use crate::world::WorldState;
 
 /// Time in which the faults of a spared host end.
 const SPARE_TIME: Duration = Duration::from_millis(100);
 
-/// Steps of a loss. Some name the *observer*: the member that must notice it.
+/// Steps of a loss, or of what looks like one. Some name the *observer*: the member that must notice it.
 #[derive(Clone, Copy, Debug)]
 pub(super) enum LossStep {
     /// Keeps faults away from the database and from the links of spared hosts, or ends that.
@@ -26,8 +27,15 @@ pub(super) enum LossStep {
     Lose,
     /// Waits until the journal is marked as lost.
     AwaitMark,
+    /// Makes the cache of a stopped member look as if it had run on a copy of the database, with `--force-new-cluster`.
+    Rehearse(usize),
+    /// Waits until a starting member has stored a disagreement.
+    AwaitDisagreement,
+    DeclareForeign,
     /// Sets `--force-new-cluster` for the next start, and announces a lineage.
     Accept(usize),
+    /// Waits until a member has noticed that a loss was accepted.
+    AwaitGeneration(usize),
 }
 
 /// The point that the database goes back to.
@@ -44,6 +52,9 @@ impl Incidents {
     pub(super) fn plan_on_journal(&mut self, state: &mut WorldState) -> Vec<Step> {
         let hosts = state.hosts.len();
         let host = self.random.below(hosts as u64) as usize;
+        if self.random.one_in(5) {
+            return self.plan_foreign_cache(host, state);
+        }
         if self.theme == Theme::Recovery && !self.random.one_in(4) {
             return self.plan_loss(host, state);
         }
@@ -80,7 +91,7 @@ impl Incidents {
     /// A loss can be noticed only by a member that has applied one of the rows, and that reaches the database before the
     /// others stop waiting for it. So the observer has no faults until then. The others do, unless they are stopped.
     fn plan_loss(&mut self, observer: usize, state: &mut WorldState) -> Vec<Step> {
-        use LossStep::{Accept, AwaitMark, AwaitWrite, Begin, Calm, Lose};
+        use LossStep::{Accept, AwaitDisagreement, AwaitMark, AwaitWrite, Begin, Calm, Lose};
         let all = 0..state.hosts.len();
         let keeps_running = self.random.below(5) < 3;
         let keeps_caches = self.random.one_in(2);
@@ -108,7 +119,7 @@ impl Incidents {
             steps.extend([
                 Step::Loss(Lose),
                 Step::Start(observer),
-                Step::Loss(AwaitMark),
+                Step::Loss(AwaitDisagreement),
             ]);
             steps.extend(all.clone().map(Step::Start));
         } else {
@@ -138,6 +149,49 @@ impl Incidents {
                 .map(Step::Start)
                 .chain(all.map(Step::AwaitHealth)),
         );
+        steps
+    }
+
+    /// A member returns from a copy of the database while the others run. It must not mark the journal as lost.
+    fn plan_foreign_cache(&mut self, host: usize, state: &mut WorldState) -> Vec<Step> {
+        use LossStep::{
+            Accept, AwaitDisagreement, AwaitGeneration, Calm, DeclareForeign, Rehearse,
+        };
+        let all = 0..state.hosts.len();
+        let mut steps = vec![
+            Step::Spare(host..host + 1),
+            Step::Pause(SPARE_TIME),
+            Step::AwaitHealth(host),
+            Step::Terminate(host),
+            Step::Loss(Rehearse(host)),
+            Step::Start(host),
+            self.pause(0, 3_000),
+            // A failover could drop a disagreement or a decision that isn't replicated yet.
+            Step::Loss(Calm(true)),
+            Step::Pause(SPARE_TIME),
+            Step::Loss(AwaitDisagreement),
+        ];
+
+        if self.theme == Theme::Recovery {
+            state.reached.journal_disagreements_accepted += 1;
+            let forced = self.random.below(all.end as u64) as usize;
+            steps.extend([
+                Step::Loss(Calm(false)),
+                Step::Spare(forced..forced + 1),
+                Step::Pause(SPARE_TIME),
+                Step::Kill(forced),
+                Step::Loss(Accept(forced)),
+                Step::Start(forced),
+                Step::AwaitLineage,
+            ]);
+        } else {
+            steps.extend([Step::Loss(DeclareForeign), Step::Loss(Calm(false))]);
+        }
+
+        steps.push(Step::Spare(0..0));
+        for host in all {
+            steps.extend([Step::Loss(AwaitGeneration(host)), Step::AwaitHealth(host)]);
+        }
         steps
     }
 
@@ -192,15 +246,43 @@ impl Incidents {
                     Some(backup) => database.service.restore(backup),
                     None => database.service.fail_over(),
                 }
-                database.lost_label = database
-                    .service
-                    .with_tables(|tables| Some(tables.head.as_ref()?.label.clone()));
+                database.lost_label = database.label();
                 disruptions.restored_at.get_or_insert(now);
             }
             LossStep::AwaitMark => drop(database.marked_label()?),
+            LossStep::Rehearse(host) => {
+                // An empty cache would have nothing to disagree about.
+                state.hosts[host].disks.engine().write_back();
+                let disks = harm::copy(&state.hosts[host].disks);
+                let engine = MemoryEngine::open(&disks.engine()).ok()?;
+                let mut identity = stentor_state::identity(&engine).ok()??;
+                // The count sets this cache apart from those that were declared foreign before.
+                state.reached.journal_foreign_caches += 1;
+                identity.journal_generation += state.reached.journal_foreign_caches;
+                stentor_state::set_identity(&engine, &identity).ok()?;
+                state.hosts[host].disks = disks;
+                database.copied_label = database.label();
+            }
+            LossStep::AwaitDisagreement => drop(database.service.disagreements().open.pop()?),
+            LossStep::DeclareForeign => {
+                let mut all = database.service.disagreements();
+                all.declare_foreign(all.open.first()?.cache);
+                database.service.with_tables(|tables| {
+                    tables.head.as_mut()?.disagreements = all.to_bytes();
+                    Some(())
+                })?;
+            }
+            LossStep::AwaitGeneration(host) => {
+                let node = state.hosts[host].node.upgrade()?;
+                if node.identity().journal_generation != database.generation()? {
+                    return None;
+                }
+            }
             LossStep::Accept(host) => {
+                let kept = self.loss.take().map_or(revision, |loss| loss.revision);
+                disruptions.restored_at.get_or_insert(now);
                 state.reached.forced_clusters += 1;
-                state.expect_lineage(Origin::Since(self.loss.take()?.revision), false);
+                state.expect_lineage(Origin::Since(kept), false);
                 state.hosts[host].forces_new_cluster = true;
             }
         }

@@ -70,7 +70,12 @@ impl Twins {
             1..3 => same!(self, database => database.mark_lost(old.clone())),
             3..15 => same!(self, database => database.create(old.clone())),
             15..20 => same!(self, database => database.forget(id)),
-            20..35 => {
+            20..27 => {
+                let stored = tables.head.unwrap_or_default().disagreements;
+                let expected = if random.random_bool(0.7) { stored } else { new };
+                same!(self, database => database.swap_disagreements(old.clone(), expected.clone(), batch.data.clone()));
+            }
+            27..35 => {
                 same!(self, database => database.reopen(old.clone(), new.clone(), batch.clone()));
             }
             35..43 if tables.head.is_some() => same!(self, database => database.start_snapshot(id)),
@@ -219,10 +224,11 @@ pub(super) async fn compare(url: &str) -> Result<()> {
         let rows = tables.rows.len() as u64;
         let bytes = sizes.sum::<usize>() as u64;
         if tables.head.is_some() || !tables.chunks.is_empty() {
-            let is_lost = tables.head.is_none_or(|head| head.is_lost);
+            let is_lost = tables.head.as_ref().is_none_or(|head| head.is_lost);
             expected.push(ClusterInfo {
                 name: name.clone(),
                 is_lost,
+                disagreements: tables.head.unwrap_or_default().disagreements,
                 rows,
                 bytes,
             });

@@ -191,14 +191,14 @@ async fn an_unfit_database_gets_a_clear_message_and_is_used_once_it_is_fit() -> 
     let mut member = Member::join(&url, 1).await?;
     let changes = [
         (
+            "UPDATE stentor_version SET version = 5",
             "UPDATE stentor_version SET version = 4",
-            "UPDATE stentor_version SET version = 3",
             Refused,
-            "version 4",
+            "version 5",
         ),
         (
             "UPDATE stentor_version SET version = 2; ALTER TABLE stentor_chunks RENAME TO stentor_pieces",
-            "UPDATE stentor_version SET version = 3; ALTER TABLE stentor_pieces RENAME TO stentor_chunks",
+            "UPDATE stentor_version SET version = 4; ALTER TABLE stentor_pieces RENAME TO stentor_chunks",
             Refused,
             "version 2",
         ),

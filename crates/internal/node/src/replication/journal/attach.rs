@@ -1,12 +1,11 @@
 //! The work before a member starts: creates, restores or reopens the journal, and compares the cache with it.
 
 use std::sync::Arc;
-use std::time::Duration;
 
 use futures::future::BoxFuture;
 use stentor_journal::{
-    Batch, Cursor, Database, DatabaseError, ErrorKind, Exchange, Fault, Head, Label, Place,
-    Response, Summary, verify,
+    Batch, Cursor, Database, DatabaseError, Disagreement, Disagreements, ErrorKind, Fault, Head,
+    Label, Place, Summary, verify,
 };
 use stentor_mvcc::LogPosition;
 use stentor_proto::Revision;
@@ -16,8 +15,9 @@ use tokio::time::sleep;
 use tracing::warn;
 
 use super::driver::own_entry;
+use super::inspector::Inspector;
 use super::outage::{Outage, call_timeout, with_timeout};
-use super::{cursor_of, snapshots};
+use super::{cursor_of, disagreements, snapshots};
 use crate::cluster::new_lineage_id;
 use crate::environment::Environment;
 use crate::error::JournalError;
@@ -49,8 +49,8 @@ struct CachePosition {
     cursor: Cursor,
 }
 
-/// How a cache relates to a journal that has lost nothing, or whose loss was accepted.
-#[derive(Clone, Copy, PartialEq)]
+/// How a cache relates to a journal that isn't marked as lost.
+#[derive(PartialEq)]
 enum CacheState {
     /// The member continues with the cache.
     Usable,
@@ -58,16 +58,21 @@ enum CacheState {
     Diverged,
     /// The cache may have writes whose loss was accepted.
     Outdated,
+    /// The journal lacks changes of the cache, and no operator has said why. The member doesn't start.
+    Disagrees(Disagreement),
+    /// An operator has declared that those changes were made on a copy of the database.
+    DeclaredForeign,
 }
 
 /// Opens a cache, and compares it with the journal in `database`. Empties the cache if it differs from the journal only
-/// in the members' bookkeeping, or if a loss was accepted. Doesn't use [`Storage::log`].
+/// in the members' bookkeeping, if it was declared foreign, or if a loss was accepted. Doesn't use
+/// [`Storage::log`].
 ///
 /// Keeps retrying while the database has a transient failure, or lacks the journal. Cancel safe.
 ///
 /// # Errors
 /// Returns [`StartError::Damaged`] if the cache is damaged; it can then be deleted. Returns [`StartError::Journal`] if
-/// the database refuses this member, or lacks data that the cache has.
+/// the database refuses this member, or lacks data that a cache has.
 pub fn attach<'a>(
     storage: Storage,
     database: Arc<dyn Database>,
@@ -91,7 +96,7 @@ pub fn attach<'a>(
                 call_timeout(settings.election_timeout),
             ),
             environment,
-            election_timeout: settings.election_timeout,
+            settings,
             is_forced: settings.force_new_cluster,
             reopening: (environment.random)().max(1),
         };
@@ -99,7 +104,7 @@ pub fn attach<'a>(
         let (label, head, cache_state) = loop {
             match check.attempt(known).await {
                 Ok(Some(found)) => break found,
-                Ok(None) => {}
+                Ok(None) | Err(JournalError::Replaced(_)) => {}
                 Err(JournalError::Database(error)) if !error.kind.needs_operator() => {
                     outage.failed(&error);
                     sleep(settings.election_timeout / 2).await;
@@ -115,7 +120,7 @@ pub fn attach<'a>(
             // Compacted history is kept under this id.
             log_id: stored
                 .and_then(|stored| stored.log_id)
-                .filter(|_| cache_state != CacheState::Outdated)
+                .filter(|_| matches!(cache_state, CacheState::Usable | CacheState::Diverged))
                 .or_else(|| Some((environment.random)())),
             journal_generation: label.generation,
             ..Identity::default()
@@ -125,6 +130,9 @@ pub fn attach<'a>(
         } else {
             match cache_state {
                 CacheState::Diverged => warn!("{}: replacing the cache", Fault::Diverged),
+                CacheState::DeclaredForeign => {
+                    warn!("the cache was declared foreign: replacing it")
+                }
                 _ => warn!("a loss was accepted: replacing the cache"),
             }
             store = open_store(received.begin()?, settings, environment)?;
@@ -198,64 +206,11 @@ fn usable_label(head: &Head) -> Result<Label, JournalError> {
     Ok(label)
 }
 
-/// Reads a journal without being a member. All attempts use the same id, so failed ones leave at most one heartbeat
-/// behind.
-struct Inspector<'a> {
-    database: &'a dyn Database,
-    /// Timeout of each call.
-    limit: Duration,
-    member: u64,
-    sequence: u64,
-}
-
-impl<'a> Inspector<'a> {
-    fn new(
-        database: &'a dyn Database,
-        environment: &Environment,
-        limit: Duration,
-    ) -> Inspector<'a> {
-        Inspector {
-            database,
-            limit,
-            member: (environment.random)(),
-            sequence: 0,
-        }
-    }
-
-    /// Reads the head, the heartbeats and the row after a position. Like any exchange, this fails on a deposed primary.
-    async fn read(&mut self, after: u64) -> Result<Response, DatabaseError> {
-        self.sequence += 1;
-        let Inspector {
-            database,
-            limit,
-            member,
-            sequence,
-        } = *self;
-        let exchange = Exchange {
-            member,
-            sequence,
-            after,
-            max_rows: 1,
-            max_bytes: 1,
-            lists_members: true,
-            ..Exchange::default()
-        };
-        let mut response = with_timeout(limit, database.exchange(exchange)).await?;
-        // If this fails, the leader removes the heartbeat.
-        let _ = with_timeout(limit, database.forget(member)).await;
-        // Ignore other inspectors, whose status is empty.
-        response
-            .heartbeats
-            .retain(|heartbeat| !heartbeat.status.is_empty());
-        Ok(response)
-    }
-}
-
 /// Compares a cache with the journal, and carries out `--force-new-cluster`.
 struct CacheCheck<'a> {
     inspector: Inspector<'a>,
     environment: &'a Environment,
-    election_timeout: Duration,
+    settings: &'a Settings,
     /// True until `--force-new-cluster` has had its effect.
     is_forced: bool,
     /// [`Label::reopening`] for all attempts.
@@ -268,114 +223,133 @@ impl CacheCheck<'_> {
         &mut self,
         known: Option<CachePosition>,
     ) -> Result<Option<(Label, Head, CacheState)>, JournalError> {
-        let Inspector {
-            database, limit, ..
-        } = self.inspector;
-        let mut response = match self
-            .inspector
-            .read(known.map_or(0, |known| known.cursor.place.position))
-            .await
-        {
-            // A cache, or an operator who accepts a loss, shows that the cluster isn't new.
-            Err(error)
-                if error.kind == ErrorKind::Missing && known.is_none() && !self.is_forced =>
-            {
-                return Err(DatabaseError::new(
-                    error.kind,
-                    format!("{}. {HOW_TO_CREATE}", error.cause),
-                )
-                .into());
-            }
-            response => response?,
+        let (head, cache_state) = match known {
+            Some(known) => self.compare(known).await?,
+            None => (self.read_without_cache().await?, CacheState::Usable),
         };
-        let mut verified = known.map_or(Ok(true), |known| {
-            verify(known.label, known.cursor.place, &response)
-        });
-        let mut cache_state = CacheState::Usable;
-        if let (Some(CachePosition { label, cursor }), Err(Fault::Lost { .. })) = (known, verified)
-        {
-            // Only the rows up to the last observable one matter. If this read can't tell, the running member finds out
-            // later.
-            response = self.inspector.read(cursor.observable.position).await?;
-            verified = verify(label, cursor.observable, &response);
-            if verified == Ok(true) {
-                cache_state = CacheState::Diverged;
-            }
-        }
-        let head = &response.head;
-        let label = usable_label(head)?;
+        let label = usable_label(&head)?;
+        let disagreements = Disagreements::from_bytes(&head.disagreements)?;
+
         if self.is_forced && label.reopening == self.reopening {
             warn!(
                 "began a new lineage with what the database has: remove --force-new-cluster before the next start"
             );
             self.is_forced = false;
         }
+        if self.is_forced {
+            let may_have_loss = head.is_lost
+                || !disagreements.open.is_empty()
+                || matches!(cache_state, CacheState::Disagrees(_));
+            if may_have_loss || !self.are_others_running().await? {
+                self.reopen(&head, known, &disagreements).await?;
+            } else {
+                warn!(
+                    "ignoring --force-new-cluster, since other members run and none has found a loss: remove the flag"
+                );
+                self.is_forced = false;
+            }
+            return Ok(None);
+        }
+
+        if head.is_lost {
+            return Err(Fault::MarkedLost.into());
+        }
+        if let CacheState::Disagrees(own) = cache_state {
+            let election_timeout = self.settings.election_timeout;
+            disagreements::report(&mut self.inspector, label, &own, election_timeout).await?;
+            return Err(JournalError::Disagrees(own));
+        }
+        if let Some(blocker) = disagreements.blocker()
+            && !self.are_others_running().await?
+        {
+            return Err(JournalError::Undecided(blocker.clone()));
+        }
+        Ok(Some((label, head, cache_state)))
+    }
+
+    async fn read_without_cache(&mut self) -> Result<Head, DatabaseError> {
+        match self.inspector.read(0).await {
+            // An operator who accepts a loss shows that the cluster isn't new.
+            Err(error) if error.kind == ErrorKind::Missing && !self.is_forced => {
+                let cause = format!("{}. {HOW_TO_CREATE}", error.cause);
+                Err(DatabaseError::new(error.kind, cause))
+            }
+            response => Ok(response?.head),
+        }
+    }
+
+    /// Returns the head of the journal, and the state of the cache.
+    async fn compare(&mut self, known: CachePosition) -> Result<(Head, CacheState), JournalError> {
+        let Cursor {
+            place, observable, ..
+        } = known.cursor;
+        let mut response = self.inspector.read(place.position).await?;
+        let mut verified = verify(known.label, place, &response);
+        let has_diverged = matches!(verified, Err(Fault::Lost { .. }));
+        if has_diverged {
+            // Only the rows up to the last observable one matter.
+            response = self.inspector.read(observable.position).await?;
+            verified = verify(known.label, observable, &response);
+        }
+
         // Keep the cache even if the other cluster was restored: nothing shows that it was restored from this data.
-        if let Some(known) = known.filter(|known| known.label.cluster_id != label.cluster_id) {
+        let label = usable_label(&response.head)?;
+        if known.label.cluster_id != label.cluster_id {
             return Err(JournalError::Foreign {
                 cache: known.label.cluster_id,
                 journal: label.cluster_id,
             });
         }
-        let loss = match verified {
-            Err(fault @ Fault::Lost { .. }) => {
-                with_timeout(limit, database.mark_lost(head.label.clone())).await?;
-                Some(fault)
-            }
-            _ => head.is_lost.then_some(Fault::MarkedLost),
+
+        let stored = Disagreements::from_bytes(&response.head.disagreements)?;
+        let own = Disagreement::new(&self.settings.name, known.label, known.cursor);
+        let state = match verified {
+            Ok(true) if has_diverged => CacheState::Diverged,
+            Ok(true) => CacheState::Usable,
+            // A cache of an earlier generation is still good if the journal has all of its rows.
+            Err(Fault::Replaced(_)) => match verify(label, place, &response) {
+                Ok(true) => CacheState::Usable,
+                _ => CacheState::Outdated,
+            },
+            _ if stored.is_foreign(own.cache) => CacheState::DeclaredForeign,
+            // The row that has shown the difference may be trimmed by now. A snapshot must not replace this cache.
+            _ if stored.is_open(own.cache) => CacheState::Disagrees(own),
+            Err(Fault::Lost { .. }) => CacheState::Disagrees(own),
+            // If these reads can't tell, the driver finds out later.
+            _ => CacheState::Usable,
         };
-        // A cache of an earlier generation is still good if the journal has all of its rows.
-        if let (Some(known), Err(Fault::Replaced(_))) = (known, verified)
-            && verify(label, known.cursor.place, &response) != Ok(true)
-        {
-            cache_state = CacheState::Outdated;
-        }
-        if !self.is_forced {
-            return loss.map_or(Ok(Some((label, response.head, cache_state))), |fault| {
-                Err(fault.into())
-            });
-        }
-        if loss.is_none() && self.are_others_running(&response).await? {
-            warn!(
-                "ignoring --force-new-cluster, since other members run and none has found a loss: remove the flag"
-            );
-            self.is_forced = false;
-            return Ok(None);
-        }
-        // Begin a new generation even if this member knows of no loss, since the cache of a later member may. Using the
-        // time keeps generations apart if a backup from before this one is restored.
-        let newest = label
-            .generation
-            .max(known.map_or(0, |known| known.label.generation));
-        let generation = newest
-            .saturating_add(1)
-            .max((self.environment.wall_unix_ms)());
-        let new = Label {
-            generation,
-            reopening: self.reopening,
-            ..label
-        }
-        .to_bytes();
-        // The next attempt sees whether this took effect, even if the call fails.
-        with_timeout(
-            limit,
-            database.reopen(head.label.clone(), new, self.new_lineage()),
-        )
-        .await?;
-        Ok(None)
+        Ok((response.head, state))
     }
 
-    /// Returns whether any heartbeat changes within two election timeouts.
-    async fn are_others_running(&mut self, before: &Response) -> Result<bool, DatabaseError> {
-        if before.heartbeats.is_empty() {
-            return Ok(false);
-        }
-        sleep(2 * self.election_timeout).await;
-        let after = self.inspector.read(0).await?;
-        Ok(after
-            .heartbeats
-            .iter()
-            .any(|heartbeat| !before.heartbeats.contains(heartbeat)))
+    async fn are_others_running(&mut self) -> Result<bool, DatabaseError> {
+        let election_timeout = self.settings.election_timeout;
+        self.inspector.are_members_running(election_timeout).await
+    }
+
+    /// Accepts a loss. The next attempt sees whether this took effect, even if the call fails.
+    async fn reopen(
+        &self,
+        head: &Head,
+        known: Option<CachePosition>,
+        disagreements: &Disagreements,
+    ) -> Result<(), JournalError> {
+        // Begin a new generation even if this member knows of no loss, since the cache of a later member may. Using the
+        // time keeps generations apart if a backup from before this one is restored.
+        let old = usable_label(head)?;
+        let reported = disagreements.open.iter().map(|open| open.generation);
+        let own = known.map(|known| known.label.generation);
+        let newest = reported.chain(own).fold(old.generation, u64::max);
+        let now = (self.environment.wall_unix_ms)();
+        let new = Label {
+            generation: newest.saturating_add(1).max(now),
+            reopening: self.reopening,
+            ..old
+        };
+
+        let database = self.inspector.database;
+        let call = database.reopen(head.label.clone(), new.to_bytes(), self.new_lineage());
+        with_timeout(self.inspector.limit, call).await?;
+        Ok(())
     }
 
     /// Returns a row that begins a new lineage: it bumps the revision, and compacts all earlier history.

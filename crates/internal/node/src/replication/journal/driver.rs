@@ -13,7 +13,7 @@ use futures::FutureExt as _;
 use futures::future::{BoxFuture, OptionFuture};
 use prost::Message as _;
 use stentor_journal::{
-    Cursor, DatabaseError, Fault, Label, Options, Place, Protocol, Ready, Response,
+    Cursor, DatabaseError, Disagreement, Fault, Label, Options, Place, Protocol, Ready, Response,
 };
 use stentor_mvcc::LogPosition;
 use stentor_proto::log_entry::{self, ProposalId};
@@ -27,10 +27,11 @@ use tokio_util::sync::CancellationToken;
 use tracing::{info, warn};
 
 use super::attach::Origin;
+use super::inspector::Inspector;
 use super::outage::{Outage, with_timeout};
 use super::{
-    ClusterState, Command, Journal, LoadedSnapshot, cursor_of, membership, messages, snapshots,
-    vitals_of,
+    ClusterState, Command, Journal, LoadedSnapshot, cursor_of, disagreements, membership, messages,
+    snapshots, vitals_of,
 };
 use crate::apply::{Work, halt_member};
 use crate::environment::yield_to_ready_tasks;
@@ -54,7 +55,7 @@ const MAX_COMMANDS: usize = 16;
 /// Election timeouts for which a stopping member tries to append what it has accepted.
 const LEAVE_TIMEOUTS: u32 = 2;
 
-/// Number of attempts to mark the journal as lost. If all fail, this member tries again at its next start.
+/// Number of attempts to mark the journal as lost. If all fail, this member's next start reports a disagreement.
 const MARK_LOST_ATTEMPTS: u32 = 10;
 
 /// The proposer of entries that no caller waits for.
@@ -215,8 +216,13 @@ impl Driver {
         let ended = self.drive(&stop).await;
         self.journal.state.send_modify(|state| state.peers.clear());
         let mut may_leave = true;
-        if let Err(halt) = ended {
+        if let Err(mut halt) = ended {
             self.feed.publish_no_leader();
+            if let Halt::Journal(JournalError::Lost(Fault::Lost { label, .. })) = halt
+                && self.protocol.is_starting()
+            {
+                halt = Halt::Journal(self.report_disagreement(label, &stop).await);
+            }
             // Stop serving before marking the loss, which may take many attempts.
             if let Halt::Journal(error) = &halt {
                 self.local
@@ -247,6 +253,38 @@ impl Driver {
                 self.journal.database.forget(self.local.id()),
             )
             .await;
+        }
+    }
+
+    /// Reports a cache that `attach` couldn't check, because its next row was trimmed. Waits for the database, as any
+    /// start does. Returns the error with which this member ends.
+    async fn report_disagreement(
+        &mut self,
+        label: Label,
+        stop: &CancellationToken,
+    ) -> JournalError {
+        let LocalState {
+            settings,
+            environment,
+            ..
+        } = &*self.local;
+        let election_timeout = settings.election_timeout;
+        let own = Disagreement::new(
+            &settings.name,
+            self.protocol.label(),
+            self.protocol.cursor(),
+        );
+        let database = &*self.journal.database;
+        let mut inspector = Inspector::new(database, environment, self.journal.call_timeout());
+
+        loop {
+            let report = disagreements::report(&mut inspector, label, &own, election_timeout);
+            match stop.run_until_cancelled(report).await {
+                None | Some(Ok(())) => return JournalError::Disagrees(own),
+                Some(Err(JournalError::Database(error))) => self.outage.failed(&error),
+                Some(Err(error)) => return error,
+            }
+            stop.run_until_cancelled(sleep(election_timeout / 2)).await;
         }
     }
 
@@ -621,17 +659,19 @@ impl Driver {
             .cursor()
             .bytes
             .saturating_sub(snapshots::summary_of(snapshot.as_ref()).bytes);
-        self.local
-            .metrics
-            .journal
-            .bytes_since_snapshot
-            .set(since_snapshot as i64);
+        let disagreements = self.protocol.disagreements().to_vec();
+
+        let metrics = &self.local.metrics.journal;
+        metrics.bytes_since_snapshot.set(since_snapshot as i64);
+        metrics.disagreements.set(disagreements.len() as i64);
+
         self.journal.state.send_modify(|state| {
             let error = state.error.take().filter(|_| self.outage.is_ongoing());
             *state = ClusterState {
                 peers,
                 snapshot,
                 needs_snapshot: self.protocol.needs_snapshot(),
+                disagreements,
                 error,
             };
         });

@@ -4,6 +4,8 @@
 //! which is only a *cache* of the journal:
 //!
 //! - `attach.rs`: compares the cache with the journal before a start; creates and restores journals.
+//! - `disagreements.rs`: stores and settles reports of caches that the journal doesn't continue.
+//! - `inspector.rs`: reads the journal without being a member.
 //! - `driver.rs`: the task that makes the exchanges, and feeds the applier.
 //! - `messages.rs`: calls between members.
 //! - `membership.rs`: adds members when they start, and removes them when their heartbeats stop.
@@ -11,7 +13,9 @@
 //! - `outage.rs`: the timeouts of calls to the database.
 
 mod attach;
+mod disagreements;
 mod driver;
+mod inspector;
 mod membership;
 mod messages;
 mod outage;
@@ -23,7 +27,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use prost::Message as _;
-use stentor_journal::{Cursor, Database, DatabaseError, Peer, PeerMessage, Place, Snapshot};
+use stentor_journal::{
+    Cursor, Database, DatabaseError, Disagreement, Peer, PeerMessage, Place, Snapshot,
+};
 use stentor_mvcc::LogPosition;
 use stentor_proto::EtcdError;
 use stentor_proto::peerpb::peer_call::Request;
@@ -36,6 +42,7 @@ use tokio::time::Instant;
 use tonic::Status;
 
 pub use self::attach::{Attached, attach, create, restore};
+pub use self::disagreements::declare_foreign;
 pub(crate) use self::driver::join;
 use self::messages::Calls;
 use crate::backend::Backend;
@@ -65,6 +72,7 @@ struct ClusterState {
     peers: BTreeMap<u64, Peer>,
     snapshot: Option<Snapshot>,
     needs_snapshot: bool,
+    disagreements: Vec<Disagreement>,
     error: Option<DatabaseError>,
 }
 
@@ -248,6 +256,10 @@ impl Backend for Journal {
 
     fn database_warning(&self) -> Option<String> {
         self.database.warning()
+    }
+
+    fn disagreements(&self) -> Vec<Disagreement> {
+        self.state.borrow().disagreements.clone()
     }
 
     fn check_reconfiguration(&self) -> Result<(), ProposeError> {

@@ -1,0 +1,76 @@
+//! Stores and settles the disagreements between caches and the journal.
+
+use std::time::Duration;
+
+use stentor_journal::{Database, Disagreement, Disagreements, Fault, Label};
+
+use super::inspector::Inspector;
+use super::outage::with_timeout;
+use super::snapshots::SNAPSHOT_CALL_TIMEOUT;
+use crate::environment::Environment;
+use crate::error::JournalError;
+
+/// Stores the disagreement of a starting member in the journal `label`. Cancel safe, and may be repeated.
+pub(super) async fn report(
+    inspector: &mut Inspector<'_>,
+    label: Label,
+    disagreement: &Disagreement,
+    election_timeout: Duration,
+) -> Result<(), JournalError> {
+    // Store it before looking for running members. That takes seconds, in which a stopped cluster could start, and
+    // reuse the revisions of lost writes.
+    let stored = update(inspector, label, |all| all.add(disagreement)).await?;
+
+    if stored.blocker().is_some() && inspector.are_members_running(election_timeout).await? {
+        update(inspector, label, Disagreements::set_cluster_continued).await?;
+    }
+    Ok(())
+}
+
+/// Declares that the changes of a cache were never made in this journal, so that its member replaces it at the next
+/// start. Cancel safe, and may be repeated.
+///
+/// # Errors
+/// Returns [`JournalError::UnknownCache`] if no member has reported this cache, or an error of the database.
+pub async fn declare_foreign(
+    database: &dyn Database,
+    cache: u64,
+    environment: &Environment,
+) -> Result<(), JournalError> {
+    let mut inspector = Inspector::new(database, environment, SNAPSHOT_CALL_TIMEOUT);
+    let label = Label::from_bytes(&inspector.read(0).await?.head.label)?;
+
+    let stored = update(&mut inspector, label, |all| all.declare_foreign(cache)).await?;
+    if !stored.is_foreign(cache) {
+        return Err(JournalError::UnknownCache(cache));
+    }
+    Ok(())
+}
+
+/// Changes the disagreements of the journal `label`, and returns the result. Starts over after a concurrent change.
+async fn update(
+    inspector: &mut Inspector<'_>,
+    label: Label,
+    change: impl Fn(&mut Disagreements),
+) -> Result<Disagreements, JournalError> {
+    loop {
+        let head = inspector.read(0).await?.head;
+        let found = Label::from_bytes(&head.label)?;
+        if found != label {
+            return Err(Fault::Replaced(found).into());
+        }
+
+        let old = Disagreements::from_bytes(&head.disagreements)?;
+        let mut new = old.clone();
+        change(&mut new);
+        if new == old {
+            return Ok(new);
+        }
+
+        let database = inspector.database;
+        let call = database.swap_disagreements(head.label, head.disagreements, new.to_bytes());
+        if with_timeout(inspector.limit, call).await? {
+            return Ok(new);
+        }
+    }
+}

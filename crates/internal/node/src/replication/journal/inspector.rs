@@ -1,0 +1,77 @@
+//! Access to a journal for commands, and for members that haven't started.
+
+use std::time::Duration;
+
+use stentor_journal::{Database, DatabaseError, Exchange, Response};
+use tokio::time::sleep;
+
+use super::outage::with_timeout;
+use crate::environment::Environment;
+
+/// Reads a journal without being a member. All attempts use the same id, so failed ones leave at most one heartbeat
+/// behind.
+pub(super) struct Inspector<'a> {
+    pub(super) database: &'a dyn Database,
+    /// Timeout of each call.
+    pub(super) limit: Duration,
+    member: u64,
+    sequence: u64,
+}
+
+impl<'a> Inspector<'a> {
+    pub(super) fn new(
+        database: &'a dyn Database,
+        environment: &Environment,
+        limit: Duration,
+    ) -> Inspector<'a> {
+        Inspector {
+            database,
+            limit,
+            member: (environment.random)(),
+            sequence: 0,
+        }
+    }
+
+    /// Reads the head, the heartbeats and the row after a position. Like any exchange, this fails on a deposed primary.
+    pub(super) async fn read(&mut self, after: u64) -> Result<Response, DatabaseError> {
+        self.sequence += 1;
+        let Inspector {
+            database,
+            limit,
+            member,
+            sequence,
+        } = *self;
+        let exchange = Exchange {
+            member,
+            sequence,
+            after,
+            max_rows: 1,
+            max_bytes: 1,
+            lists_members: true,
+            ..Exchange::default()
+        };
+        let mut response = with_timeout(limit, database.exchange(exchange)).await?;
+        // If this fails, the leader removes the heartbeat.
+        let _ = with_timeout(limit, database.forget(member)).await;
+        // Ignore other inspectors, whose status is empty.
+        response
+            .heartbeats
+            .retain(|heartbeat| !heartbeat.status.is_empty());
+        Ok(response)
+    }
+
+    /// Returns whether any heartbeat changes within two election timeouts.
+    pub(super) async fn are_members_running(
+        &mut self,
+        election_timeout: Duration,
+    ) -> Result<bool, DatabaseError> {
+        let before = self.read(0).await?.heartbeats;
+        if before.is_empty() {
+            return Ok(false);
+        }
+
+        sleep(2 * election_timeout).await;
+        let after = self.read(0).await?.heartbeats;
+        Ok(after.iter().any(|heartbeat| !before.contains(heartbeat)))
+    }
+}
