@@ -167,6 +167,12 @@ impl Memory {
             unit_bytes,
         }
     }
+
+    /// Returns how many bytes of entries may be on their way to a follower's disk. With the smallest
+    /// budget, that fills a gigabit link with a round trip of 100 ms.
+    pub(crate) fn replication_window_bytes(&self) -> u64 {
+        3 * self.unit_bytes as u64
+    }
 }
 
 /// Space quota of the store.

@@ -25,10 +25,11 @@
 //!    - Tasks that the server adds with [`Tasks::push`].
 //!
 //! `compaction`, `archive` and `checkpoints` block for long, so each has a thread of its own ([`Workers`]). The others
-//! are tasks of the serving runtime. So are the driver and the applier, although they block on the disk: see
+//! are tasks of the serving runtime. So are the log's writes and the applier, although they block on the disk: see
 //! docs/design/decisions/0006.
 //!
-//! Other tasks end with the object that they serve: a link to another member (`link.rs`), a store that is being
+//! Other tasks end with the object that they serve: a write or read of the log (`driver/disk.rs`),
+//! a link to another member (`link.rs`), a store that is being
 //! sent to one (`send_store.rs`), a stream of messages from one (`raft/service/`), and a write that
 //! holds a turn (`writes.rs`).
 //!
@@ -38,7 +39,7 @@
 //!
 //! - `BlockingMonitor::run` marks work that may wait for a disk. If it takes more than a few milliseconds, a separate
 //!   thread wakes a worker of the runtime, since the blocked worker may be responsible for polling the network.
-//! - `BlockingMonitor::release_lifo_slot` lets another worker run the task that was woken last, before this one blocks.
+//! - `BlockingMonitor::hand_over_polling` wakes that worker at once, before a write to a disk that is known to be slow.
 //! - `yield_to_ready_tasks` yields once to all tasks that are ready. The driver calls it before a sync under load, so
 //!   that their proposals share it, and the applier between two groups.
 //!
@@ -333,7 +334,7 @@ impl Node {
         });
         let running = Tasks {
             store: store.clone(),
-            // These are tasks although they block on the disk: docs/design/decisions/0006 explains why.
+            // The applier is a task although it blocks on the disk: docs/design/decisions/0006 explains why.
             driver: Workers::Tasks.spawn("log", driver)?,
             applier: Workers::Tasks.spawn("apply", applier.run(stop.clone()))?,
             others: node.spawn_others(tasks(node.clone()), received, stop)?,

@@ -8,8 +8,8 @@ pub enum ReplicaError {
     /// The log can't be written.
     #[error("the log can't be written ({0}): check the disk, then restart")]
     Log(#[source] LogError),
-    /// The log needs disk space or a file descriptor. Nothing is lost: call
-    /// [`Replica::advance`](super::Replica::advance) again later.
+    /// The log needs disk space or a file descriptor. Nothing is lost: run the
+    /// [next write](super::Replica::next_write) later.
     #[error(transparent)]
     Stalled(LogError),
     /// An entry can't be read.

@@ -3,7 +3,7 @@
 stentor_proto::failpoints! {
     /// Entries or a hard state are about to be appended to the log. With a value, the append fails.
     pub BEFORE_SAVE = "raftBeforeSave";
-    /// Entries or a hard state were appended, but no output has left the replica yet.
+    /// Entries or a hard state were appended, but the outputs that wait for them have not left yet.
     pub AFTER_SAVE = "raftAfterSave";
     /// A leader is about to send messages.
     pub BEFORE_LEADER_SEND = "raftBeforeLeaderSend";

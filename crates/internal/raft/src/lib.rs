@@ -2,8 +2,9 @@
 //!
 //! A library implements the Raft protocol. It is hidden behind this crate's own types, so that it can be replaced, and
 //! combined with a log on disk. [`Replica`] is the state machine of one member, without clock, tasks or sockets. Its
-//! driver passes in ticks, proposals and messages, then calls [`Replica::advance`], which writes the log and returns
-//! what has to be sent and applied. The crate doesn't know what entries mean.
+//! driver passes in ticks, proposals and messages, then calls [`Replica::advance`], which returns what has to be
+//! sent and applied. The driver runs each [`LogWrite`] and [`LogRead`] beside the replica, which goes on meanwhile.
+//! The crate doesn't know what entries mean.
 //!
 //! The driver and the links between members need the store and gRPC, so they are in `stentor-node`, in
 //! `replication/raft/`.
@@ -26,6 +27,9 @@ pub use error::{Refused, ReplicaError};
 pub use membership::{Change, Membership};
 pub use message::Message;
 pub use payload::Payload;
-pub use replica::{Committed, Follower, Options, Outputs, RaftStatus, Replica, Role};
+pub use replica::{
+    Committed, Fetched, Follower, LogRead, LogWrite, Options, Outputs, RaftStatus, Replica, Role,
+    Written,
+};
 pub use validation::InvalidMessage;
 pub use wire::WireError;

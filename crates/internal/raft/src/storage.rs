@@ -1,22 +1,137 @@
-//! Provides the log to the Raft library.
+//! Provides the log to the Raft library, as it will be once all queued writes are done.
 
 use std::cell::RefCell;
+use std::collections::VecDeque;
+use std::ops::Range;
 
 use raft::eraftpb::{self, EntryType};
 use raft::{GetEntriesContext, RaftState, StorageError};
 
-use crate::log::{self, EntryKind, Log, LogPosition, ReadError, Unavailable};
+use crate::log::{self, EntryKind, LimitedEntries, LogPosition, LogReader, ReadError, Unavailable};
 use crate::membership::Membership;
 
 /// The log, and other state that the library needs.
 pub(crate) struct Storage {
-    pub(crate) log: Log,
+    pub(crate) log: LogReader,
+    /// The entry before the first one. Queued writes change only what precedes it, or is in `tail`.
+    start: LogPosition,
+    last: LogPosition,
+    /// The entries of this run that aren't both written and committed yet. They end at `last`, and
+    /// hide the log's entries at the same indexes.
+    tail: VecDeque<log::Entry>,
+    tail_bytes: u64,
+    /// The entries for the next append that the library sends; see `replica/replication.rs`.
+    pub(crate) outgoing: RefCell<Vec<log::Entry>>,
     /// The membership as of `applied`.
     pub(crate) membership: Membership,
     /// The last applied entry.
     pub(crate) applied: LogPosition,
     /// The first read error. The library can't handle one in all places.
     pub(crate) failure: RefCell<Option<ReadError>>,
+}
+
+impl Storage {
+    /// Creates the storage for a log without queued writes.
+    pub(crate) fn new(log: LogReader, applied: LogPosition, membership: Membership) -> Storage {
+        Storage {
+            start: log.start(),
+            last: log.last(),
+            log,
+            tail: VecDeque::new(),
+            tail_bytes: 0,
+            outgoing: RefCell::default(),
+            membership,
+            applied,
+            failure: RefCell::default(),
+        }
+    }
+
+    pub(crate) fn start(&self) -> LogPosition {
+        self.start
+    }
+
+    pub(crate) fn last(&self) -> LogPosition {
+        self.last
+    }
+
+    pub(crate) fn tail_bytes(&self) -> u64 {
+        self.tail_bytes
+    }
+
+    /// Returns the index from which on entries don't come from the log.
+    pub(crate) fn tail_start(&self) -> u64 {
+        self.last.index + 1 - self.tail.len() as u64
+    }
+
+    /// Adds an entry, in place of all from its index on.
+    pub(crate) fn append(&mut self, entry: log::Entry) {
+        let kept = entry.position.index.saturating_sub(self.tail_start());
+        for replaced in self.tail.drain(kept as usize..) {
+            self.tail_bytes -= replaced.bytes();
+        }
+
+        self.last = entry.position;
+        self.tail_bytes += entry.bytes();
+        self.tail.push_back(entry);
+    }
+
+    /// Leaves the entries up to this index to the log, which must have them.
+    pub(crate) fn release(&mut self, through: u64) {
+        let count = (through + 1).saturating_sub(self.tail_start());
+        for released in self.tail.drain(..count as usize) {
+            self.tail_bytes -= released.bytes();
+        }
+    }
+
+    /// Removes the entries up to an applied one.
+    pub(crate) fn purge(&mut self, through: u64) {
+        if let Ok(term) = raft::Storage::term(self, through) {
+            self.start = LogPosition {
+                term,
+                index: through,
+            };
+        }
+    }
+
+    /// Removes all entries. The next one follows `start`.
+    pub(crate) fn reset(&mut self, start: LogPosition) {
+        self.start = start;
+        self.last = start;
+        self.tail.clear();
+        self.tail_bytes = 0;
+    }
+
+    /// Returns some entries from an existing one on, or `None` if that needs the disk.
+    pub(crate) fn entries_in_memory(&self, from: u64, max_bytes: u64) -> Option<Vec<log::Entry>> {
+        let mut older = Vec::new();
+        if from < self.tail_start() {
+            older = self
+                .log
+                .cached_entries(from, self.tail_start(), max_bytes)?;
+        }
+        Some(self.with_tail(older, from..self.last.index + 1, max_bytes))
+    }
+
+    /// Continues the `older` entries of a range, which come from the log, with those of the tail.
+    fn with_tail(
+        &self,
+        older: Vec<log::Entry>,
+        range: Range<u64>,
+        max_bytes: u64,
+    ) -> Vec<log::Entry> {
+        let next = range.start + older.len() as u64;
+        let Some(skipped) = next.checked_sub(self.tail_start()) else {
+            return older;
+        };
+        let newer = self
+            .tail
+            .range(skipped as usize..)
+            .take((range.end - next) as usize);
+
+        let mut taken = LimitedEntries::new(max_bytes);
+        taken.extend(older.into_iter().chain(newer.cloned()));
+        taken.entries
+    }
 }
 
 impl raft::Storage for Storage {
@@ -37,13 +152,22 @@ impl raft::Storage for Storage {
         low: u64,
         high: u64,
         max_size: impl Into<Option<u64>>,
-        _context: GetEntriesContext,
+        context: GetEntriesContext,
     ) -> raft::Result<Vec<eraftpb::Entry>> {
+        // Only the entries for a follower may be fetched asynchronously.
+        if context.can_async() {
+            return Ok(self.outgoing.take().into_iter().map(to_raft).collect());
+        }
+
+        let max_bytes = max_size.into().unwrap_or(u64::MAX);
         match self
             .log
-            .entries(low, high, max_size.into().unwrap_or(u64::MAX))
+            .entries(low, high.min(self.tail_start()), max_bytes)
         {
-            Ok(entries) => Ok(entries.into_iter().map(to_raft).collect()),
+            Ok(older) => {
+                let entries = self.with_tail(older, low..high, max_bytes);
+                Ok(entries.into_iter().map(to_raft).collect())
+            }
             Err(ReadError::Unavailable(unavailable)) => Err(unavailable.into()),
             Err(error) => {
                 self.failure.borrow_mut().get_or_insert(error);
@@ -55,15 +179,25 @@ impl raft::Storage for Storage {
     }
 
     fn term(&self, index: u64) -> raft::Result<u64> {
-        self.log.term(index).map_err(raft::Error::from)
+        if index < self.start.index {
+            return Err(Unavailable::Purged.into());
+        }
+        if index == self.start.index {
+            return Ok(self.start.term);
+        }
+        let Some(at) = index.checked_sub(self.tail_start()) else {
+            return Ok(self.log.term(index)?);
+        };
+        let entry = self.tail.get(at as usize).ok_or(Unavailable::Beyond)?;
+        Ok(entry.position.term)
     }
 
     fn first_index(&self) -> raft::Result<u64> {
-        Ok(self.log.start().index + 1)
+        Ok(self.start.index + 1)
     }
 
     fn last_index(&self) -> raft::Result<u64> {
-        Ok(self.log.last().index)
+        Ok(self.last.index)
     }
 
     /// Returns only the metadata of a snapshot. The store's data is added when it is sent.

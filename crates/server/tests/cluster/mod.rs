@@ -20,6 +20,7 @@ mod metrics;
 mod readiness;
 mod reads;
 mod repair;
+mod slow_disks;
 mod snapshots;
 mod stores;
 mod versions;

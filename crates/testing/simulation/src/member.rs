@@ -470,7 +470,24 @@ pub(crate) fn environment(seed: u64, clock_ms: Arc<AtomicI64>) -> Environment {
         random: Arc::new(move || Random::new(drawn.fetch_add(1, Ordering::Relaxed)).next()),
         workers: Workers::Tasks,
         dialer,
+        log_write_delay: Arc::new(disk_latency(seed)),
         ..Environment::system()
+    }
+}
+
+/// Returns the durations of a disk's writes. Most disks take longer than a message, and sometimes
+/// longer than an election.
+fn disk_latency(seed: u64) -> impl Fn() -> Duration {
+    let usual_ms = [0, 2, 10, 30][(seed % 4) as usize];
+    let drawn = AtomicU64::new(!seed);
+    move || {
+        let mut random = Random::new(drawn.fetch_add(1, Ordering::Relaxed));
+        let max_ms = if random.next().is_multiple_of(500) {
+            50 * usual_ms
+        } else {
+            usual_ms
+        };
+        Duration::from_millis(random.next() % (max_ms + 1))
     }
 }
 

@@ -75,9 +75,10 @@ impl BlockingMonitor {
         work()
     }
 
-    /// Lets another thread run the task that was woken last. By default the runtime keeps it for the current thread,
-    /// which may be about to block on a disk.
-    pub(crate) fn release_lifo_slot(&self) {
+    /// Makes another worker poll the network at once, instead of after the next check. Call it
+    /// right before spawning a task that will block for long. That task takes this thread, and the
+    /// runtime wakes a worker for the empty task that it has displaced.
+    pub(crate) fn hand_over_polling(&self) {
         if self.0.is_some() {
             tokio::spawn(async {});
         }

@@ -6,7 +6,7 @@ mod dial;
 
 use std::sync::Arc;
 use std::thread::JoinHandle;
-use std::time::{SystemTime, UNIX_EPOCH};
+use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use futures::future::BoxFuture;
 use tokio::sync::oneshot;
@@ -27,6 +27,9 @@ pub struct Environment {
     pub workers: Workers,
     /// Connects to other members.
     pub dialer: Dialer,
+    /// Returns how much longer the next write to the Raft log takes. A simulated disk can't block,
+    /// so its latency comes from here.
+    pub log_write_delay: Arc<dyn Fn() -> Duration + Send + Sync>,
     /// Cancelled if the member must stop before it has started. Opening a large store then gives up.
     pub stop_opening: CancellationToken,
 }
@@ -44,6 +47,7 @@ impl Environment {
             random: Arc::new(rand::random),
             workers: Workers::Threads,
             dialer: Dialer::system(),
+            log_write_delay: Arc::new(|| Duration::ZERO),
             stop_opening: CancellationToken::new(),
         }
     }

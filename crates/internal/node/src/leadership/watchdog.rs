@@ -4,7 +4,7 @@
 //! tell. A fault that all members share is no reason to leave one, until it has lasted for
 //! [`FAILOVER_TIME`].
 //!
-//! A task that hangs can't report it, so a separate task samples the driver and the applier.
+//! A task that hangs can't report it, so a separate task samples the log and the applier.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -31,9 +31,9 @@ impl Leadership {
         let mut watchdog = Watchdog::new(interval);
         loop {
             // Counting checks instead of time keeps a pause of the whole process from looking like a hang.
-            let ticks = local.progress.ticks();
+            let pulses = local.progress.log_pulses();
             sleep(interval).await;
-            let is_log_stalled = self.needs_ticks() && local.progress.ticks() == ticks;
+            let is_log_stalled = self.monitors_log() && local.progress.log_pulses() == pulses;
             local.progress.set_log_stalled(is_log_stalled);
 
             let liveness = watchdog.check(Sample {
@@ -62,9 +62,9 @@ impl Leadership {
         }
     }
 
-    /// Returns whether the driver must tick. Nothing can be committed behind the back of the only
+    /// Returns whether a stall of the log matters. Nothing can be committed behind the back of the only
     /// voter, and the driver of a journal uses no disk.
-    fn needs_ticks(&self) -> bool {
+    fn monitors_log(&self) -> bool {
         let view = self.local.view();
         let has_other_voters = view
             .members()
@@ -193,7 +193,7 @@ impl Watchdog {
         match now.quorum {
             // Another member may be a few entries ahead, but it gets no further either.
             Quorum::Alone | Quorum::Stalled => false,
-            // A driver that runs would notice by itself that it has lost the leader.
+            // With a working log, the member would campaign and so have no leader.
             Quorum::Unreachable if now.is_log_stalled => true,
             Quorum::Unreachable | Quorum::Reachable => {
                 now.applied_elsewhere >= self.awaited.unwrap_or(now.applied + 1)

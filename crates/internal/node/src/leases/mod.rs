@@ -199,6 +199,12 @@ impl Leases {
     /// # Errors
     /// Returns the errors of [`Leases::renew`], and `NotLeader` if this member is not the leader.
     pub(crate) async fn renew_here(&self, ids: &[i64]) -> Result<Vec<i64>, ProposeError> {
+        // The barrier may wait for this member's disk. A renewal that has arrived on time must not
+        // become late there, and extending a lease without promising it is always safe.
+        if self.local.progress.committed() > self.local.progress.applied() {
+            self.lessor.renew_now(ids);
+        }
+
         // This also waits until all acknowledged grants are applied, so the lessor doesn't report a new lease as gone.
         self.confirm_leadership().await?;
         let ttls = self.lessor.renew(ids).await?;

@@ -39,8 +39,7 @@ pub(crate) struct Progress {
     log_start: AtomicU64,
     /// Time of the last applied entry that has asked for a compaction, or 0.
     compacted_unix_ms: AtomicU64,
-    /// Number of ticks that Raft's driver has handled.
-    ticks: AtomicU64,
+    log_pulses: AtomicU64,
     is_log_stalled: AtomicBool,
     /// Size in bytes of the committed entries that wait for the applier.
     waiting_bytes: AtomicUsize,
@@ -87,16 +86,17 @@ impl Progress {
         self.compacted_unix_ms.store(time, Ordering::Relaxed);
     }
 
-    /// Returns the number of ticks that Raft's driver has handled.
-    pub(crate) fn ticks(&self) -> u64 {
-        self.ticks.load(Ordering::Relaxed)
+    /// Returns how often Raft's log has shown that it works: by finishing a write, or by having none
+    /// at a tick.
+    pub(crate) fn log_pulses(&self) -> u64 {
+        self.log_pulses.load(Ordering::Relaxed)
     }
 
-    pub(crate) fn count_tick(&self) {
-        self.ticks.fetch_add(1, Ordering::Relaxed);
+    pub(crate) fn count_log_pulse(&self) {
+        self.log_pulses.fetch_add(1, Ordering::Relaxed);
     }
 
-    /// Returns whether Raft's driver was stuck at the watchdog's last check.
+    /// Returns whether Raft's log was stuck at the watchdog's last check.
     pub(crate) fn is_log_stalled(&self) -> bool {
         self.is_log_stalled.load(Ordering::Relaxed)
     }

@@ -274,7 +274,7 @@ fn server(registry: &mut Registry) -> ServerMetrics {
         ),
         heartbeat_send_failures: registry.add(
             "etcd_server_heartbeat_send_failures",
-            "Number of log writes that took over two heartbeat intervals while this member led others",
+            "Number of heartbeats that this member sent over one interval late",
         ),
         learner_promote_successes: registry
             .add("etcd_server_learner_promote_successes", "Number of learners promoted through this member"),

@@ -13,7 +13,7 @@
 //! - `snapshot.rs`: writes a received snapshot to a new store.
 //!
 //! Writes don't wait for a timer: a single write is stored immediately, and under load a group contains everything that
-//! arrived during the last sync. While the driver waits for the disk, the applier processes the previous group.
+//! arrived during the last sync. While the log is being written, the applier processes the previous group.
 //!
 //! # The order of a commit
 //!

@@ -32,6 +32,11 @@ impl Cache {
         self.entries.get(usize::try_from(at).ok()?)
     }
 
+    /// Returns the entries from `from`, which must be cached, up to `to` (exclusive).
+    pub(super) fn range(&self, from: u64, to: u64) -> impl Iterator<Item = Entry> {
+        (from..to).map_while(|index| self.get(index).cloned())
+    }
+
     /// Appends entries, replacing all from the first new index on.
     pub(super) fn append(&mut self, entries: &[Entry]) {
         let Some(first) = entries.first() else { return };
@@ -66,7 +71,7 @@ impl Cache {
 }
 
 fn weight(entry: &Entry) -> u64 {
-    (size_of::<Entry>() + entry.context.len() + entry.data.len()) as u64
+    size_of::<Entry>() as u64 + entry.bytes()
 }
 
 #[cfg(test)]

@@ -28,6 +28,13 @@ pub struct Entry {
     pub data: Bytes,
 }
 
+impl Entry {
+    /// Returns the size of its context and data.
+    pub(crate) fn bytes(&self) -> u64 {
+        (self.context.len() + self.data.len()) as u64
+    }
+}
+
 /// Raft state that must be persisted along with the entries.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct HardState {

@@ -16,7 +16,7 @@ const PIECE: usize = 256 << 10;
 static ZEROS: [u8; PIECE] = [0; PIECE];
 
 /// A segment file.
-#[derive(Debug)]
+#[derive(Clone, Debug)]
 pub(super) struct Segment {
     pub number: u64,
     pub file: Arc<dyn File>,

@@ -64,12 +64,15 @@ mod write;
 mod tests;
 
 use std::hash::{BuildHasher, RandomState};
+use std::ops::Deref;
 use std::sync::Arc;
 
 pub use disk::{Disk, File, SystemDisk};
 pub use end_marker::END_MARKER;
 pub use entry::{Durability, Entry, EntryKind, HardState, Options};
 pub use error::{LogError, ReadError, Unavailable};
+pub(crate) use read::LimitedEntries;
+pub use read::LogReader;
 pub use read_only::{ReadOnlyLog, Span};
 pub use salvage::SalvagedLog;
 pub use stentor_proto::LogPosition;
@@ -79,7 +82,7 @@ use end_marker::{End, EndMarker, StoredMarker};
 use error::failed_to;
 use files::{Files, Segment, segment_name};
 use format::{FIRST_FRAME, Kind, SegmentHeader};
-use index::Index;
+use read::Contents;
 use recovery::{Replay, Scope};
 
 /// Minimum size of a segment in bytes.
@@ -110,9 +113,7 @@ pub struct Log {
     end_marker: Option<EndMarker>,
     /// The last frame, until it is synced and the end marker names it.
     unmarked: Option<End>,
-    index: Index,
-    cache: Cache,
-    hard_state: HardState,
+    contents: LogReader,
     /// Buffer of the last frame, for reuse.
     frame: Vec<u8>,
     /// The failure that prevents further changes.
@@ -252,7 +253,7 @@ impl Log {
 
     /// Creates the log from the recovered state, without changing any file.
     fn of(files: Files, current: Segment, state: Replay, options: Options) -> Log {
-        Log {
+        let log = Log {
             files,
             current,
             end: state.end as u64,
@@ -260,9 +261,12 @@ impl Log {
             epoch: state.epoch,
             next: state.next,
             synced: state.synced,
-            index: state.index,
-            cache: Cache::new(options.cached_bytes),
-            hard_state: state.hard_state,
+            contents: LogReader::new(Contents {
+                index: state.index,
+                cache: Cache::new(options.cached_bytes),
+                hard_state: state.hard_state,
+                segments: Vec::new(),
+            }),
             frame: Vec::new(),
             synced_bytes: 0,
             failed_writes: 0,
@@ -270,7 +274,9 @@ impl Log {
             unmarked: None,
             failed: None,
             options,
-        }
+        };
+        log.publish_segments();
+        log
     }
 
     /// Returns a random number that identifies this log. It never changes, even after a reset.
@@ -278,28 +284,9 @@ impl Log {
         self.salt
     }
 
-    /// Returns the position of the entry before the first one. It is the position after which the log was created or
-    /// reset, or the last purged entry.
-    pub fn start(&self) -> LogPosition {
-        self.index.start()
-    }
-
-    /// Position of the last entry, or the start if there is none.
-    pub fn last(&self) -> LogPosition {
-        self.index.last()
-    }
-
-    /// The newest hard state.
-    pub fn hard_state(&self) -> HardState {
-        self.hard_state
-    }
-
-    /// Returns the term of an entry, or of the one before the first.
-    ///
-    /// # Errors
-    /// The log doesn't contain the entry.
-    pub fn term(&self, index: u64) -> Result<u64, Unavailable> {
-        self.index.term(index)
+    /// Returns read access that other threads can use while this one writes.
+    pub fn reader(&self) -> LogReader {
+        self.contents.clone()
     }
 
     /// Size of all files in bytes, including those for reuse.
@@ -307,18 +294,15 @@ impl Log {
         self.current.bytes + self.files.bytes()
     }
 
-    /// Returns the index up to which to [purge](Log::purge) in order to keep at least `bytes` bytes, plus at most two
-    /// segments. Returns the log's start if it is that small already.
-    pub fn excess(&self, bytes: u64) -> u64 {
-        // The current file isn't counted, since it may still be empty.
-        let mut kept = 0;
-        let oldest_kept = self.files.older.iter().rev().find(|segment| {
-            kept += segment.bytes;
-            kept >= bytes
-        });
-        oldest_kept.map_or(self.start().index, |segment| {
-            self.index.last_before(segment.number)
-        })
+    /// Tells readers which segments there are.
+    fn publish_segments(&self) {
+        let segments = self.files.older.iter().chain([&self.current]);
+        let old = std::mem::replace(
+            &mut self.contents.lock().segments,
+            segments.cloned().collect(),
+        );
+        // Closing a deleted file may wait for the disk, so the lock must be released by now.
+        drop(old);
     }
 
     /// Creates the header for a segment that continues here.
@@ -328,9 +312,9 @@ impl Log {
             number,
             first_sequence: self.next,
             epoch: self.epoch,
-            start: self.index.start(),
-            last: self.index.last(),
-            hard_state: self.hard_state,
+            start: self.start(),
+            last: self.last(),
+            hard_state: self.hard_state(),
         }
     }
 
@@ -339,6 +323,14 @@ impl Log {
         self.epoch = epoch;
         self.write(Kind::Opening, Durability::Synced, |_| {})
             .map(drop)
+    }
+}
+
+impl Deref for Log {
+    type Target = LogReader;
+
+    fn deref(&self) -> &LogReader {
+        &self.contents
     }
 }
 

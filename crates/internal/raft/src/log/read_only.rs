@@ -107,8 +107,12 @@ impl ReadOnlyLog {
     /// # Errors
     /// [`ReadError`].
     pub fn entries(&self, span: &Span, from: u64, max_bytes: u64) -> Result<Vec<Entry>, ReadError> {
-        self.log
-            .entries_of(&span.index, from, span.last.saturating_add(1), max_bytes)
+        self.log.entries_of(
+            Some(&span.index),
+            from,
+            span.last.saturating_add(1),
+            max_bytes,
+        )
     }
 }
 

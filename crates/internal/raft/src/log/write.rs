@@ -53,10 +53,13 @@ impl Log {
         let location = self.write(Kind::Entries, durability, |out| {
             format::put_entries(out, hard_state, next, entries)
         })?;
-        self.index
+
+        let mut contents = self.contents.lock();
+        contents
+            .index
             .append(entries.iter().map(|entry| entry.position), location);
-        self.cache.append(entries);
-        self.hard_state = hard_state.unwrap_or(self.hard_state);
+        contents.cache.append(entries);
+        contents.hard_state = hard_state.unwrap_or(contents.hard_state);
         Ok(())
     }
 
@@ -80,11 +83,6 @@ impl Log {
         Ok(())
     }
 
-    /// Frees the memory of the entries up to this index. They are read from disk if they are needed again.
-    pub(crate) fn evict(&mut self, through: u64) {
-        self.cache.purge(through);
-    }
-
     /// Removes the entries up to this index. They can't be read any more, and segments without other entries are
     /// recycled. Has no effect if the entries were purged before.
     ///
@@ -94,13 +92,10 @@ impl Log {
     /// refuses all changes.
     pub fn purge(&mut self, through: u64) -> Result<(), LogError> {
         self.check_usable()?;
-        if through <= self.index.start().index {
+        if through <= self.start().index {
             return Ok(());
         }
-        let term = self
-            .index
-            .term(through)
-            .map_err(|_| self.misplaced(through))?;
+        let term = self.term(through).map_err(|_| self.misplaced(through))?;
         let to = LogPosition {
             term,
             index: through,
@@ -108,8 +103,8 @@ impl Log {
         self.write(Kind::Purge, Durability::Buffered, |out| {
             format::put_position(out, to)
         })?;
-        self.index.purge(to);
-        self.cache.purge(through);
+        self.contents.lock().index.purge(to);
+        self.evict(through);
         let frees_a_file = self
             .files
             .older
@@ -137,9 +132,13 @@ impl Log {
             format::put_position(out, start);
             format::put_hard_state(out, hard_state);
         })?;
-        self.index.reset(start);
-        self.cache.clear();
-        self.hard_state = hard_state;
+
+        let mut contents = self.contents.lock();
+        contents.index.reset(start);
+        contents.cache.clear();
+        contents.hard_state = hard_state;
+        drop(contents);
+
         self.retire();
         Ok(())
     }
@@ -189,11 +188,11 @@ impl Log {
 
     /// Checks the positions of new entries. Returns the index of the first one, or of the next entry if there are none.
     fn check_indexes(&self, entries: &[Entry]) -> Result<u64, LogError> {
-        let after_last = self.index.last().index.saturating_add(1);
+        let after_last = self.last().index.saturating_add(1);
         let Some(first) = entries.first().map(|entry| entry.position.index) else {
             return Ok(after_last);
         };
-        if !self.index.accepts(first) {
+        if !self.contents.lock().index.accepts(first) {
             return Err(self.misplaced(first));
         }
         for (expected, Entry { position, .. }) in (first..).zip(entries) {
@@ -205,11 +204,11 @@ impl Log {
     }
 
     fn misplaced(&self, index: u64) -> LogError {
-        let first = self.index.start().index.saturating_add(1);
+        let first = self.start().index.saturating_add(1);
         LogError::Misplaced {
             index,
             first,
-            last: self.index.last().index,
+            last: self.last().index,
         }
     }
 
@@ -342,6 +341,7 @@ impl Log {
         })?;
         let old = std::mem::replace(&mut self.current, new);
         self.files.older.push_back(old);
+        self.publish_segments();
         self.end = FIRST_FRAME as u64;
         // Sync the header before the first frame, because recovery treats frames without a header as damage. Sync it
         // before retiring old segments too, because it replaces them as the record of the log's state.
@@ -394,7 +394,11 @@ impl Log {
 
     /// Returns the segment with the first entry, or the current one if the log is empty.
     pub(super) fn first_segment(&self) -> u64 {
-        self.index.first_segment().unwrap_or(self.current.number)
+        self.contents
+            .lock()
+            .index
+            .first_segment()
+            .unwrap_or(self.current.number)
     }
 
     /// Frees the segments that hold no entry of the log, unless [`Options::keeps_purged`](super::Options) is set. The
@@ -405,6 +409,7 @@ impl Log {
         }
         self.files
             .retire_before(self.first_segment(), self.options.segment_bytes);
+        self.publish_segments();
     }
 
     fn check_usable(&self) -> Result<(), LogError> {

@@ -9,7 +9,7 @@ use raft::ProgressState;
 use raft::eraftpb::{Message, MessageType};
 use stentor_proto::peerpb::{LogMark, LogSummary};
 
-use super::{Refused, Replica};
+use super::{Refused, Replica, internals};
 use crate::log::LogPosition;
 use crate::payload::Payload;
 use crate::validation::excludes;
@@ -30,7 +30,7 @@ impl Replica {
             term: self.node.raft.term,
             index: self.node.raft.raft_log.last_index(),
         };
-        self.restart_probing(id, floor.index);
+        internals::restart_probing(&mut self.node.raft, id, floor.index);
         self.floors.insert(id, floor);
         Ok(floor)
     }
@@ -38,15 +38,6 @@ impl Replica {
     /// Returns whether this member has committed a floor. A floor that is not committed in its own term is void.
     pub fn has_committed(&self, floor: LogPosition) -> bool {
         self.node.raft.term == floor.term && self.committed() >= floor.index
-    }
-
-    fn restart_probing(&mut self, id: u64, next: u64) {
-        if let Some(progress) = self.node.raft.mut_prs().get_mut(id) {
-            progress.become_probe();
-            progress.matched = 0;
-            progress.committed_index = 0;
-            progress.next_idx = next;
-        }
     }
 
     /// Undoes an acknowledgement that was sent before a member lost its data, but arrived after
@@ -66,7 +57,7 @@ impl Replica {
         let is_current = self.is_leader() && raft.term == floor.term && message.term == floor.term;
         let has_less = message.reject_hint < progress.matched && progress.matched < floor.index;
         if is_current && has_less && progress.state != ProgressState::Snapshot {
-            self.restart_probing(message.from, message.index + 1);
+            internals::restart_probing(&mut self.node.raft, message.from, message.index + 1);
         }
     }
 
@@ -80,14 +71,12 @@ impl Replica {
         self.floor = floor;
     }
 
-    /// Prevents this member from voting in any term up to `term`, since it may have voted there and forgotten it. The
-    /// log must not be [stalled](Replica::is_stalled).
+    /// Prevents this member from voting in any term up to `term`, since it may have voted there and forgotten it. That
+    /// survives a crash once the replica has advanced, and is no longer [saving](Replica::is_saving).
     pub fn forfeit_vote(&mut self, term: u64) {
         let raft = &mut self.node.raft;
         raft.become_follower(raft.term.max(term), raft::INVALID_ID);
-        if raft.vote == raft::INVALID_ID {
-            raft.vote = self.id;
-        }
+        internals::spend_vote(raft);
     }
 
     /// Makes this member vote only for logs that reach `position` as well as the floor. That includes its own log.
@@ -97,7 +86,7 @@ impl Replica {
 
     /// Returns whether this member may campaign, provided that it is a voter.
     pub fn can_campaign(&self) -> bool {
-        self.log().last() >= self.floor.max(self.required)
+        self.last() >= self.floor.max(self.required)
     }
 
     /// Returns whether to ignore a message, because it could make this member help to elect a log that is too old.
@@ -109,7 +98,7 @@ impl Replica {
                     term: message.log_term,
                     index: message.index,
                 };
-                last.max(self.log().last()) < self.floor.max(self.required)
+                last.max(self.last()) < self.floor.max(self.required)
             }
             MessageType::MsgRequestVoteResponse
             | MessageType::MsgRequestPreVoteResponse
@@ -173,8 +162,11 @@ impl Replica {
 
     /// Returns the checksum of an entry's data, if the log has that entry and can read it.
     fn checksum(&self, term: u64, index: u64) -> Option<u32> {
-        self.log().term(index).ok().filter(|own| *own == term)?;
-        match Payload::of(self.log().entries(index, index + 1, 0).ok()?.pop()?).ok()? {
+        let entry = self.log().entries(index, index + 1, 0).ok()?.pop()?;
+        if entry.position.term != term {
+            return None;
+        }
+        match Payload::of(entry).ok()? {
             Payload::NoOp => Some(0),
             Payload::Entry(data) | Payload::Change(_, data) => Some(crc32c::crc32c(&data)),
         }

@@ -4,12 +4,10 @@
 //! entries and doesn't campaign, since it doesn't know the membership. A store contains only committed entries, so any
 //! member's store can replace the lost one, provided that no entries are missing between that store and this log.
 
-use std::sync::Arc;
-
 use raft::{Config, RawNode};
 
-use super::{Replica, ReplicaError, library};
-use crate::log::{self, HardState, Log, LogPosition};
+use super::{Replica, ReplicaError, internals, library};
+use crate::log::{HardState, LogPosition};
 use crate::logger::logger;
 use crate::membership::Membership;
 use crate::storage::Storage;
@@ -24,7 +22,7 @@ impl Replica {
 
     /// Continues with a store that has this position and membership, if this member [lacks one](Replica::lacks_store).
     /// Returns false if that store doesn't fit the log. Otherwise the next committed entry is the one after it. Call
-    /// this right after [`Replica::advance`].
+    /// this right after [`Replica::advance`], when all writes are finished. May block on the disk.
     ///
     /// # Errors
     /// The log can't be written. After [`ReplicaError::Stalled`], nothing has changed.
@@ -37,7 +35,12 @@ impl Replica {
             return Ok(false);
         };
         let state = self.hard_state();
-        if self.log().term(applied.index) != Ok(applied.term) {
+        let is_saving = self.is_saving();
+        let (Some(log), false) = (&mut self.writes.log, is_saving) else {
+            panic!("a store was adopted during a write");
+        };
+
+        if log.term(applied.index) != Ok(applied.term) {
             if applied.index <= state.commit
                 || applied.index > MAX_NUMBER
                 || applied.term > state.term
@@ -45,7 +48,7 @@ impl Replica {
                 return Ok(false);
             }
             // As for a snapshot: the store has all committed entries of this log, since it has one that the log lacks.
-            self.node.mut_store().log.reset(
+            log.reset(
                 applied,
                 HardState {
                     commit: applied.index,
@@ -53,20 +56,10 @@ impl Replica {
                 },
             )?;
         }
-        // Restart the library, since it never emits a committed entry twice. It has no way to return its storage, so
-        // swap the log for an empty one.
-        let unused = Log::create(
-            Arc::new(log::memory::Disk::new()),
-            applied,
-            log::Options::default(),
-        )?;
-        let log = std::mem::replace(&mut self.node.mut_store().log, unused);
-        let storage = Storage {
-            log,
-            membership,
-            applied,
-            failure: None.into(),
-        };
+        self.writes.saved = log.hard_state();
+
+        // Restart the library, since it never emits a committed entry twice.
+        let storage = Storage::new(log.reader(), applied, membership);
         let leader = self.node.raft.leader_id;
         self.node = RawNode::new(
             &Config {
@@ -77,7 +70,7 @@ impl Replica {
             &logger(),
         )
         .map_err(library)?;
-        self.node.raft.leader_id = leader;
+        internals::set_leader(&mut self.node.raft, leader);
         self.node.raft.raft_log.commit_to(state.commit);
         self.awaiting_store = None;
         Ok(true)

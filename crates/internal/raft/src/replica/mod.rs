@@ -2,16 +2,18 @@
 
 mod data_loss;
 mod deferred;
+mod internals;
 mod lost_store;
 mod options;
 mod outputs;
 mod proposals;
 mod read_rounds;
 mod ready;
+mod replication;
 #[cfg(test)]
 mod tests;
+mod write;
 
-use std::cell::RefCell;
 use std::collections::{BTreeMap, VecDeque};
 
 use raft::eraftpb::{Entry, MessageType};
@@ -22,9 +24,12 @@ pub use self::options::Options;
 pub use self::outputs::{Committed, Follower, Outputs, RaftStatus, Role};
 use self::proposals::join_proposals;
 use self::read_rounds::ReadRounds;
-use self::ready::Step;
+use self::ready::WriteQueue;
+use self::replication::Windows;
+pub use self::replication::{Fetched, LogRead};
+pub use self::write::{LogWrite, Written};
 use crate::error::{Refused, ReplicaError};
-use crate::log::{Durability, HardState, Log, LogError, LogPosition};
+use crate::log::{Durability, HardState, Log, LogPosition, LogReader};
 use crate::logger::logger;
 use crate::membership::{Change, Membership};
 use crate::message::Message;
@@ -56,8 +61,12 @@ pub struct Replica {
     leaving: Option<((u64, u64), bool)>,
     /// The leader's request to start an election, received while a membership change had to be applied first.
     postponed_campaign: Option<Message>,
-    /// Remaining steps of the library's last `Ready`. Empty between two calls unless the log is stalled.
-    steps: VecDeque<Step>,
+    writes: WriteQueue,
+    windows: Windows,
+    /// Reads for followers that haven't been handed out yet.
+    reads: VecDeque<LogRead>,
+    /// On a leader, an entry that a majority has on disk while it hasn't, and for how many ticks.
+    overtaken: Option<(u64, usize)>,
     /// The settings for restarting the library, while this member [lacks a store](Replica::lacks_store).
     awaiting_store: Option<Config>,
     /// See [`Options::floor`].
@@ -122,12 +131,8 @@ impl Replica {
             max_committed_size_per_ready: options.max_committed_bytes,
             ..Config::default()
         };
-        let storage = Storage {
-            log,
-            membership: options.membership,
-            applied,
-            failure: RefCell::new(None),
-        };
+        let windows = Windows::new(&options);
+        let storage = Storage::new(log.reader(), applied, options.membership);
         let node = RawNode::new(&config, storage, &logger()).map_err(library)?;
         let read_prefix = [options.id, random()].map(u64::to_be_bytes).concat();
         let status = RaftStatus {
@@ -148,7 +153,10 @@ impl Replica {
             election_timeout: options.election_ticks,
             leaving: None,
             postponed_campaign: None,
-            steps: VecDeque::new(),
+            writes: WriteQueue::new(log),
+            windows,
+            reads: VecDeque::new(),
+            overtaken: None,
             awaiting_store: lacks_store.then_some(config),
             floor: options.floor,
             required: LogPosition::default(),
@@ -165,12 +173,40 @@ impl Replica {
         if self.is_stalled() {
             return;
         }
+        self.writes.has_prepared = false;
+
         self.keep_election_timeout();
-        if self.can_campaign() || self.is_leader() {
+        if self.is_leader() {
+            self.tick_windows();
+            self.node.tick();
+            self.resign_if_overtaken();
+        } else if self.is_saving_vote() {
+            // The time for an election begins when the vote is sent. Otherwise none could end on
+            // disks that take half an election timeout.
+        } else if self.can_campaign() && !self.is_saving() {
             self.node.tick();
         } else {
-            // Count the tick without letting it start an election.
-            self.node.raft.election_elapsed += 1;
+            internals::count_tick(&mut self.node.raft);
+        }
+    }
+
+    /// Hands the leadership over once a majority has had an entry on disk for an election timeout,
+    /// and this member still hasn't. Its heartbeats need no disk, so the others would never replace
+    /// it. If all disks stall together, nothing is committed, and it stays.
+    fn resign_if_overtaken(&mut self) {
+        let log = &self.node.raft.raft_log;
+        self.overtaken = match self.overtaken {
+            Some((index, ticks)) if index > log.persisted => Some((index, ticks + 1)),
+            _ if log.committed > log.persisted => Some((log.committed, 0)),
+            _ => None,
+        };
+
+        if self
+            .overtaken
+            .is_some_and(|(_, ticks)| ticks >= self.election_timeout)
+        {
+            tracing::warn!("this member's disk is far behind the others: transferring leadership");
+            self.hand_over();
         }
     }
 
@@ -179,7 +215,7 @@ impl Replica {
     /// # Errors
     /// An error in the Raft library.
     pub fn campaign(&mut self) -> Result<(), ReplicaError> {
-        if self.can_campaign() {
+        if self.can_campaign() && !self.is_saving() {
             self.node.campaign().map_err(library)
         } else {
             Ok(())
@@ -231,7 +267,7 @@ impl Replica {
         validation::validate(&message.0, &state)
     }
 
-    /// Processes a valid message. While the log is stalled, ignores everything except proposals, because the sender
+    /// Processes a valid message. While the log is stalled or being reset, ignores everything except proposals, because the sender
     /// repeats other messages.
     fn step_valid(&mut self, mut message: Message) {
         if message.is_proposal() {
@@ -243,7 +279,7 @@ impl Replica {
                 .for_each(|entry| self.propose_for_another(from, entry));
             return;
         }
-        if self.is_stalled() || self.abstains_from(&message.0) {
+        if self.is_stalled() || self.is_installing() || self.abstains_from(&message.0) {
             return;
         }
         self.undo_stale_acknowledgement(&message.0);
@@ -251,7 +287,7 @@ impl Replica {
             // Below the floor, a heartbeat may commit entries that this member has lost. Its log may have older entries
             // at those indexes, which must not be committed instead.
             let log = &self.node.raft.raft_log;
-            let known = if self.log().last() < self.floor {
+            let known = if self.last() < self.floor {
                 log.committed
             } else {
                 log.last_index()
@@ -318,7 +354,7 @@ impl Replica {
     /// # Errors
     /// The change is not possible, such as removing the last voter.
     pub fn apply_change(&mut self, change: Change) -> Result<Membership, ReplicaError> {
-        if self.node.snap().is_some() {
+        if self.node.snap().is_some() || self.is_installing() {
             // The library already has the snapshot's members, which include this change, but the store doesn't.
             let membership = self
                 .membership()
@@ -339,7 +375,7 @@ impl Replica {
         } else if change.id() == leader && !membership.voters.contains(&leader) {
             // The leader has lost its vote, so it has stepped down and can't pass proposals on. Defer proposals until
             // one is known.
-            self.node.raft.leader_id = raft::INVALID_ID;
+            internals::set_leader(&mut self.node.raft, raft::INVALID_ID);
         }
         Ok(membership)
     }
@@ -374,46 +410,45 @@ impl Replica {
             .map(|(.., id)| id)
     }
 
-    /// Writes the log and produces outputs until there are no more.
+    /// Produces outputs until there are no more, and queues work for the disk. Take that with
+    /// [`Replica::next_write`] and [`Replica::next_read`].
     ///
     /// # Errors
-    /// [`ReplicaError::Stalled`] without disk space or file descriptors: call this again later. Until it succeeds, the
-    /// member is inactive, and a leader has told another voter to take over. After any other error the member must
-    /// stop.
+    /// The log can't be read. The member must stop then.
     pub fn advance(&mut self, outputs: &mut impl Outputs) -> Result<(), ReplicaError> {
-        let result = self.advance_all(outputs);
-        if matches!(result, Err(ReplicaError::Stalled(_))) {
-            self.step_down(outputs);
-        }
-        result
-    }
-
-    fn advance_all(&mut self, outputs: &mut impl Outputs) -> Result<(), ReplicaError> {
         loop {
-            self.run_steps(outputs)?;
             self.propose_deferred();
             self.begin_round();
+            self.replicate();
             if !self.node.has_ready() {
                 return self.check_log();
             }
-            self.queue_steps(outputs)?;
+            self.handle_ready(outputs)?;
         }
     }
 
-    /// Returns true while the log waits for disk space or a file descriptor. Until [`Replica::advance`] succeeds again,
-    /// this member sends nothing and refuses its own proposals.
-    pub fn is_stalled(&self) -> bool {
-        !self.steps.is_empty()
+    /// Like [`Replica::advance`], but also does all work for the disk, on this thread.
+    ///
+    /// # Errors
+    /// Those of [`Replica::advance`] and [`Replica::finish_write`].
+    pub fn advance_blocking(&mut self, outputs: &mut impl Outputs) -> Result<(), ReplicaError> {
+        loop {
+            self.advance(outputs)?;
+            if let Some(write) = self.next_write() {
+                self.finish_write(write.run(), outputs)?;
+            } else if let Some(read) = self.next_read() {
+                self.finish_read(read.run())?;
+            } else {
+                return Ok(());
+            }
+        }
     }
 
-    /// Steps down as leader, and asks the most up-to-date voter to start an election immediately. The entries that this
-    /// member can't write were already sent to the others.
-    fn step_down(&mut self, outputs: &mut impl Outputs) {
+    /// Resigns if this member leads and another one could. The entries that this member can't write
+    /// were already sent to the others.
+    fn hand_over(&mut self) {
         if self.is_leader() && self.is_term_saved() && self.successor().is_some() {
             self.resign();
-            // The library panics if a follower has queued messages when its `Ready` is finished.
-            send(outputs, std::mem::take(&mut self.node.raft.msgs));
-            self.update_status(outputs);
         }
     }
 
@@ -480,7 +515,11 @@ impl Replica {
     }
 
     fn is_term_saved(&self) -> bool {
-        self.log().hard_state().term == self.node.raft.term
+        self.writes.saved.term == self.node.raft.term
+    }
+
+    fn is_saving_vote(&self) -> bool {
+        self.is_saving() && !(self.is_term_saved() && self.writes.saved.vote == self.node.raft.vote)
     }
 
     fn hard_state(&self) -> HardState {
@@ -508,6 +547,8 @@ impl Replica {
         if status != self.status {
             self.status = status;
             self.rounds.cancel();
+            self.windows.clear();
+            self.overtaken = None;
             self.draw_election_timeout();
             outputs.status_changed(status);
         }
@@ -569,36 +610,15 @@ impl Replica {
         self.node.report_snapshot(id, status);
     }
 
-    /// Removes log entries up to this one. They must be durable in the store, and no other member should need them.
-    /// Does nothing if the disk is completely full.
-    ///
-    /// # Errors
-    /// The log has failed.
-    pub fn purge(&mut self, through: u64) -> Result<(), ReplicaError> {
-        match self.node.mut_store().log.purge(through) {
-            Err(LogError::Exhausted(_)) => Ok(()),
-            purged => Ok(purged?),
-        }
-    }
-
-    /// Prepares the log's files for later entries. Call this repeatedly while there is nothing else to do, until it
-    /// returns false. Each call takes some milliseconds.
-    ///
-    /// # Errors
-    /// The log has failed. A lack of disk space is ignored.
-    pub fn prepare_log(&mut self) -> Result<bool, ReplicaError> {
-        match self.node.mut_store().log.prepare() {
-            Err(LogError::Exhausted(_)) => Ok(false),
-            prepared => Ok(prepared?),
-        }
-    }
-
-    /// Makes the log and its end marker durable, before a clean stop.
+    /// Makes the log and its end marker durable, before a clean stop. Blocks. No write may be under way.
     ///
     /// # Errors
     /// The log has failed.
     pub fn sync_log(&mut self) -> Result<(), ReplicaError> {
-        Ok(self.node.mut_store().log.sync_all()?)
+        let Some(log) = &mut self.writes.log else {
+            panic!("the log was closed during a write")
+        };
+        Ok(log.sync_all()?)
     }
 
     /// Id of this member.
@@ -635,8 +655,18 @@ impl Replica {
         self.node.raft.commit_to_current_term()
     }
 
-    /// The log.
-    pub fn log(&self) -> &Log {
+    /// Position of the last entry as of [`Replica::advance`]. It may not be written yet.
+    pub fn last(&self) -> LogPosition {
+        self.node.store().last()
+    }
+
+    /// Size in bytes of the entries that stay in memory until they are written and committed.
+    pub fn pending_bytes(&self) -> u64 {
+        self.node.store().tail_bytes()
+    }
+
+    /// The log, as far as it is written.
+    pub fn log(&self) -> &LogReader {
         &self.node.store().log
     }
 

@@ -25,6 +25,8 @@ pub struct Options {
     pub max_message_bytes: u64,
     /// Maximum number of unacknowledged messages with entries per member.
     pub max_inflight_messages: usize,
+    /// Size in bytes of unacknowledged entries at which a member is sent no more; at least 1.
+    pub max_inflight_bytes: u64,
     /// Maximum size in bytes of uncommitted entries on a leader. More are refused.
     pub max_uncommitted_bytes: u64,
     /// Maximum size in bytes of committed entries emitted at a time, but at least one.
@@ -44,6 +46,7 @@ impl Options {
             durability: Durability::Synced,
             max_message_bytes: 1 << 20,
             max_inflight_messages: 512,
+            max_inflight_bytes: 16 << 20,
             max_uncommitted_bytes: 128 << 20,
             max_committed_bytes: 4 << 20,
         }

@@ -4,7 +4,7 @@ use bytes::Bytes;
 use raft::GetEntriesContext;
 use raft::eraftpb::{Entry, EntryType, Message, MessageType};
 
-use super::{Refused, Replica, committed};
+use super::{Refused, Replica, committed, internals};
 use crate::membership::Change;
 use crate::payload::Payload;
 
@@ -66,7 +66,7 @@ impl Replica {
         match self.node.raft.step(message) {
             Ok(()) => Ok(()),
             Err(_) if is_leader && !is_transferring => {
-                self.clear_refused_change();
+                internals::clear_refused_change(&mut self.node.raft);
                 Err(Refused::Overloaded)
             }
             Err(_) => Err(Refused::NoLeader),
@@ -89,15 +89,6 @@ impl Replica {
         };
         if !is_deferred {
             tracing::debug!("dropped a proposal of another member: too many are waiting");
-        }
-    }
-
-    /// Clears a refused membership change. The library marks it as pending before refusing it, and would then block all
-    /// later ones.
-    fn clear_refused_change(&mut self) {
-        let raft = &mut self.node.raft;
-        if raft.pending_conf_index > raft.raft_log.last_index() {
-            raft.pending_conf_index = raft.raft_log.applied;
         }
     }
 

@@ -23,6 +23,7 @@ pub(crate) fn run(seed: u64, attacks: &mut Attacks) {
         heartbeat_ticks: 1,
         max_message_bytes: [0, 200, 1 << 20][random.random_range(0..3)],
         max_inflight_messages: [2, 256][random.random_range(0..2)],
+        max_inflight_bytes: 400,
         max_uncommitted_bytes: 1 << 20,
         max_committed_bytes: 1 << 20,
     };
@@ -81,9 +82,7 @@ impl Cluster {
                     let _ = replica.propose_change(Bytes::new(), change, Bytes::new());
                 }
                 7 if member.persisted.applied.index > replica.log().start().index => {
-                    replica
-                        .purge(member.persisted.applied.index)
-                        .expect("the disk works");
+                    replica.purge(member.persisted.applied.index);
                 }
                 _ => {}
             }
@@ -167,7 +166,9 @@ impl Cluster {
                     Effect::MayRead(..) | Effect::RoleChanged(_) => {}
                 }
             }
-            member.received.clear();
+            if !member.is_saving() {
+                member.received.clear();
+            }
             let Some(replica) = &mut member.replica else {
                 return;
             };

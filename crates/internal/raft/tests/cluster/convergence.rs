@@ -77,6 +77,7 @@ fn heal(world: &mut World) {
     for member in world.members.values_mut() {
         member.crash_after = None;
         member.disk.clear_faults();
+        member.io.speed = 100;
         member.paused_until = 0;
         member.down_until = 0;
     }

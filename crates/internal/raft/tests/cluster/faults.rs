@@ -86,6 +86,11 @@ fn inject_member_fault(world: &mut World, rates: &Rates, id: u64) -> Result<(), 
         world.member(id).paused_until = until;
         world.reached.count("pause");
     }
+    if world.chance(rates.pause) {
+        world.member(id).io.speed = 0;
+    } else if world.members[&id].io.speed == 0 && world.chance(100) {
+        world.member(id).io.speed = 60;
+    }
     if world.chance(rates.crash) {
         let power = world.chance(600);
         world.crash(id, power);

@@ -10,6 +10,7 @@ mod check;
 mod convergence;
 mod faults;
 mod forge;
+mod io;
 mod losses;
 mod member;
 mod network;

@@ -15,6 +15,7 @@ use stentor_raft::{
     Committed, Membership, Message, Options, Outputs, RaftStatus, Replica, ReplicaError,
 };
 
+use crate::io::Io;
 use crate::losses::Loss;
 
 /// The applied state.
@@ -80,6 +81,7 @@ pub(crate) struct Member {
     /// Received stores that are persisted, but not in use.
     pub received: Vec<Store>,
     pub replica: Option<Replica>,
+    pub io: Io,
     /// Committed entries that were not applied yet.
     pub queue: VecDeque<Committed>,
     /// Number of times that the member was started.
@@ -114,6 +116,7 @@ pub(crate) struct Limits {
     pub heartbeat_ticks: usize,
     pub max_message_bytes: u64,
     pub max_inflight_messages: usize,
+    pub max_inflight_bytes: u64,
     pub max_uncommitted_bytes: u64,
     pub max_committed_bytes: u64,
 }
@@ -145,6 +148,7 @@ impl Member {
             store,
             received: Vec::new(),
             replica: None,
+            io: Io::new(random),
             queue: VecDeque::new(),
             incarnation: 0,
             down_until: 0,
@@ -165,6 +169,10 @@ impl Member {
     /// Returns false from the loss of its disk until the member is repaired.
     pub(crate) fn is_intact(&self) -> bool {
         self.loss.is_none() && !self.is_below_floor
+    }
+
+    pub(crate) fn is_saving(&self) -> bool {
+        self.replica.as_ref().is_some_and(Replica::is_saving)
     }
 
     /// Starts the member from its persisted state.
@@ -206,6 +214,7 @@ impl Member {
             heartbeat_ticks: limits.heartbeat_ticks,
             max_message_bytes: limits.max_message_bytes,
             max_inflight_messages: limits.max_inflight_messages,
+            max_inflight_bytes: limits.max_inflight_bytes,
             max_uncommitted_bytes: limits.max_uncommitted_bytes,
             max_committed_bytes: limits.max_committed_bytes,
             floor: self.floor,
@@ -221,6 +230,7 @@ impl Member {
     /// Crashes the process, or the machine if `power` is given.
     pub(crate) fn crash(&mut self, power: Option<&mut SmallRng>) {
         self.replica = None;
+        self.io.jobs.clear();
         self.queue.clear();
         self.crash_after = None;
         self.disk.clear_faults();
@@ -242,7 +252,8 @@ impl Member {
             crashed: None,
             disk: self.disk.clone(),
         };
-        let result = replica.advance(&mut collected);
+        let result = self.io.advance(replica, &mut collected);
+        self.dirty = !self.io.jobs.is_empty();
         if self.crash_after.is_some() {
             self.crash_after = collected.left;
         }

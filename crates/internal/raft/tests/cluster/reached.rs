@@ -5,7 +5,12 @@ use std::collections::BTreeMap;
 use stentor_raft::InvalidMessage;
 
 /// Situations to reach.
-const SITUATIONS: [&str; 53] = [
+const SITUATIONS: [&str; 58] = [
+    "heartbeat answered during a write",
+    "crash during a write",
+    "change of leader during a write",
+    "commit ahead of the leader's disk",
+    "purge during a read",
     "election",
     "leader changed",
     "entry applied",

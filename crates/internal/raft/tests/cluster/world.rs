@@ -4,6 +4,8 @@ use std::collections::BTreeMap;
 use std::io::ErrorKind;
 
 use bytes::Bytes;
+use protobuf::ProtobufEnum as _;
+use raft::eraftpb::MessageType;
 use rand::rngs::SmallRng;
 use rand::{Rng, SeedableRng};
 use stentor_raft::log::{LogPosition, Unavailable};
@@ -66,6 +68,7 @@ impl World {
             max_message_bytes: [0, 200, 1 << 20][random.random_range(0..3)]
                 .min(max_uncommitted_bytes),
             max_inflight_messages: [2, 5, 256][random.random_range(0..3)],
+            max_inflight_bytes: [50, 400, 1 << 20][random.random_range(0..3)],
             max_uncommitted_bytes,
             max_committed_bytes: [0, 100, 1 << 20][random.random_range(0..3)],
         };
@@ -168,7 +171,7 @@ impl World {
         }
         for id in self.active() {
             self.apply(id)?;
-            self.keep(id)?;
+            self.keep(id);
             self.retire(id);
         }
         self.retry_reads();
@@ -247,6 +250,7 @@ impl World {
             return;
         };
         reached.count(if power { "power loss" } else { "process crash" });
+        reached.count_if("crash during a write", member.is_saving());
         member.crash(power.then_some(random));
         member.down_until = until;
     }
@@ -261,7 +265,11 @@ impl World {
     }
 
     pub(crate) fn advance_now(&mut self, id: u64) -> Result<(), Violation> {
-        let Some(member) = self.members.get_mut(&id).filter(|member| member.dirty) else {
+        let Some(member) = self
+            .members
+            .get_mut(&id)
+            .filter(|member| member.dirty && member.replica.is_some())
+        else {
             return Ok(());
         };
         let before = member.replica.as_ref().map(|replica| replica.log().last());
@@ -272,6 +280,7 @@ impl World {
         }
         let power = self.random.random_bool(0.6);
         match outcome {
+            Outcome::Well if self.members[&id].is_saving() => self.check_log(id)?,
             Outcome::Well => {
                 self.reached.count_if("stalled log resumed", was_stalled);
                 self.check_log(id)?;
@@ -286,6 +295,9 @@ impl World {
             Outcome::Failed(ReplicaError::Stalled(_)) => {
                 self.reached.count("stalled log");
                 self.member(id).dirty = true;
+            }
+            Outcome::Failed(error @ ReplicaError::Read(_)) => {
+                return Err(format!("{id} fails: {error}"));
             }
             Outcome::Failed(error) => {
                 self.reached.count("disk failure");
@@ -319,8 +331,8 @@ impl World {
         Ok(())
     }
 
-    /// Checks that the term of a leader and a granted vote were persisted before they are announced.
-    fn check_persisted(&self, id: u64, message: &Message) -> Result<(), Violation> {
+    /// Checks that terms, votes and acknowledged entries were persisted before they are announced.
+    fn check_persisted(&mut self, id: u64, message: &Message) -> Result<(), Violation> {
         let Some(replica) = self
             .members
             .get(&id)
@@ -328,28 +340,40 @@ impl World {
         else {
             return Ok(());
         };
-        let status = replica.status();
-        // The response to a pre-vote contains the next term.
-        let is_new = message.term() > replica.log().hard_state().term;
-        if status.leader == Some(id) && is_new && !format!("{message:?}").contains("PreVote") {
+        let wire = message.to_wire().expect("the replica has made it");
+        let kind = MessageType::from_i32(wire.kind as i32).expect("the replica has made it");
+        let saved = replica.log().hard_state();
+        let last = replica.log().last();
+
+        // Pre-votes contain the next term.
+        let is_pre_vote = matches!(
+            kind,
+            MessageType::MsgRequestPreVote | MessageType::MsgRequestPreVoteResponse
+        );
+        if !is_pre_vote && wire.term > saved.term.max(last.term) {
             return Err(format!(
-                "{id} leads in term {}, but has persisted {:?}",
-                message.term(),
-                replica.log().hard_state()
+                "{id} sends {kind:?} in term {}, but has persisted {saved:?}",
+                wire.term
             ));
         }
-        // Members with a leader don't vote. Skip them, since determining the message type is slow.
-        if status.leader.is_some() {
-            return Ok(());
-        }
-        let text = format!("{message:?}");
-        let candidate = if text.contains("MsgRequestVoteResponse") && !text.contains("reject: true")
-        {
-            message.to()
-        } else if text.contains("MsgRequestVote ") {
-            id
-        } else {
-            return Ok(());
+
+        let candidate = match kind {
+            MessageType::MsgRequestVote => id,
+            MessageType::MsgRequestVoteResponse if !wire.reject => message.to(),
+            // The leader of a later term may have replaced the entries since.
+            MessageType::MsgAppendResponse
+                if !wire.reject && wire.term == saved.term && wire.index > last.index =>
+            {
+                return Err(format!(
+                    "{id} acknowledges {}, but has persisted {last:?}",
+                    wire.index
+                ));
+            }
+            MessageType::MsgHeartbeatResponse if replica.is_saving() => {
+                self.reached.count("heartbeat answered during a write");
+                return Ok(());
+            }
+            _ => return Ok(()),
         };
         let standing = self
             .members
@@ -517,6 +541,10 @@ impl World {
     }
 
     fn check_status(&mut self, id: u64, status: RaftStatus) -> Result<(), Violation> {
+        self.reached.count_if(
+            "change of leader during a write",
+            self.members[&id].is_saving(),
+        );
         if status.role != Role::Leader {
             return Ok(());
         }
@@ -595,7 +623,13 @@ impl World {
         };
         let log = replica.log();
         let checked_terms = &mut member.checked_terms;
-        if log.hard_state().term.max(log.last().term) != replica.status().term {
+        reached.count_if(
+            "commit ahead of the leader's disk",
+            replica.status().role == Role::Leader && replica.committed() > log.last().index,
+        );
+        if !replica.is_saving()
+            && log.hard_state().term.max(log.last().term) != replica.status().term
+        {
             return Err(format!(
                 "{id} is in {:?}, but its log has {:?}",
                 replica.status(),
@@ -727,14 +761,14 @@ impl World {
     }
 
     /// Occasionally persists the store, and purges the log.
-    fn keep(&mut self, id: u64) -> Result<(), Violation> {
+    fn keep(&mut self, id: u64) {
         if !self.chance(100) {
-            return Ok(());
+            return;
         }
         let behind = self.random.random_range(0..12);
         let purges = self.chance(500);
         let Some(member) = self.members.get_mut(&id) else {
-            return Ok(());
+            return;
         };
         member.persisted = member.store.clone();
         let through = member.persisted.applied.index.saturating_sub(behind);
@@ -742,14 +776,12 @@ impl World {
             && purges
             && through > replica.log().start().index
         {
-            let result = replica.purge(through);
+            replica.purge(through);
+            member.dirty = true;
             self.reached.count("purge");
-            if result.is_err() {
-                self.reached.count("disk failure");
-                self.crash(id, true);
-            }
+            self.reached
+                .count_if("purge during a read", member.io.is_reading());
         }
-        Ok(())
     }
 
     /// Shuts down a removed member permanently, once a majority of the others has applied the removal.

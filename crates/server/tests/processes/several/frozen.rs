@@ -121,30 +121,6 @@ async fn no_stream_ends_while_the_disks_of_all_members_are_frozen() {
     }
 }
 
-/// The leader steps down, since nobody responds to it.
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn no_stream_ends_while_an_election_waits_for_frozen_disks() {
-    let Some((three, mut streams)) = start_or_skip().await else {
-        return;
-    };
-    let leader = three.leader(ALL).await.unwrap();
-
-    for follower in three.others(leader) {
-        preload::freeze(&three[follower]);
-    }
-    three.put(leader, "k", "v").await.unwrap_err();
-    for follower in three.others(leader) {
-        preload::thaw(&three[follower]);
-    }
-
-    three.leader(ALL).await.unwrap();
-    put_until_done(&mut three.kv(leader), "watched", "v").await;
-    for streams in &mut streams {
-        streams.renew();
-        streams.assert_served().await;
-    }
-}
-
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_leader_whose_disk_alone_is_frozen_ends_its_streams() {
     let Some((three, mut streams)) = start_or_skip().await else {

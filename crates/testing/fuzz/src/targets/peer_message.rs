@@ -123,7 +123,7 @@ impl Member {
 
     fn advance(&mut self) {
         let mut taken = RecordedOutputs::default();
-        let advanced = self.replica.advance(&mut taken);
+        let advanced = self.replica.advance_blocking(&mut taken);
         assert!(
             advanced.is_ok(),
             "a message has stopped a member: {advanced:?}"

@@ -61,6 +61,7 @@ pub struct TestCluster {
 struct Host {
     disks: Disks,
     stall: Stall,
+    sync_time: Arc<Mutex<Duration>>,
     clock_offset_ms: Arc<AtomicI64>,
     /// Damage that the member has reported, until it is repaired.
     damage: Option<Damage>,
@@ -165,6 +166,7 @@ impl TestCluster {
         let Host {
             disks,
             stall,
+            sync_time,
             damage,
             ..
         } = self.hosts.entry(number).or_default().clone();
@@ -178,6 +180,7 @@ impl TestCluster {
         };
         let environment = Environment {
             dialer: self.dialer(number),
+            log_write_delay: Arc::new(move || *sync_time.lock()),
             ..setup.environment()
         };
         let adapt = |storage: Storage| Storage {
@@ -238,6 +241,11 @@ impl TestCluster {
     pub fn peer_channel(&self, from: usize, to: usize) -> Channel {
         let connect = self.connector(from);
         super::channel(Box::new(move || connect(to)))
+    }
+
+    /// Sets the time that later writes to a member's log take. This works with paused time.
+    pub fn set_sync_time(&self, number: usize, time: Duration) {
+        *self.hosts[&number].sync_time.lock() = time;
     }
 
     /// Opens the links to a member, with a limit of bytes per second for each connection.

@@ -17,7 +17,7 @@ use tokio::time::{Instant, sleep};
 use tokio_util::task::AbortOnDropHandle;
 use tracing::debug;
 
-use super::{Deadlines, Lessor, seconds};
+use super::{Deadlines, Lease, Lessor, seconds};
 use crate::error::ProposeError;
 use crate::propose::Proposer;
 
@@ -31,12 +31,31 @@ const MAX_LEASES: usize = 1_000;
 /// millisecond.
 const MAX_LOOKED_AT: usize = 20_000;
 
-/// Maximum time that a lease may gain by a restart, or half its TTL if that is shorter. Clients renew leases after a
-/// third of the TTL, so leases of running clients are rarely checkpointed.
+/// Maximum time that an abandoned lease may gain by a restart, or half its TTL if that is shorter.
 const MAX_REGAINED: Duration = Duration::from_secs(60);
 
 /// Like [`MAX_REGAINED`], for a planned restart.
 const MAX_REGAINED_BY_STOP: Duration = Duration::from_secs(2);
+
+#[derive(Clone, Copy)]
+enum Occasion {
+    Periodic,
+    Stop,
+}
+
+impl Lease {
+    /// Returns whether a lease with this much time `left` would gain too much by a restart.
+    fn needs_checkpoint(&self, left: Duration, occasion: Occasion) -> bool {
+        let ttl = seconds(self.ttl_seconds);
+        let max_regained = match occasion {
+            // Clients renew after a third or half of the TTL, so this one isn't late yet.
+            Occasion::Periodic if self.is_renewed && left > ttl / 3 => return false,
+            Occasion::Periodic => MAX_REGAINED,
+            Occasion::Stop => MAX_REGAINED_BY_STOP,
+        };
+        !left.is_zero() && self.stored.saturating_sub(left) >= max_regained.min(ttl / 2)
+    }
+}
 
 impl Deadlines {
     fn has_checkpoint(&self, id: i64) -> bool {
@@ -45,9 +64,9 @@ impl Deadlines {
             .is_some_and(|lease| lease.stored < seconds(lease.ttl_seconds))
     }
 
-    /// Returns the leases that would gain more than `max_regained` or half their TTL by a restart, with their remaining
+    /// Returns the leases that need a checkpoint, with their remaining
     /// time. Each call examines a limited number of leases, and continues where the last call ended.
-    fn checkpoint(&mut self, now: Instant, max_regained: Duration) -> Vec<LeaseCheckpoint> {
+    fn checkpoint(&mut self, now: Instant, occasion: Occasion) -> Vec<LeaseCheckpoint> {
         let mut checkpoints = Vec::new();
         let start = self
             .checkpointed_to
@@ -55,8 +74,7 @@ impl Deadlines {
         self.checkpointed_to = None;
         for (n, (id, lease)) in self.by_id.range_mut((start, Bound::Unbounded)).enumerate() {
             let left = lease.deadline.saturating_duration_since(now);
-            let regained = lease.stored.saturating_sub(left);
-            if !left.is_zero() && regained >= max_regained.min(seconds(lease.ttl_seconds) / 2) {
+            if lease.needs_checkpoint(left, occasion) {
                 // Rounded up, since a lease may last longer but never shorter.
                 let remaining = left.as_secs() + u64::from(left.subsec_nanos() > 0);
                 // Set before the entry is proposed, so that a renewal in the meantime knows that it has to reset it.
@@ -81,7 +99,7 @@ impl Lessor {
         loop {
             sleep(INTERVAL).await;
             // If the checkpoint fails, a restart extends the leases, which is harmless.
-            if let Err(error) = self.checkpoint(MAX_REGAINED, &proposer).await {
+            if let Err(error) = self.checkpoint(Occasion::Periodic, &proposer).await {
                 debug!(%error, "leases could not be checkpointed");
             }
         }
@@ -95,7 +113,7 @@ impl Lessor {
     pub(crate) async fn checkpoint_all(&self, proposer: &Proposer) -> Result<(), ProposeError> {
         self.deadlines.lock().checkpointed_to = None;
         loop {
-            self.checkpoint(MAX_REGAINED_BY_STOP, proposer).await?;
+            self.checkpoint(Occasion::Stop, proposer).await?;
             if self.deadlines.lock().checkpointed_to.is_none() {
                 return Ok(());
             }
@@ -105,7 +123,7 @@ impl Lessor {
     /// Writes one checkpoint, if there is anything to write.
     async fn checkpoint(
         &self,
-        max_regained: Duration,
+        occasion: Occasion,
         proposer: &Proposer,
     ) -> Result<(), ProposeError> {
         let _alone = self.checkpoints.write().await;
@@ -113,7 +131,7 @@ impl Lessor {
             let mut deadlines = self.deadlines.lock();
             (
                 deadlines.term,
-                deadlines.checkpoint(Instant::now(), max_regained),
+                deadlines.checkpoint(Instant::now(), occasion),
             )
         };
         match term {
@@ -233,7 +251,7 @@ mod tests {
         let mut deadlines = granted(start, [20, 3600, 40]);
         let mut at = |seconds_later: u64| {
             let now = start + Duration::from_secs(seconds_later);
-            remaining(&deadlines.checkpoint(now, MAX_REGAINED))
+            remaining(&deadlines.checkpoint(now, Occasion::Periodic))
         };
         assert_eq!(at(9), []);
         assert_eq!(at(10), [(1, 10)]);
@@ -247,11 +265,17 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn leases_that_are_renewed_in_time_are_not_checkpointed() {
         let start = Instant::now();
-        let mut deadlines = granted(start, [60]);
-        for round in 1..100 {
-            let now = start + round * Duration::from_secs(20);
-            assert_eq!(deadlines.checkpoint(now, MAX_REGAINED), []);
-            deadlines.renew(1, now);
+        for ttl in [2, 60, 3600] {
+            let mut deadlines = granted(start, [ttl]);
+            let mut now = start;
+            for _ in 0..10 {
+                deadlines.renew(1, now);
+                now += seconds(ttl) / 2;
+                assert_eq!(deadlines.checkpoint(now, Occasion::Periodic), []);
+            }
+
+            let late = now + seconds(ttl) / 4;
+            assert_eq!(deadlines.checkpoint(late, Occasion::Periodic).len(), 1);
         }
     }
 
@@ -259,18 +283,22 @@ mod tests {
     async fn checkpoints_are_bounded_and_continue_with_the_next_lease() {
         let start = Instant::now();
         let mut deadlines = granted(start, std::iter::repeat_n(600, 2 * MAX_LEASES + 5));
-        let sizes = [(); 4].map(|()| deadlines.checkpoint(start + MINUTE, MAX_REGAINED).len());
+        let sizes = [(); 4].map(|()| {
+            deadlines
+                .checkpoint(start + MINUTE, Occasion::Periodic)
+                .len()
+        });
         assert_eq!(sizes, [MAX_LEASES, MAX_LEASES, 5, 0]);
 
         let mut deadlines = granted(start, std::iter::repeat_n(600, MAX_LOOKED_AT).chain([60]));
         let short = start + Duration::from_secs(30);
         assert_eq!(
-            deadlines.checkpoint(short, MAX_REGAINED),
+            deadlines.checkpoint(short, Occasion::Periodic),
             [],
             "it is not looked at yet"
         );
         assert_eq!(
-            remaining(&deadlines.checkpoint(short, MAX_REGAINED)),
+            remaining(&deadlines.checkpoint(short, Occasion::Periodic)),
             [(MAX_LOOKED_AT as i64 + 1, 30)]
         );
     }

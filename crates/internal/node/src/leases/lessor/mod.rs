@@ -57,6 +57,8 @@ struct Lease {
     stored: Duration,
     deadline: Instant,
     expired: bool,
+    /// True once it was renewed in this term.
+    is_renewed: bool,
 }
 
 /// Result of a renewal.
@@ -81,6 +83,7 @@ impl Deadlines {
                 stored,
                 deadline,
                 expired: false,
+                is_renewed: self.by_id.contains_key(&id),
             },
         );
         self.queue.push(Reverse((deadline, id)));
@@ -284,7 +287,8 @@ impl Lessor {
         }
     }
 
-    fn renew_now(&self, ids: &[i64]) -> Vec<Renewal> {
+    /// Renews those leases that haven't expired, without waiting for the others.
+    pub(super) fn renew_now(&self, ids: &[i64]) -> Vec<Renewal> {
         let mut deadlines = self.deadlines.lock();
         let before = deadlines.next();
         let now = Instant::now();

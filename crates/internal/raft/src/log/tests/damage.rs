@@ -407,7 +407,7 @@ fn all_entries_of_an_intact_log_are_salvaged() {
 fn entries_are_salvaged_up_to_the_first_damage_that_matters() {
     let (disk, log, _) = three_segments(OPTIONS);
     let entries = Content::of(&log).unwrap().entries;
-    let (location, _) = log.index.find(12).unwrap();
+    let (location, _) = log.lock().index.find(12).unwrap();
     assert!(
         disk.flip(&segment_name(location.segment), location.offset + 200, 1)
             && disk.zero(&segment_name(1), 0..512)
@@ -434,7 +434,11 @@ fn entries_of_different_leaders_are_not_joined_across_damage() {
         log.append(None, &[entry(term, index)], Durability::Synced)
             .unwrap();
     }
-    assert!(disk.flip(&segment_name(1), log.index.find(2).unwrap().0.offset, 1));
+    assert!(disk.flip(
+        &segment_name(1),
+        log.lock().index.find(2).unwrap().0.offset,
+        1
+    ));
     assert!(salvaged(&disk, None, LogPosition::default()) == [entry(1, 1), entry(1, 2)]);
 }
 

@@ -2,7 +2,10 @@
 
 mod data_loss;
 mod forwarded;
+mod internals;
 mod reads;
+mod replication;
+mod writes;
 
 use std::collections::{BTreeMap, VecDeque};
 use std::ops::{Deref, DerefMut, Index, IndexMut};
@@ -112,7 +115,7 @@ impl Member {
     }
 
     fn advance(&mut self) {
-        self.replica.advance(&mut self.outputs).unwrap();
+        self.replica.advance_blocking(&mut self.outputs).unwrap();
     }
 
     /// Advances the member and takes its messages.
@@ -268,7 +271,7 @@ fn with_a_snapshot() -> Cluster {
     cluster.deliver_all();
     for member in cluster.values_mut() {
         let last = member.replica.log().last().index;
-        member.replica.purge(last).unwrap();
+        member.replica.purge(last);
     }
     cluster.insert(3, third);
     (0..4).for_each(|_| cluster.deliver_heartbeat(1));
@@ -398,7 +401,7 @@ fn unreadable_entries_stop_a_member_before_it_sends_anything() {
     // An election searches them for membership changes.
     member.replica.campaign().unwrap();
     assert!(matches!(
-        member.replica.advance(&mut member.outputs),
+        member.replica.advance_blocking(&mut member.outputs),
         Err(ReplicaError::Read(_))
     ));
     assert!(member.outputs.sent.is_empty() && member.outputs.committed.is_empty());
@@ -616,7 +619,7 @@ fn crashes_after_installing_a_snapshot_leave_a_usable_log() {
     member.step(append);
     member.outputs.disk.fail_write(1, std::io::ErrorKind::Other);
     assert!(matches!(
-        member.replica.advance(&mut member.outputs),
+        member.replica.advance_blocking(&mut member.outputs),
         Err(ReplicaError::Log(_))
     ));
     let disk = member.outputs.disk.clone();

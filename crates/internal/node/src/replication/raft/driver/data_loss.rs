@@ -151,10 +151,7 @@ impl Driver {
 
     /// Lets an outdated member take part again, by storing a term and a floor that cover the votes and acknowledgements
     /// that it has forgotten. If the disk is full, it stays outdated.
-    pub(super) fn restore_promises(
-        &mut self,
-        Promises { floor, term }: Promises,
-    ) -> Result<(), Halt> {
+    pub(super) fn restore_promises(&mut self, promises: Promises) -> Result<(), Halt> {
         if self.retry.is_some() || !self.integrity.detector().is_outdated() {
             return Ok(());
         }
@@ -166,11 +163,20 @@ impl Driver {
         }
         // Store the term first. After a crash, a member that has the floor no longer counts as outdated, and could vote
         // twice in that term.
-        self.replica.forfeit_vote(term);
-        self.advance()?;
-        if self.retry.is_some() {
+        self.replica.forfeit_vote(promises.term);
+        self.promises = Some(promises);
+        self.advance()
+    }
+
+    /// Completes [`Driver::restore_promises`], once the replica has advanced and the term is on disk.
+    pub(super) fn store_floor(&mut self) -> Result<(), Halt> {
+        if self.replica.is_saving() {
             return Ok(());
         }
+        let Some(Promises { floor, .. }) = self.promises.take() else {
+            return Ok(());
+        };
+
         let time_unix_ms = self.local.clock.unix_ms();
         let repair = Some(Repair {
             floor_term: floor.term,

@@ -1,13 +1,15 @@
 //! The task that owns the replica and its log.
 //!
-//! It is an async task, although it blocks while the disk syncs: docs/design/decisions/0006 explains why.
+//! It doesn't wait while the log is written, so heartbeats and reads go on: see docs/design/replication.md#writes.
 //!
 //! - `start.rs`: creates the driver, and elects a member that is the only voter.
+//! - `disk.rs`: runs the replica's writes and reads.
 //! - `outputs.rs`: handles what the replica wants sent, applied or installed.
 //! - `purge.rs`: deletes log entries that nobody needs any more.
 //! - `data_loss.rs`: detects that a member has lost data, and lets it take part again.
 
 mod data_loss;
+mod disk;
 mod outputs;
 mod purge;
 mod start;
@@ -16,25 +18,26 @@ use std::collections::BTreeMap;
 use std::pin::pin;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
-use std::time::Duration;
 
 use bytes::Bytes;
 use stentor_mvcc::LogPosition;
 use stentor_proto::peerpb::{FollowerProgress, ProgressResponse};
 use stentor_proto::storagepb::{LogEntry, log_entry::Op};
 use stentor_proto::{EtcdError, log_entry};
-use stentor_raft::{Change, Follower, Membership, Message, Refused, Replica, ReplicaError, Role};
+use stentor_raft::{
+    Change, Follower, Membership, Message, Refused, Replica, ReplicaError, Role, Written,
+};
 use tokio::sync::{mpsc, oneshot};
 use tokio::time::{Instant, MissedTickBehavior, interval, sleep};
 use tokio_util::sync::CancellationToken;
 use tracing::warn;
 
-use self::outputs::Sink;
+use self::disk::{Completion, DiskTasks};
 use self::purge::CatchingUp;
 pub(crate) use self::start::join;
 use super::peers::{Event, Peers};
 use crate::apply::{Work, halt_member};
-use crate::environment::{BlockingMonitor, yield_to_ready_tasks};
+use crate::environment::yield_to_ready_tasks;
 use crate::error::Halt;
 use crate::integrity::{Evidence, Integrity, Promises};
 use crate::local::{LocalState, Part, Retry};
@@ -44,7 +47,7 @@ use crate::replication::Feed;
 use crate::storage::ReceivedStore;
 use crate::wait::until_instant;
 
-/// Size in bytes at which a group of proposals is closed. Each group is written with one sync.
+/// Size in bytes at which a group of proposals is closed.
 const MAX_GROUP_BYTES: usize = 1 << 20;
 
 /// Maximum number of entries that wait to be applied. Beyond it, no proposals are accepted.
@@ -66,9 +69,6 @@ const MAX_EVENTS: usize = 256;
 /// Size in bytes at which no more messages are accepted, since their entries are written together.
 const MAX_EVENT_BYTES: usize = 64 << 20;
 
-/// If a sync takes longer than this, the driver lets other tasks add proposals before the next one.
-const SLOW_SYNC: Duration = Duration::from_millis(1);
-
 /// The task that owns the replica.
 struct Driver {
     replica: Replica,
@@ -80,6 +80,8 @@ struct Driver {
     /// Messages of other members and events about them.
     events: mpsc::Receiver<Event>,
     peers: Arc<Peers>,
+    /// Received store that the replica has yet to see.
+    offered: Option<Offer>,
     /// Received store, set just before its message is passed to the replica.
     received: Option<ReceivedStore>,
     catching_up: CatchingUp,
@@ -87,11 +89,13 @@ struct Driver {
     purge_after: u64,
     /// Last entry beyond the limit `catch_up_bytes` at the last check. The log is checked again when this changes.
     checked_excess: u64,
-    /// True if the last group had several proposals, or if its sync took long.
+    /// True if the last group had several proposals.
     is_busy: bool,
     /// Retry schedule while the log lacks disk space or file descriptors.
     retry: Option<Retry>,
-    blocking_monitor: BlockingMonitor,
+    disk: DiskTasks,
+    /// What this outdated member may have promised, while the term is being written.
+    promises: Option<Promises>,
     /// True once this member is about to stop. It then refuses to take over leadership.
     declines_leadership: bool,
     /// End of the log when this member started.
@@ -101,11 +105,22 @@ struct Driver {
     floors: BTreeMap<u64, (LogPosition, oneshot::Sender<LogPosition>)>,
 }
 
+/// A store that another member has sent.
+struct Offer {
+    /// The leader's message, unless this member has asked for the store.
+    message: Option<Message>,
+    position: LogPosition,
+    membership: Membership,
+    store: ReceivedStore,
+}
+
 /// Next event of the driver.
 enum Input {
     Event(Event),
     Stop,
-    Tick,
+    /// The tick that was due at this time.
+    Tick(Instant),
+    Disk(Completion),
     Applied,
     /// The log is due for a retry.
     Retry,
@@ -118,8 +133,7 @@ impl Driver {
     /// Runs until the server stops and all accepted proposals are in the log, until the log fails, or until damage is
     /// reported.
     async fn run(mut self, stop: CancellationToken) {
-        let driven = self.drive(&stop).await;
-        if let Err(halt) = driven.and_then(|()| Ok(self.replica.sync_log().map_err(Arc::new)?)) {
+        if let Err(halt) = self.drive_and_sync(&stop).await {
             halt_member(
                 &self.local,
                 &self.integrity,
@@ -138,6 +152,13 @@ impl Driver {
             }
         }
         self.peers.close();
+        self.disk.close().await;
+    }
+
+    async fn drive_and_sync(&mut self, stop: &CancellationToken) -> Result<(), Halt> {
+        self.drive(stop).await?;
+        self.finish_writes().await?;
+        Ok(self.replica.sync_log().map_err(Arc::new)?)
     }
 
     /// Proposes an operation that no caller waits for. Returns false if the replica refuses it.
@@ -185,9 +206,10 @@ impl Driver {
                 () = stop.cancelled(), if !stopping => Input::Stop,
                 () = self.local.progress.reached() => Input::Applied,
                 Some((index, change)) = self.feed.changes.recv() => Input::Changed(index, change),
-                () = until_instant(self.retry.as_ref().map(|retry| retry.at)) => Input::Retry,
+                () = until_instant(self.retry.as_ref().map(|retry| retry.at)), if !self.disk.is_writing() => Input::Retry,
                 // Ticks have priority over inputs that may always be ready.
-                _ = ticks.tick(), if !self.is_alone() => Input::Tick,
+                due = ticks.tick(), if !self.is_alone() => Input::Tick(due),
+                completion = self.disk.next() => Input::Disk(completion),
                 proposal = self.feed.proposals.recv(), if self.takes_proposals() => match proposal {
                     Some(proposal) => Input::Propose(proposal),
                     None => return Ok(()),
@@ -205,24 +227,14 @@ impl Driver {
                     self.replica.cancel_transfer();
                     stopping = true;
                 }
-                Input::Tick => {
-                    self.local.progress.count_tick();
-                    self.run_detector(Some(Evidence::Tick))?;
-                    if self.integrity.detector().needs_reports() {
-                        self.peers.compare_logs_again();
-                    }
-                    self.replica.tick();
-                    self.feed.reads.rounds.tick(READ_ROUND_TIMEOUT_TICKS);
-                    self.feed.reads.rounds.retain(|read| !read.is_closed());
-                    // The log is checked again, since more entries may be on disk by now.
-                    self.purge_after = 0;
-                }
+                Input::Tick(due) => self.tick(due)?,
+                Input::Disk(completion) => self.complete(completion)?,
                 Input::Applied | Input::Retry => {}
                 Input::Event(event) => self.handle(event)?,
                 Input::Changed(index, change) => self.apply_change(index, change),
                 Input::Propose(proposal) => {
-                    if self.is_busy {
-                        // Let ready tasks run before the driver blocks on the disk, so that their proposals join the
+                    if self.is_busy || self.disk.is_slow() {
+                        // Let ready tasks run before the write begins, so that their proposals join the
                         // batch. This also wakes another thread, so a single writer on a fast disk skips it.
                         yield_to_ready_tasks().await;
                     }
@@ -230,6 +242,7 @@ impl Driver {
                 }
                 Input::Read(read) => self.feed.reads.rounds.add(read),
             }
+
             self.feed.reads.gather();
             // Take the queued messages too, so that they share this sync and aren't starved by proposals.
             let mut count = 0;
@@ -242,13 +255,47 @@ impl Driver {
                 bytes += event.bytes();
                 self.handle(event)?;
             }
+            if let Some(offer) = self.offered.take() {
+                self.offer_store(offer).await?;
+            }
+
             self.advance()?;
             if self.feed.reads.rounds.is_due() {
                 // The last round of reads has ended, and more reads are waiting for the next one.
                 self.advance()?;
             }
-            self.prepare_log().await?;
+            self.start_disk_tasks();
+            self.prepare_log().await;
         }
+    }
+
+    fn tick(&mut self, due: Instant) -> Result<(), Halt> {
+        if !self.disk.is_writing() {
+            self.local.progress.count_log_pulse();
+        }
+        // A member that was alone has had no ticks, but no follower has acknowledged anything then.
+        let is_late = due.elapsed() > self.local.settings.heartbeat_interval;
+        if is_late
+            && self
+                .replica
+                .followers()
+                .iter()
+                .any(|follower| follower.matched > 0)
+        {
+            self.local.metrics.server.heartbeat_send_failures.inc();
+        }
+
+        self.run_detector(Some(Evidence::Tick))?;
+        if self.integrity.detector().needs_reports() {
+            self.peers.compare_logs_again();
+        }
+
+        self.replica.tick();
+        self.feed.reads.rounds.tick(READ_ROUND_TIMEOUT_TICKS);
+        self.feed.reads.rounds.retain(|read| !read.is_closed());
+        // The log is checked again, since more entries may be on disk by now.
+        self.purge_after = 0;
+        Ok(())
     }
 
     fn handle(&mut self, event: Event) -> Result<(), Halt> {
@@ -272,7 +319,13 @@ impl Driver {
                 let _ = reply.send(valid);
             }
             Event::Received(message, content, received) => {
-                self.offer_store(message, *content, received)?
+                let (position, membership) = *content;
+                self.offered = Some(Offer {
+                    message,
+                    position,
+                    membership,
+                    store: received,
+                });
             }
             Event::Unreachable(id) => {
                 self.replica.unreachable(id);
@@ -328,16 +381,19 @@ impl Driver {
         Ok(())
     }
 
-    /// Offers a received store to the replica.
-    fn offer_store(
-        &mut self,
-        message: Option<Message>,
-        (position, membership): (LogPosition, Membership),
-        received: ReceivedStore,
-    ) -> Result<(), Halt> {
+    /// Offers a received store to the replica. Unlike other inputs, this waits for the disk, since
+    /// the replica takes no messages while it resets its log.
+    async fn offer_store(&mut self, offer: Offer) -> Result<(), Halt> {
+        let Offer {
+            message,
+            position,
+            membership,
+            store: received,
+        } = offer;
+
         // Handle earlier outputs first. Otherwise the applier could get entries after the store that already contains
         // them.
-        self.advance()?;
+        self.finish_writes().await?;
         if self.retry.is_some() {
             received.refuse();
             return Ok(());
@@ -356,7 +412,7 @@ impl Driver {
         if let Some(message) = message {
             self.step(message);
         }
-        self.advance()
+        self.finish_writes().await
     }
 
     /// Passes a message to the replica, unless it is invalid or this member is outdated.
@@ -374,35 +430,84 @@ impl Driver {
         }
     }
 
-    /// Preallocates space in the log while the driver is idle.
-    async fn prepare_log(&mut self) -> Result<(), Halt> {
-        let is_prepared = self.retry.is_some() || self.replica.log().is_prepared();
-        if !is_prepared && self.feed.proposals.is_empty() && self.events.is_empty() {
-            // Let the applier and the callers that it has woken run first.
-            yield_to_ready_tasks().await;
-            if self.feed.proposals.is_empty() && self.events.is_empty() {
-                self.blocking_monitor
-                    .run(|| self.replica.prepare_log())
-                    .map_err(Arc::new)?;
-            }
+    /// Starts the writes and reads that the replica has queued.
+    fn start_disk_tasks(&mut self) {
+        while let Some(read) = self.replica.next_read() {
+            self.disk.start_read(read);
         }
-        Ok(())
+        if !self.awaits_retry()
+            && let Some(write) = self.replica.next_write()
+        {
+            self.disk.start_write(write);
+        }
+    }
+
+    fn awaits_retry(&self) -> bool {
+        self.retry
+            .as_ref()
+            .is_some_and(|retry| Instant::now() < retry.at)
+    }
+
+    /// Advances the replica until all its changes are written, or the disk is full.
+    async fn finish_writes(&mut self) -> Result<(), Halt> {
+        loop {
+            self.advance()?;
+            self.start_disk_tasks();
+            if !self.disk.is_writing() {
+                return Ok(());
+            }
+            let completion = self.disk.next().await;
+            self.complete(completion)?;
+        }
+    }
+
+    fn complete(&mut self, completion: Completion) -> Result<(), Halt> {
+        match completion {
+            Completion::Write(written) => self.finish_write(written),
+            Completion::Read(fetched) => Ok(self.replica.finish_read(fetched).map_err(Arc::new)?),
+        }
+    }
+
+    /// Preallocates space in the log while the driver is idle.
+    async fn prepare_log(&mut self) {
+        if !self.replica.needs_preparation() || !self.is_idle() {
+            return;
+        }
+        // Let the applier and the callers that it has woken run first.
+        yield_to_ready_tasks().await;
+        if self.is_idle()
+            && let Some(write) = self.replica.next_preparation()
+        {
+            self.disk.start_write(write);
+        }
+    }
+
+    fn is_idle(&self) -> bool {
+        self.feed.proposals.is_empty() && self.events.is_empty()
     }
 
     /// Returns whether proposals are accepted now. They wait while there is no leader, while this member transfers
-    /// leadership, and while the applier lags.
+    /// leadership, and while the log or the applier lags.
     fn takes_proposals(&self) -> bool {
         self.retry.is_none()
             && self.has_leader()
             && !self.replica.is_transferring_leadership()
+            && self.is_log_keeping_up()
             && self.is_applier_keeping_up()
+    }
+
+    fn is_log_keeping_up(&self) -> bool {
+        if self.is_alone() {
+            // There is nobody to send entries to, so they would only wait for the next write.
+            return !self.disk.is_writing();
+        }
+        self.replica.pending_bytes() < self.local.settings.memory.replication_window_bytes()
     }
 
     fn is_applier_keeping_up(&self) -> bool {
         self.local.progress.waiting_bytes() < MAX_UNAPPLIED_BYTES
             && self
                 .replica
-                .log()
                 .last()
                 .index
                 .saturating_sub(self.local.progress.applied())
@@ -411,7 +516,9 @@ impl Driver {
 
     /// Returns true if accepted proposals can still be logged and applied.
     fn can_finish(&self) -> bool {
-        self.retry.is_none() && self.has_leader() && !self.feed.work.is_closed()
+        // A full window may wait for the disks of other members, for any time.
+        let has_room = self.is_alone() || self.is_log_keeping_up();
+        has_room && self.retry.is_none() && self.has_leader() && !self.feed.work.is_closed()
     }
 
     fn has_leader(&self) -> bool {
@@ -471,11 +578,7 @@ impl Driver {
 
     /// Lets the replica process its inputs, and handles the outputs.
     fn advance(&mut self) -> Result<(), Halt> {
-        if self
-            .retry
-            .as_ref()
-            .is_some_and(|retry| Instant::now() < retry.at)
-        {
+        if self.awaits_retry() {
             // Reads that already have their read index only wait for the applier.
             self.feed.reads.serve(self.local.progress.applied());
             return Ok(());
@@ -485,40 +588,14 @@ impl Driver {
         if let Some(round) = self.feed.reads.rounds.next() {
             self.replica.read_index(round);
         }
-        let start = Instant::now();
-        let before = self.replica.log().last();
-        let mut outputs = Sink {
-            halt: None,
-            feed: &mut self.feed,
-            peers: &self.peers,
-            blocking_monitor: &self.blocking_monitor,
-            catching_up: &mut self.catching_up,
-            received: &mut self.received,
-            installed: &mut self.installed,
-        };
-        match self
-            .blocking_monitor
-            .run(|| self.replica.advance(&mut outputs))
+        self.with_outputs(|replica, sink| replica.advance(sink))?;
+        self.store_floor()?;
+        if !self.replica.is_saving()
+            && let Some(unused) = self.received.take()
         {
-            Ok(()) => {
-                if let Some(halt) = outputs.halt {
-                    return Err(halt);
-                }
-                self.on_log_written();
-            }
-            Err(error) => return self.on_log_failure(Halt::Log(Arc::new(error))),
+            unused.refuse();
         }
-        if self.replica.log().last() != before {
-            let took = start.elapsed();
-            self.is_busy |= took > SLOW_SYNC;
-            self.local.metrics.disk.wal_fsync_duration.observe(took);
-            if took > 2 * self.local.settings.heartbeat_interval
-                && self.has_others()
-                && self.replica.status().role == Role::Leader
-            {
-                self.local.metrics.server.heartbeat_send_failures.inc();
-            }
-        }
+
         if self.feed.work.is_closed() && self.has_others() {
             // A member that can't apply entries must not lead, so the others take over.
             return self.local.health.failure().map_or(Ok(()), Err);
@@ -536,7 +613,7 @@ impl Driver {
         }
         // The applier wakes the driver when it reaches the first entry that anything waits for.
         let lag = (!self.is_applier_keeping_up()).then(|| {
-            let last = self.replica.log().last().index;
+            let last = self.replica.last().index;
             (last + 1)
                 .saturating_sub(MAX_UNAPPLIED)
                 .max(self.local.progress.applied() + 1)
@@ -555,15 +632,17 @@ impl Driver {
         Ok(())
     }
 
-    fn on_log_written(&mut self) {
+    fn finish_write(&mut self, written: Written) -> Result<(), Halt> {
+        self.local.progress.count_log_pulse();
+        if let Err(halt) = self.with_outputs(|replica, sink| replica.finish_write(written, sink)) {
+            return self.on_log_failure(halt);
+        }
+
         if let Some(retry) = self.retry.take() {
             retry.succeeded(&self.local.health);
             self.feed.raft_status.send_replace(self.replica.status());
         }
-        if let Some(refused) = self.received.take() {
-            // The replica did not use the received store.
-            refused.refuse();
-        }
+        Ok(())
     }
 
     /// Schedules a retry if the log lacked disk space or a file descriptor.

@@ -1,14 +1,17 @@
 //! Handles the outputs of the replica.
 
+use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
 use stentor_mvcc::LogPosition;
 use stentor_proto::bug;
-use stentor_raft::{Committed, Membership, Message, Outputs, RaftStatus, Role};
+use stentor_raft::{
+    Committed, Membership, Message, Outputs, RaftStatus, Replica, ReplicaError, Role,
+};
 
+use super::Driver;
 use super::purge::CatchingUp;
 use crate::apply::Work;
-use crate::environment::BlockingMonitor;
 use crate::error::Halt;
 use crate::replication::Feed;
 use crate::replication::raft::peers::Peers;
@@ -16,26 +19,38 @@ use crate::storage::ReceivedStore;
 
 /// The parts of the driver that outputs affect, borrowed while the replica advances.
 pub(super) struct Sink<'a> {
-    pub(super) feed: &'a mut Feed,
+    feed: &'a mut Feed,
     /// Set if an output can't be processed.
-    pub(super) halt: Option<Halt>,
-    pub(super) peers: &'a Peers,
-    pub(super) blocking_monitor: &'a BlockingMonitor,
-    pub(super) catching_up: &'a mut CatchingUp,
-    pub(super) received: &'a mut Option<ReceivedStore>,
-    pub(super) installed: &'a mut u64,
+    halt: Option<Halt>,
+    peers: &'a Peers,
+    catching_up: &'a mut CatchingUp,
+    received: &'a mut Option<ReceivedStore>,
+    installed: &'a mut u64,
+}
+
+impl Driver {
+    /// Makes a call of the replica that has outputs.
+    pub(super) fn with_outputs(
+        &mut self,
+        call: impl FnOnce(&mut Replica, &mut Sink<'_>) -> Result<(), ReplicaError>,
+    ) -> Result<(), Halt> {
+        let mut sink = Sink {
+            halt: None,
+            feed: &mut self.feed,
+            peers: &self.peers,
+            catching_up: &mut self.catching_up,
+            received: &mut self.received,
+            installed: &mut self.installed,
+        };
+        call(&mut self.replica, &mut sink).map_err(Arc::new)?;
+        sink.halt.map_or(Ok(()), Err)
+    }
 }
 
 impl Outputs for Sink<'_> {
     fn send(&mut self, messages: Vec<Message>) {
         self.catching_up.track_snapshots(&messages);
-        let is_one = messages.len() == 1;
         self.peers.send(messages);
-        if is_one && self.feed.raft_status.borrow().role == Role::Leader {
-            // Let the link send before this thread blocks on the sync, so that both overlap (section 10.2.1 of the
-            // thesis).
-            self.blocking_monitor.release_lifo_slot();
-        }
     }
 
     fn commit(&mut self, entries: Vec<Committed>) {

@@ -4,7 +4,6 @@
 //! cheaper to send. The exception is what a follower still lacks: a leader keeps that up to `catch_up_bytes`.
 
 use std::collections::BTreeMap;
-use std::sync::Arc;
 use std::time::Duration;
 
 use stentor_raft::{Follower, Message};
@@ -63,7 +62,7 @@ impl Driver {
         }
         let obsolete = obsolete.max(excess.min(durable.index));
         if obsolete > self.replica.log().start().index {
-            self.replica.purge(obsolete).map_err(Arc::new)?;
+            self.replica.purge(obsolete);
         }
         Ok(())
     }

@@ -10,6 +10,7 @@ use stentor_raft::{Membership, Options, Replica, ReplicaError};
 use tokio::sync::mpsc;
 
 use super::Driver;
+use super::disk::DiskTasks;
 use super::purge::CatchingUp;
 use crate::apply::Applier;
 use crate::cluster;
@@ -56,6 +57,7 @@ pub(crate) fn join(parts: Parts, log: Log) -> Result<Replication, Halt> {
     let mut driver = Driver {
         last_at_start: replica.log().last(),
         replica,
+        disk: DiskTasks::new(local.clone(), applier.blocking_monitor.clone()),
         local,
         integrity: applier.integrity.clone(),
         feed,
@@ -68,7 +70,8 @@ pub(crate) fn join(parts: Parts, log: Log) -> Result<Replication, Halt> {
         checked_excess: 0,
         is_busy: false,
         retry: None,
-        blocking_monitor: applier.blocking_monitor.clone(),
+        offered: None,
+        promises: None,
         declines_leadership: false,
         broken_lineage: None,
         floors: BTreeMap::new(),
@@ -116,6 +119,7 @@ fn options(local: &LocalState) -> Options {
             cluster::floor(&local.identity)
         },
         election_ticks: settings.election_ticks(),
+        max_inflight_bytes: settings.memory.replication_window_bytes(),
         ..Options::new(local.id(), applied, membership)
     }
 }
@@ -131,6 +135,11 @@ impl Driver {
                 // The start fails, and a supervisor retries it.
                 return Err(halt);
             }
+            if let Some(write) = self.replica.next_write() {
+                self.finish_write(write.run())?;
+                continue;
+            }
+
             let mut has_applied = false;
             while let Ok(work) = applier.work.try_recv() {
                 applier.apply_next(work)?;

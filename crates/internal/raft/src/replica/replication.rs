@@ -1,0 +1,258 @@
+//! Sends a leader's entries to followers that lag, within a window that is counted in bytes.
+//!
+//! The library counts only messages, and would read hundreds from the disk at once. So it sends only
+//! new entries by itself, to followers that have been sent all others. For older ones the storage
+//! gives it nothing, except what this module has chosen. It then sends an empty append, which
+//! carries the commit index and finds out whether messages were lost.
+
+use std::collections::{BTreeMap, VecDeque};
+use std::ops::Range;
+
+use raft::eraftpb::{Message, MessageType};
+use raft::{Progress, ProgressState};
+
+use super::{Options, Replica, ReplicaError};
+use crate::log::{Entry, LogReader, ReadError};
+
+/// What a leader has sent to its followers.
+pub(super) struct Windows {
+    by_follower: BTreeMap<u64, Window>,
+    max_bytes: u64,
+    max_messages: usize,
+    max_message_bytes: u64,
+}
+
+/// The entries that one follower has been sent, and hasn't acknowledged.
+#[derive(Default)]
+struct Window {
+    /// The last index and the size of each append.
+    appends: VecDeque<(u64, u64)>,
+    bytes: u64,
+    /// Index at which the last append of this tick has started.
+    last_sent_from: Option<u64>,
+    /// True while a [`LogRead`] for the follower is under way.
+    is_reading: bool,
+}
+
+/// A read of entries for a follower, from [`Replica::next_read`].
+#[must_use = "the follower gets no entries until the replica has the result"]
+pub struct LogRead {
+    log: LogReader,
+    follower: u64,
+    term: u64,
+    indexes: Range<u64>,
+    max_bytes: u64,
+}
+
+/// The result of a [`LogRead`], for [`Replica::finish_read`].
+#[must_use = "the follower gets no entries until the replica has the result"]
+pub struct Fetched {
+    read: LogRead,
+    result: Result<Vec<Entry>, ReadError>,
+}
+
+impl LogRead {
+    /// Reads the entries. Blocks.
+    pub fn run(self) -> Fetched {
+        let Range { start, end } = self.indexes;
+        let result = self.log.entries(start, end, self.max_bytes);
+        Fetched { read: self, result }
+    }
+}
+
+impl Windows {
+    pub(super) fn new(options: &Options) -> Windows {
+        Windows {
+            by_follower: BTreeMap::new(),
+            max_bytes: options.max_inflight_bytes,
+            max_messages: options.max_inflight_messages,
+            max_message_bytes: options.max_message_bytes,
+        }
+    }
+
+    /// Forgets all followers, because the term or the role has changed.
+    pub(super) fn clear(&mut self) {
+        self.by_follower.clear();
+    }
+}
+
+impl Window {
+    /// Removes the appends that were acknowledged, or that the library considers lost.
+    fn update(&mut self, progress: &Progress) {
+        let is_rewound = self
+            .appends
+            .back()
+            .is_some_and(|(last, _)| *last >= progress.next_idx);
+        if is_rewound || progress.state != ProgressState::Replicate {
+            self.appends.clear();
+            self.bytes = 0;
+        }
+
+        while let Some(&(last, bytes)) = self.appends.front()
+            && last <= progress.matched
+        {
+            self.appends.pop_front();
+            self.bytes -= bytes;
+        }
+    }
+
+    /// Returns whether the follower may be sent the next entries that it lacks.
+    fn is_open(&self, progress: &Progress) -> bool {
+        // The library repeats a probe after each heartbeat, and thus after each round of reads.
+        let is_repetition = progress.state == ProgressState::Probe
+            && self.last_sent_from == Some(progress.next_idx);
+        !progress.is_paused() && !self.is_reading && !is_repetition
+    }
+}
+
+impl Replica {
+    /// Sends one append to each follower that lags and has room, or asks for a read of its entries.
+    pub(super) fn replicate(&mut self) {
+        if !self.is_leader() {
+            return;
+        }
+        for (follower, from) in self.update_windows() {
+            let storage = self.node.store();
+            let max_bytes = self.windows.max_message_bytes;
+            if let Some(entries) = storage.entries_in_memory(from, max_bytes) {
+                self.send_entries(follower, entries);
+                continue;
+            }
+
+            self.reads.push_back(LogRead {
+                log: storage.log.clone(),
+                follower,
+                term: self.term(),
+                indexes: from..storage.tail_start(),
+                max_bytes,
+            });
+            self.window(follower).is_reading = true;
+        }
+    }
+
+    /// Pauses the followers whose window is full, and resumes the others. Returns those that can be
+    /// sent entries of the storage, each with the first index that it needs.
+    fn update_windows(&mut self) -> Vec<(u64, u64)> {
+        let storage = self.node.store();
+        let stored = storage.start().index + 1..=storage.last().index;
+        let windows = &mut self.windows;
+
+        let mut lagging = Vec::new();
+        for (&id, progress) in self.node.raft.mut_prs().iter_mut() {
+            if id == self.id {
+                continue;
+            }
+            let window = windows.by_follower.entry(id).or_default();
+            window.update(progress);
+            let is_full = window.bytes >= windows.max_bytes;
+            progress
+                .ins
+                .set_cap(if is_full { 0 } else { windows.max_messages });
+
+            if window.is_open(progress) && stored.contains(&progress.next_idx) {
+                lagging.push((id, progress.next_idx));
+            }
+        }
+        lagging
+    }
+
+    /// Sends entries that start at the follower's next index.
+    fn send_entries(&mut self, follower: u64, entries: Vec<Entry>) {
+        self.node.store().outgoing.replace(entries);
+        self.node.raft.send_append(follower);
+        // The library doesn't take them if the follower is paused.
+        self.node.store().outgoing.take();
+    }
+
+    /// Adds outgoing appends to their windows. Drops each empty append that precedes
+    /// another one for the same follower, since the library sends one for every proposal.
+    pub(super) fn track_appends(&mut self, messages: &mut Vec<Message>) {
+        for append in messages.iter().filter(|message| is_append(message)) {
+            let Some(last) = append.entries.last() else {
+                continue;
+            };
+            let bytes = append
+                .entries
+                .iter()
+                .map(|entry| entry.data.len() as u64)
+                .sum();
+            let window = self.window(append.to);
+            window.appends.push_back((last.index, bytes));
+            window.bytes += bytes;
+            window.last_sent_from = Some(append.index + 1);
+        }
+
+        let mut receivers = Vec::new();
+        messages.reverse();
+        messages.retain(|message| {
+            if !is_append(message) {
+                return true;
+            }
+            let is_last = !receivers.contains(&message.to);
+            if is_last {
+                receivers.push(message.to);
+            }
+            is_last || !message.entries.is_empty()
+        });
+        messages.reverse();
+    }
+
+    /// Sends an empty append to each follower whose window is full. If the window's appends or their
+    /// acknowledgements were lost, nothing else would open it again.
+    pub(super) fn tick_windows(&mut self) {
+        let mut full = Vec::new();
+        for (&follower, window) in &mut self.windows.by_follower {
+            window.last_sent_from = None;
+            if window.bytes >= self.windows.max_bytes {
+                full.push(follower);
+            }
+        }
+
+        // The library sends nothing to a paused follower, so make room for a moment.
+        for follower in full {
+            let raft = &mut self.node.raft;
+            if raft.prs().get(follower).is_some() {
+                raft.adjust_max_inflight_msgs(follower, self.windows.max_messages);
+                raft.send_append(follower);
+                raft.adjust_max_inflight_msgs(follower, 0);
+            }
+        }
+    }
+
+    /// Returns a read that [`Replica::advance`] has asked for. There is one at a time for each follower.
+    pub fn next_read(&mut self) -> Option<LogRead> {
+        self.reads.pop_front()
+    }
+
+    /// Sends the entries of a read, if its follower still needs them. Call [`Replica::advance`] afterwards.
+    ///
+    /// # Errors
+    /// [`ReplicaError::Read`] if the entries were unreadable. The member must stop then.
+    pub fn finish_read(&mut self, fetched: Fetched) -> Result<(), ReplicaError> {
+        let Fetched { read, result } = fetched;
+        // A member replaces no entries while it leads, so within the term only a purge can have
+        // changed the files under the read.
+        if !self.is_leader() || self.term() != read.term {
+            return Ok(());
+        }
+        self.window(read.follower).is_reading = false;
+        if read.indexes.start <= self.node.store().start().index {
+            return Ok(());
+        }
+
+        let entries = result.map_err(ReplicaError::Read)?;
+        let progress = self.node.raft.prs().get(read.follower);
+        if progress.is_some_and(|progress| progress.next_idx == read.indexes.start) {
+            self.send_entries(read.follower, entries);
+        }
+        Ok(())
+    }
+
+    fn window(&mut self, follower: u64) -> &mut Window {
+        self.windows.by_follower.entry(follower).or_default()
+    }
+}
+
+fn is_append(message: &Message) -> bool {
+    message.msg_type == MessageType::MsgAppend
+}

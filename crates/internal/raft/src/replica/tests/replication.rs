@@ -1,0 +1,67 @@
+//! A follower that catches up.
+
+use super::*;
+
+const ENTRY_BYTES: usize = 100;
+const WINDOW_BYTES: usize = 5 * ENTRY_BYTES;
+
+/// Returns a cluster whose third member is away, and that member.
+fn with_a_backlog() -> (Cluster, Member) {
+    let mut cluster = Cluster::of_voters(3);
+    let options = Options {
+        max_message_bytes: ENTRY_BYTES as u64,
+        max_inflight_bytes: WINDOW_BYTES as u64,
+        ..Options::new(1, START, Membership::of_voters(1..=3))
+    };
+    cluster.insert(1, Member::with(options));
+    cluster.elect(1);
+
+    let third = cluster.remove(&3).unwrap();
+    for _ in 0..30 {
+        cluster[1]
+            .replica
+            .propose(Bytes::new(), vec![0; ENTRY_BYTES].into())
+            .unwrap();
+        cluster.deliver_all();
+    }
+    (cluster, third)
+}
+
+#[test]
+fn a_follower_that_has_lost_a_full_window_catches_up_one_window_at_a_time() {
+    for evicted in [0, u64::MAX] {
+        let (mut cluster, third) = with_a_backlog();
+        cluster.insert(3, third);
+        cluster[1].replica.log().evict(evicted);
+        cluster[1].replica.tick();
+
+        let mut largest = 0;
+        for _ in 0..20 {
+            let sent = cluster[1].take_sent();
+            largest = largest.max(sent.iter().map(Message::entry_bytes).sum());
+            cluster.deliver(sent);
+            cluster[3].advance();
+            cluster.deliver_sent();
+        }
+        assert_eq!(largest, WINDOW_BYTES);
+        assert_eq!(cluster[3].replica.last(), cluster[1].replica.last());
+    }
+}
+
+#[test]
+fn a_leader_commits_while_it_reads_entries_for_a_follower() {
+    let (mut cluster, _) = with_a_backlog();
+    let Member { replica, outputs } = &mut cluster[1];
+    replica.log().evict(u64::MAX);
+    replica.unreachable(3);
+    replica.advance(outputs).unwrap();
+    let read = replica.next_read().unwrap();
+
+    cluster[1].propose(1);
+    cluster.deliver_all();
+    let leader = &mut cluster[1];
+    assert_eq!(leader.replica.committed(), leader.replica.last().index);
+
+    leader.replica.finish_read(read.run()).unwrap();
+    assert!(leader.take_sent().iter().any(Message::has_entries));
+}

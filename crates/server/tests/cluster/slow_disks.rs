@@ -1,0 +1,147 @@
+//! What waits for a slow disk, and what doesn't. Time is paused, so durations are exact.
+
+use std::time::Duration;
+
+use stentor_harness::cluster::Cluster as _;
+use stentor_harness::in_process::{TestCluster, until};
+use stentor_proto::etcdserverpb::LeaseGrantRequest;
+use tokio::time::{Instant, advance, timeout};
+
+use super::leader::ask;
+use super::leases::{keep_alive, leases};
+use crate::watch::client::{Watching, key};
+
+const ALL: [usize; 3] = [1, 2, 3];
+
+/// Starts a cluster with the lease 7, whose disks then become slow. Returns its leader too.
+async fn with_syncs_of(time: Duration) -> (TestCluster, usize) {
+    let cluster = TestCluster::start(3, &[]).await;
+    let leader = cluster.until_leader(&ALL).await;
+    leases(&cluster, leader)
+        .lease_grant(LeaseGrantRequest { id: 7, ttl: 60 })
+        .await
+        .unwrap();
+
+    for member in ALL {
+        until(|| {
+            cluster
+                .member(member)
+                .node
+                .view()
+                .members()
+                .iter()
+                .all(|known| !known.name.is_empty())
+        })
+        .await;
+    }
+    for member in ALL {
+        cluster.set_sync_time(member, time);
+    }
+    (cluster, leader)
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_put_waits_for_one_sync_and_for_the_one_under_way() {
+    const SYNC: Duration = Duration::from_millis(100);
+    let (cluster, leader) = with_syncs_of(SYNC).await;
+
+    let begun = Instant::now();
+    let mut first = cluster.put(leader, "a", "v");
+    assert!(timeout(SYNC / 2, &mut first).await.is_err());
+    let second = tokio::spawn(cluster.put(leader % 3 + 1, "b", "v"));
+
+    first.await.unwrap();
+    assert_eq!(begun.elapsed(), SYNC);
+    second.await.unwrap().unwrap();
+    assert_eq!(begun.elapsed(), 2 * SYNC);
+}
+
+#[tokio::test(start_paused = true)]
+async fn reads_renewals_and_the_leader_go_on_while_all_disks_stall() {
+    let (cluster, leader) = with_syncs_of(Duration::from_secs(5)).await;
+    let term = cluster.member(leader).node.leadership.term();
+    let mut put = cluster.put(leader, "k", "v");
+    assert!(timeout(Duration::from_secs(4), &mut put).await.is_err());
+
+    let begun = Instant::now();
+    for member in ALL {
+        assert_eq!(cluster.get(member, "k").await.unwrap(), None);
+        assert_eq!(keep_alive(&cluster, member, 7).await, 60);
+    }
+    assert_eq!(begun.elapsed(), Duration::ZERO);
+
+    put.await.unwrap();
+    assert_eq!(cluster.member(leader).node.leadership.term(), term);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_leader_whose_disk_alone_stalls_holds_up_no_write_and_resigns() {
+    let (cluster, leader) = with_syncs_of(Duration::ZERO).await;
+    let others = cluster.others(leader);
+    cluster.set_sync_time(leader, Duration::from_secs(20));
+
+    let begun = Instant::now();
+    cluster.put(others[0], "k", "v").await.unwrap();
+    assert_eq!(begun.elapsed(), Duration::ZERO);
+
+    cluster.until_leader(&others).await;
+    assert!(begun.elapsed() < Duration::from_secs(1));
+}
+
+#[tokio::test(start_paused = true)]
+async fn an_election_ends_although_a_sync_takes_most_of_its_timeout() {
+    let (mut cluster, leader) = with_syncs_of(Duration::from_millis(250)).await;
+    let others = cluster.others(leader);
+    cluster.kill(leader).await;
+
+    let next = cluster.until_leader(&others).await;
+    cluster.put(next, "k", "v").await.unwrap();
+}
+
+#[tokio::test(start_paused = true)]
+async fn heartbeats_count_as_late_after_a_pause_but_not_after_a_slow_sync() {
+    const LATE: &str = "etcd_server_heartbeat_send_failures_total";
+    let (cluster, leader) = with_syncs_of(Duration::from_secs(1)).await;
+    cluster.put(leader, "k", "v").await.unwrap();
+    assert_eq!(cluster.metric(leader, LATE), Some(0.0));
+
+    advance(Duration::from_millis(100)).await;
+    cluster.get(leader, "k").await.unwrap();
+    assert_eq!(cluster.metric(leader, LATE), Some(1.0));
+}
+
+/// The leader resigns, since only it lacks the first put. But then the other disks stall too.
+#[tokio::test(start_paused = true)]
+async fn watches_and_renewals_outlast_an_election_that_waits_for_all_disks() {
+    const STALL: Duration = Duration::from_secs(20);
+    let (cluster, leader) = with_syncs_of(Duration::ZERO).await;
+    let follower = leader % 3 + 1;
+    let mut watches = Vec::new();
+    for member in ALL {
+        let mut watching = Watching::open_with(cluster.channel(member), ask)
+            .await
+            .unwrap();
+        watching.watch(key("k")).await;
+        watches.push(watching);
+    }
+
+    cluster.set_sync_time(leader, STALL);
+    cluster.put(follower, "first", "v").await.unwrap();
+    for member in ALL {
+        cluster.set_sync_time(member, STALL);
+    }
+    cluster.put(follower, "second", "v").await.unwrap_err();
+    assert!(
+        ALL.iter()
+            .any(|member| cluster.member(*member).node.leadership.leader().is_none())
+    );
+    for member in ALL {
+        cluster.set_sync_time(member, Duration::ZERO);
+    }
+
+    assert_eq!(keep_alive(&cluster, follower, 7).await, 60);
+    cluster.put(follower, "k", "v").await.unwrap();
+    for watching in &mut watches {
+        assert_eq!(watching.response().await.events.len(), 1);
+    }
+}
