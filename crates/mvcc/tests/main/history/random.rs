@@ -320,7 +320,7 @@ fn run(seed: u64, reached: &mut Reached) {
             )),
             40..45 => drop(fixture.delete(&KeyInterval::key(*KEYS.choose(&mut random).unwrap()))),
             45..47 => {
-                drop(fixture.delete(&KeyInterval::prefix(*PREFIXES.choose(&mut random).unwrap())))
+                fixture.delete(&KeyInterval::prefix(*PREFIXES.choose(&mut random).unwrap()));
             }
             47..52 if before > compacted => {
                 fixture
