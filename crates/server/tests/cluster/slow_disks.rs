@@ -58,10 +58,14 @@ async fn a_put_waits_for_one_sync_and_for_the_one_under_way() {
 
 #[tokio::test(start_paused = true)]
 async fn reads_renewals_and_the_leader_go_on_while_all_disks_stall() {
-    let (cluster, leader) = with_syncs_of(Duration::from_secs(5)).await;
+    let (cluster, leader) = with_syncs_of(Duration::from_secs(2)).await;
     let term = cluster.member(leader).node.leadership.term();
     let mut put = cluster.put(leader, "k", "v");
-    assert!(timeout(Duration::from_secs(4), &mut put).await.is_err());
+    assert!(
+        timeout(Duration::from_millis(1900), &mut put)
+            .await
+            .is_err()
+    );
 
     let begun = Instant::now();
     for member in ALL {
@@ -144,4 +148,15 @@ async fn watches_and_renewals_outlast_an_election_that_waits_for_all_disks() {
     for watching in &mut watches {
         assert_eq!(watching.response().await.events.len(), 1);
     }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_follower_whose_disk_hangs_does_not_keep_a_leader_in_office() {
+    let (mut cluster, leader) = with_syncs_of(Duration::ZERO).await;
+    let others = cluster.others(leader);
+    cluster.kill(others[0]).await;
+    cluster.set_sync_time(others[1], Duration::from_secs(20));
+
+    cluster.put(leader, "k", "v").await.unwrap_err();
+    assert_eq!(cluster.member(leader).node.leadership.leader(), None);
 }

@@ -100,6 +100,12 @@ impl DirectFile {
         Ok(true)
     }
 
+    /// Keeps direct writes out until the result is dropped. A read through the page cache during one
+    /// could leave a stale page there: see "O_DIRECT" in open(2).
+    pub(super) fn exclude_writes(&self) -> impl Sized {
+        self.state.lock()
+    }
+
     /// Drops the copy of the last block if this range overlaps it. Call this before each write through the page cache.
     pub(super) fn invalidate(&self, bytes: usize, offset: u64) {
         let state = &mut *self.state.lock();

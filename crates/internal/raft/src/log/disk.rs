@@ -254,6 +254,7 @@ impl File for SystemFile {
     }
 
     fn read(&self, buffer: &mut [u8], offset: u64) -> io::Result<()> {
+        let _no_direct_write = self.direct.as_ref().map(DirectFile::exclude_writes);
         match self.file.read_exact_at(buffer, offset) {
             // Retry once, so that a transient error doesn't count as damage.
             Err(error) if super::error::is_bad_sector(&error) => {

@@ -40,6 +40,10 @@ use crate::validation::{self, InvalidMessage, MAX_NUMBER};
 /// Number of election timeouts after which a deferred proposal is dropped.
 const DEFERRED_PROPOSAL_TIMEOUTS: u64 = 5;
 
+/// Number of election timeouts for which a member goes on responding during a single write. If it
+/// never fell silent, it could keep a leader in office that can't commit anything.
+const HUNG_WRITE_TIMEOUTS: usize = 10;
+
 /// The Raft state machine of one member.
 pub struct Replica {
     node: RawNode<Storage>,
@@ -173,7 +177,7 @@ impl Replica {
         if self.is_stalled() {
             return;
         }
-        self.writes.has_prepared = false;
+        self.writes.tick();
 
         self.keep_election_timeout();
         if self.is_leader() {
@@ -192,7 +196,7 @@ impl Replica {
 
     /// Hands the leadership over once a majority has had an entry on disk for an election timeout,
     /// and this member still hasn't. Its heartbeats need no disk, so the others would never replace
-    /// it. If all disks stall together, nothing is committed, and it stays.
+    /// it. Entries that stall on all disks aren't committed, so they don't count.
     fn resign_if_overtaken(&mut self) {
         let log = &self.node.raft.raft_log;
         self.overtaken = match self.overtaken {
@@ -267,7 +271,7 @@ impl Replica {
         validation::validate(&message.0, &state)
     }
 
-    /// Processes a valid message. While the log is stalled or being reset, ignores everything except proposals, because the sender
+    /// Processes a valid message. While the log is hung, stalled or being reset, ignores everything except proposals, because the sender
     /// repeats other messages.
     fn step_valid(&mut self, mut message: Message) {
         if message.is_proposal() {
@@ -279,7 +283,8 @@ impl Replica {
                 .for_each(|entry| self.propose_for_another(from, entry));
             return;
         }
-        if self.is_stalled() || self.is_installing() || self.abstains_from(&message.0) {
+        let is_hung = self.writes.ticks >= HUNG_WRITE_TIMEOUTS * self.election_ticks;
+        if is_hung || self.is_stalled() || self.is_installing() || self.abstains_from(&message.0) {
             return;
         }
         self.undo_stale_acknowledgement(&message.0);

@@ -28,7 +28,9 @@ pub(super) struct WriteQueue {
     is_stalled: bool,
     /// True if the last write was a preparation. The next one waits for a tick or another write,
     /// since on a full disk they would never end.
-    pub has_prepared: bool,
+    has_prepared: bool,
+    /// Number of ticks for which the write has been under way.
+    pub ticks: usize,
     /// The changes for the next write.
     changes: Changes,
     /// Waits for `changes`.
@@ -54,8 +56,16 @@ impl WriteQueue {
             retry: None,
             is_stalled: false,
             has_prepared: false,
+            ticks: 0,
             changes: Changes::default(),
             next: Held::default(),
+        }
+    }
+
+    pub(super) fn tick(&mut self) {
+        self.has_prepared = false;
+        if self.log.is_none() {
+            self.ticks += 1;
         }
     }
 
@@ -151,13 +161,14 @@ impl Replica {
     fn send_or_hold(&mut self, mut messages: Vec<Message>, outputs: &mut impl Outputs) {
         self.track_appends(&mut messages);
 
-        // A leader sends entries while it writes them (Raft thesis, section 10.2.1), but nothing
-        // leaves before the term is on disk. A sole voter elects itself without any message. If it
+        // A leader sends entries while it writes them (Raft thesis, section 10.2.1), but no term
+        // is announced before it is on disk. A sole voter elects itself without any message. If it
         // lost its term, it could lead again in the same one, with different entries.
         let is_term_saved = self.is_term_saved();
         if let Some(held) = self.writes.last_held() {
-            for message in messages.extract_if(.., |message| !is_term_saved || is_promise(message))
-            {
+            for message in messages.extract_if(.., |message| {
+                (message.term != 0 && !is_term_saved) || is_promise(message)
+            }) {
                 held.push(message);
             }
         }
@@ -295,6 +306,7 @@ impl Replica {
     ) -> Result<(), ReplicaError> {
         let Written { write, result } = written;
         self.writes.log = Some(write.log);
+        self.writes.ticks = 0;
         self.writes.is_stalled = result.is_err();
         if let Err(error) = result {
             self.writes.retry = Some(write.changes);

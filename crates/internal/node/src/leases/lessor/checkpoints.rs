@@ -31,7 +31,8 @@ const MAX_LEASES: usize = 1_000;
 /// millisecond.
 const MAX_LOOKED_AT: usize = 20_000;
 
-/// Maximum time that an abandoned lease may gain by a restart, or half its TTL if that is shorter.
+/// Maximum time that a lease may gain by a restart, or half its TTL if that is shorter. A lease that
+/// was renewed is exempt until its next renewal is overdue.
 const MAX_REGAINED: Duration = Duration::from_secs(60);
 
 /// Like [`MAX_REGAINED`], for a planned restart.

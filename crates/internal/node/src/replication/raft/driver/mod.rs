@@ -37,6 +37,7 @@ use self::purge::CatchingUp;
 pub(crate) use self::start::join;
 use super::peers::{Event, Peers};
 use crate::apply::{Work, halt_member};
+use crate::backend::Backend as _;
 use crate::environment::yield_to_ready_tasks;
 use crate::error::Halt;
 use crate::integrity::{Evidence, Integrity, Promises};
@@ -91,6 +92,7 @@ struct Driver {
     checked_excess: u64,
     /// True if the last group had several proposals.
     is_busy: bool,
+    has_proposed_in_tick: bool,
     /// Retry schedule while the log lacks disk space or file descriptors.
     retry: Option<Retry>,
     disk: DiskTasks,
@@ -197,13 +199,13 @@ impl Driver {
     async fn drive(&mut self, stop: &CancellationToken) -> Result<(), Halt> {
         let mut ticks = interval(self.local.settings.heartbeat_interval);
         ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
-        let mut stopping = false;
+        let mut stop_deadline = None;
         let mut damaged = pin!(self.integrity.damaged());
         loop {
             let input = tokio::select! {
                 biased;
                 damage = &mut damaged => return Err(Halt::Damaged(damage)),
-                () = stop.cancelled(), if !stopping => Input::Stop,
+                () = stop.cancelled(), if stop_deadline.is_none() => Input::Stop,
                 () = self.local.progress.reached() => Input::Applied,
                 Some((index, change)) = self.feed.changes.recv() => Input::Changed(index, change),
                 () = until_instant(self.retry.as_ref().map(|retry| retry.at)), if !self.disk.is_writing() => Input::Retry,
@@ -217,7 +219,7 @@ impl Driver {
                 Some(read) = self.feed.reads.queue.recv() => Input::Read(read),
                 Some(event) = self.events.recv() => Input::Event(event),
                 // Stop at once if the accepted proposals can't be logged or applied any more.
-                () = std::future::ready(()), if stopping && !self.can_finish() => return Ok(()),
+                () = std::future::ready(()), if stop_deadline.is_some_and(|at| !self.can_finish(at)) => return Ok(()),
             };
             match input {
                 Input::Stop => {
@@ -225,7 +227,7 @@ impl Driver {
                     self.feed.proposals.close();
                     // Proposals wait during a leadership transfer, which may never complete.
                     self.replica.cancel_transfer();
-                    stopping = true;
+                    stop_deadline = Some(Instant::now() + self.local.settings.election_timeout);
                 }
                 Input::Tick(due) => self.tick(due)?,
                 Input::Disk(completion) => self.complete(completion)?,
@@ -291,6 +293,7 @@ impl Driver {
         }
 
         self.replica.tick();
+        self.has_proposed_in_tick = false;
         self.feed.reads.rounds.tick(READ_ROUND_TIMEOUT_TICKS);
         self.feed.reads.rounds.retain(|read| !read.is_closed());
         // The log is checked again, since more entries may be on disk by now.
@@ -348,7 +351,8 @@ impl Driver {
                                 }| FollowerProgress {
                     id,
                     matched,
-                    recent,
+                    // A member answers heartbeats without its disk, but can't lead or vote without it.
+                    recent: recent && !self.peers.is_log_stalled(id),
                 };
                 let followers = self.replica.followers().into_iter().map(progress).collect();
                 // The caller may be gone.
@@ -501,7 +505,9 @@ impl Driver {
             // There is nobody to send entries to, so they would only wait for the next write.
             return !self.disk.is_writing();
         }
-        self.replica.pending_bytes() < self.local.settings.memory.replication_window_bytes()
+        // Forwarded proposals may keep the window full, so one group in each tick passes anyway.
+        !self.has_proposed_in_tick
+            || self.replica.pending_bytes() < self.local.settings.memory.replication_window_bytes()
     }
 
     fn is_applier_keeping_up(&self) -> bool {
@@ -515,10 +521,10 @@ impl Driver {
     }
 
     /// Returns true if accepted proposals can still be logged and applied.
-    fn can_finish(&self) -> bool {
-        // A full window may wait for the disks of other members, for any time.
-        let has_room = self.is_alone() || self.is_log_keeping_up();
-        has_room && self.retry.is_none() && self.has_leader() && !self.feed.work.is_closed()
+    fn can_finish(&self, deadline: Instant) -> bool {
+        // The room for them may depend on the disks of other members.
+        let has_time = self.is_alone() || Instant::now() < deadline;
+        has_time && self.retry.is_none() && self.has_leader() && !self.feed.work.is_closed()
     }
 
     fn has_leader(&self) -> bool {
@@ -553,6 +559,7 @@ impl Driver {
             };
         }
         self.is_busy = count > 1;
+        self.has_proposed_in_tick = true;
     }
 
     fn propose(

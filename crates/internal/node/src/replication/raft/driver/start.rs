@@ -69,6 +69,7 @@ pub(crate) fn join(parts: Parts, log: Log) -> Result<Replication, Halt> {
         purge_after: 0,
         checked_excess: 0,
         is_busy: false,
+        has_proposed_in_tick: false,
         retry: None,
         offered: None,
         promises: None,
