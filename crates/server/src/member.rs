@@ -350,10 +350,9 @@ fn until(stop: &CancellationToken, work: impl Future + Send + 'static) -> BoxFut
 
 /// Returns the function that tells whether the store's disk is nearly full.
 fn low_disk_space(config: &Config) -> LowDiskSpace {
-    if config.node.is_in_memory {
+    let Some(path) = config.member_dir() else {
         return Arc::new(|| None);
-    }
-    let path = config.data_dir.clone();
+    };
     Arc::new(move || files::free_bytes(&path).filter(|bytes| *bytes < files::LOW_BYTES))
 }
 

@@ -171,6 +171,11 @@ impl Config {
         }
     }
 
+    /// Returns the folder with the store, which may be a volume of its own. `None` in memory.
+    pub(crate) fn member_dir(&self) -> Option<PathBuf> {
+        (!self.node.is_in_memory).then(|| self.data_dir.join(stentor_proto::layout::MEMBER))
+    }
+
     /// Returns where a browser finds the console, unless it is disabled or only served on unix sockets.
     pub(crate) fn console_url(&self) -> Option<String> {
         self.console.filter(|_| self.serves_json)?;

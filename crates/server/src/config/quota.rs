@@ -15,7 +15,9 @@ impl Config {
         let (Quota::Bytes(quota_bytes), None, Some(free_bytes)) = (
             self.node.quota,
             &self.relay,
-            crate::os::files::free_bytes(&self.data_dir),
+            self.member_dir()
+                .as_deref()
+                .and_then(crate::os::files::free_bytes),
         ) else {
             return;
         };

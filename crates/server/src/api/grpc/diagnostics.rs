@@ -31,6 +31,7 @@ pub(crate) struct Diagnostics {
     pub(crate) snapshot_sent_unix_ms: Arc<AtomicU64>,
     tls: Vec<TlsConfig>,
     data_dir: PathBuf,
+    member_dir: Option<PathBuf>,
     /// The facts that only depend on the configuration.
     fixed: DiagnosticsResponse,
 }
@@ -72,13 +73,17 @@ impl Diagnostics {
                 .cloned()
                 .collect(),
             data_dir: config.data_dir.clone(),
+            member_dir: config.member_dir(),
             fixed,
         }
     }
 
     /// Returns what every user may know about the member. Blocks while it asks the file system.
     pub(crate) fn details(&self) -> MemberDetails {
-        let disk = rustix::fs::statvfs(&self.data_dir).ok();
+        let disk = self
+            .member_dir
+            .as_ref()
+            .and_then(|path| rustix::fs::statvfs(path).ok());
         let view = self.local.view();
         MemberDetails {
             version: version::STENTOR_VERSION.to_owned(),
