@@ -111,6 +111,12 @@ pub(crate) enum DataDirError {
          snapshot again, into a new directory"
     )]
     SnapshotMissing { path: PathBuf },
+    /// The folder `wal` of a restored member was put beside the data of another one.
+    #[error(
+        "{path} comes from `stentorctl snapshot restore`, but the data beside it is from before: restore the snapshot \
+         again, and replace the whole folder `member`. To continue with the old data instead, delete that file"
+    )]
+    PartlyRestored { path: PathBuf },
     /// The snapshot can't be restored.
     #[error("can't restore the snapshot in {path}: {cause}")]
     Restore { path: PathBuf, cause: RestoreError },

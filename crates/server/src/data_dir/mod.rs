@@ -38,7 +38,7 @@ use stentor_mvcc::engine::rocksdb::{Options, RocksDbEngine};
 use stentor_mvcc::internal::Uncached;
 use stentor_node::{Damage, Joined, Memory, Node, Storage, begin_restored};
 use stentor_proto::layout::{self, LOG, MEMBER, SNAPSHOT, default_log};
-use stentor_proto::snapshot::{BLOCK, HASH, read_restore};
+use stentor_proto::snapshot::{BLOCK, HASH, RESTORE_NOTE, read_restore};
 use stentor_proto::storagepb::Identity;
 use stentor_proto::{durable, placeholder};
 use stentor_raft::log::SystemDisk;
@@ -148,7 +148,12 @@ impl DataDir {
             }
             Found::Missing if contents.is_new() => self.write(&MemberFile::default())?,
             // A restored folder was copied over this one, and its snapshot was then removed as `Occupied` advises.
-            Found::RestoreNote => self.write(&MemberFile::default())?,
+            Found::RestoreNote => self.remove_restore_notes()?,
+            _ if self.has_restored_wal() => {
+                return Err(DataDirError::PartlyRestored {
+                    path: self.member.join(placeholder::WAL),
+                });
+            }
             Found::Missing => warn!(
                 "the file `identity` is missing: writing it again if the store and the log agree"
             ),
@@ -380,6 +385,22 @@ impl DataDir {
         DataDirError::io(&self.path, cause)
     }
 
+    fn has_restored_wal(&self) -> bool {
+        fs::read(self.member.join(placeholder::WAL))
+            .is_ok_and(|note| note == RESTORE_NOTE.as_bytes())
+    }
+
+    /// Removes the notes of `stentorctl snapshot restore`. That in `wal` goes first, since it would
+    /// be refused without the other one.
+    fn remove_restore_notes(&self) -> Result<(), DataDirError> {
+        if self.has_restored_wal() {
+            fs::remove_file(self.member.join(placeholder::WAL))
+                .and_then(|()| placeholder::complete(&self.member))
+                .map_err(|cause| self.failed(cause))?;
+        }
+        self.write(&MemberFile::default())
+    }
+
     /// Restores the snapshot in the directory. The store is built in a temporary directory and then moved to its final
     /// place. After an interruption, either the snapshot is restored again, or the complete store is recognized.
     fn restore_snapshot(&self, contents: &Contents) -> Result<(), DataDirError> {
@@ -407,7 +428,7 @@ impl DataDir {
         }
         // Replace the note of `stentorctl snapshot restore` first: without a snapshot, it is refused as
         // `SnapshotMissing`.
-        self.write(&MemberFile::default())?;
+        self.remove_restore_notes()?;
         fs::remove_file(&taken)
             .and_then(|()| durable::sync(path))
             .map_err(failed)

@@ -266,6 +266,13 @@ fn place(
         let _ = fs::remove_file(&note).and_then(|()| fs::remove_dir(member));
     })?;
     placeholder::complete(member).map_err(failed("write", member))?;
+    // With this note, a server notices if only `snap` and `wal` were moved into place.
+    durable::replace(
+        &member.join(placeholder::WAL),
+        RESTORE_NOTE.as_bytes(),
+        0o600,
+    )
+    .map_err(failed("write", member))?;
     durable::sync(dir).map_err(failed("write", dir))?;
     // The directory may be new, so make its own name durable as well.
     fs::canonicalize(dir)

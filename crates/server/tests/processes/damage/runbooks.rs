@@ -11,7 +11,7 @@ use stentor_proto::etcdserverpb::kv_client::KvClient;
 
 use super::{QUICK, Written, connect, copy, files, stentor};
 use crate::harness::prefixed;
-use crate::retry;
+use crate::{refusal, retry};
 
 #[track_caller]
 fn run(command: &mut Command) {
@@ -139,4 +139,29 @@ fn members_and_relays_keep_everything_in_the_folder_and_its_database_cannot_be_c
             [server.member_dir()]
         );
     }
+}
+
+#[tokio::test]
+async fn old_data_is_not_served_beside_the_wal_of_a_restore() {
+    let mut server = Server::start(stentor(), &[]).unwrap();
+    let backup = server.path("backup");
+    run(ctl_command(stentorctl())
+        .args(["--endpoints", &server.endpoint(), "snapshot", "save"])
+        .arg(&backup));
+    server.kill();
+
+    let scratch = server.path("scratch");
+    run(ctl_command(stentorctl())
+        .args(["snapshot", "restore", "--data-dir"])
+        .args([&scratch, &backup]));
+    for name in ["snap", "wal"] {
+        let target = server.member_dir().join(name);
+        fs::remove_dir_all(&target).unwrap();
+        fs::rename(scratch.join("member").join(name), target).unwrap();
+    }
+    let error = refusal(&mut server).await.to_string();
+    assert!(error.contains("replace the whole folder"), "{error}");
+
+    fs::remove_file(server.member_dir().join("wal/stentor.wal")).unwrap();
+    server.restart().unwrap();
 }
