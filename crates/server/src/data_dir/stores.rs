@@ -3,7 +3,7 @@
 
 use std::fs::{self, DirBuilder, File, TryLockError};
 use std::io;
-use std::os::unix::fs::DirBuilderExt as _;
+use std::os::unix::fs::{DirBuilderExt as _, MetadataExt as _};
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Weak};
 
@@ -117,6 +117,7 @@ pub(super) fn open(
     let stores = Stores {
         data_dir: data_dir.to_path_buf(),
         path: path.to_path_buf(),
+        original: File::open(path).ok(),
         options,
         used: Mutex::new(used),
     };
@@ -153,6 +154,8 @@ pub(super) struct Stores {
     data_dir: PathBuf,
     /// The directory that contains the stores.
     path: PathBuf,
+    /// The directory that was at `path` in the beginning, if any.
+    original: Option<File>,
     options: Options,
     used: Mutex<Used>,
 }
@@ -180,9 +183,22 @@ impl Stores {
         Ok(Stores {
             data_dir: data_dir.to_path_buf(),
             path: path.to_path_buf(),
+            original: File::open(path).ok(),
             options,
             used: Mutex::new(used),
         })
+    }
+
+    fn was_replaced(&self) -> bool {
+        let Some(original) = &self.original else {
+            return false;
+        };
+        match (original.metadata(), fs::metadata(&self.path)) {
+            (Ok(original), Ok(found)) => {
+                (original.dev(), original.ino()) != (found.dev(), found.ino())
+            }
+            _ => true,
+        }
     }
 
     fn track_engine(&self, directory: PathBuf, engine: &Arc<dyn Engine>) {
@@ -309,6 +325,10 @@ impl Received for Stores {
     }
 
     fn tidy(&self) {
+        // The stores of a folder that was put in place of this one only seem unused.
+        if self.was_replaced() {
+            return;
+        }
         let Ok(others) = self.others() else { return };
         for directory in others {
             let used = self.used.lock();
@@ -386,6 +406,20 @@ mod tests {
         applied_position(&**engine)
             .unwrap()
             .map_or(0, |applied| applied.index)
+    }
+
+    #[test]
+    fn no_store_is_deleted_from_a_folder_that_has_replaced_the_open_one() {
+        let folder = tempfile::tempdir().unwrap();
+        let path = folder.path().join("member");
+        fs::create_dir(&path).unwrap();
+        let (_engine, stores) = open(&path).unwrap();
+
+        fs::rename(&path, folder.path().join("moved")).unwrap();
+        let other = path.join(format!("{RECEIVED}1"));
+        fs::create_dir_all(&other).unwrap();
+        stores.tidy();
+        assert!(other.exists());
     }
 
     #[test]
