@@ -1,7 +1,7 @@
 //! Requests for each method, written in JSON, and the data that makes them expensive.
 
-use prost_types::FieldDescriptorProto;
 use prost_types::field_descriptor_proto::{Label, Type};
+use prost_types::{DescriptorProto, FieldDescriptorProto};
 use stentor_harness::requests::put;
 use stentor_harness::settings::quick_or_full;
 use stentor_proto::etcdserverpb::kv_client::KvClient;
@@ -256,18 +256,27 @@ fn input_type(path: &str) -> Option<&'static str> {
     })
 }
 
-/// Returns objects of the last of these nested types, each of which has `@` in another field.
-fn templates(types: &[&str]) -> Vec<String> {
-    let (package, name) = types.last().unwrap()[1..].rsplit_once('.').unwrap();
-    let files = DESCRIPTORS
+/// Finds a message by its full name, which begins with a dot.
+fn message_type(full_name: &str) -> Option<&'static DescriptorProto> {
+    let (scope, name) = full_name.rsplit_once('.')?;
+    if let Some(outer) = message_type(scope) {
+        return outer
+            .nested_type
+            .iter()
+            .find(|message| message.name() == name);
+    }
+
+    DESCRIPTORS
         .file
         .iter()
-        .filter(|file| file.package() == package);
-    let fields = &files
+        .filter(|file| scope.strip_prefix('.') == Some(file.package()))
         .flat_map(|file| &file.message_type)
         .find(|message| message.name() == name)
-        .unwrap()
-        .field;
+}
+
+/// Returns objects of the last of these nested types, each of which has `@` in another field.
+fn templates(types: &[&str]) -> Vec<String> {
+    let fields = &message_type(types.last().unwrap()).unwrap().field;
     let is_text =
         |field: &FieldDescriptorProto| matches!(field.r#type(), Type::String | Type::Bytes);
     let pair = |field: &FieldDescriptorProto, value: &str| match field.label() {
