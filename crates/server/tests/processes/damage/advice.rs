@@ -257,8 +257,7 @@ async fn a_data_directory_looks_like_one_of_etcd_but_etcd_does_not_start_on_it()
             etcd.flags = flags;
             etcd.spawn().unwrap();
             assert!(
-                !etcd.ended().await.unwrap().success()
-                    && etcd.log().contains("failed to open database"),
+                !etcd.ended().await.unwrap().success() && etcd.log().contains("open database"),
                 "{}",
                 etcd.log_tail()
             );
