@@ -3,6 +3,7 @@
 use std::sync::atomic::{AtomicI64, Ordering};
 use std::sync::{Arc, Weak};
 
+use stentor_checks::lineages::Origin;
 use stentor_checks::log::{Pair, Published};
 use stentor_checks::perform::pairs;
 use stentor_mvcc::{Commit, Observer, Record};
@@ -118,6 +119,9 @@ impl WorldState {
             .compacted
             .filter(|compacted| compacted.get() > newest)
         {
+            if let Some((Origin::Since(_), _)) = self.next_lineage {
+                self.publish_before(base, commit, view)?;
+            }
             self.begin_lineage(base.get(), view)?;
         }
         let log = self.lineages.of(revision);
@@ -141,6 +145,26 @@ impl WorldState {
             0 => Ok(()),
             _ => Err(format!("it has skipped from revision {last} to {revision}")),
         }
+    }
+
+    /// Records the changes that precede a new lineage in the same group of entries. Running members
+    /// append to a journal until it is reopened, so nobody may have applied their last rows yet.
+    fn publish_before(
+        &mut self,
+        base: Revision,
+        commit: &Commit,
+        view: &View,
+    ) -> Result<(), String> {
+        let unpublished = self.lineages.of(base.get()).revision + 1..base.get();
+        for records in commit
+            .records
+            .chunk_by(|a, b| a.id.revision == b.id.revision)
+        {
+            if unpublished.contains(&records[0].id.revision.get()) {
+                self.publish(records, view)?;
+            }
+        }
+        Ok(())
     }
 
     /// Records the changes of one revision, and checks its time.
