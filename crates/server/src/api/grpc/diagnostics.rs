@@ -30,6 +30,7 @@ pub(crate) struct Diagnostics {
     /// Time at which a client last received a whole snapshot, or 0.
     pub(crate) snapshot_sent_unix_ms: Arc<AtomicU64>,
     tls: Vec<TlsConfig>,
+    #[cfg(feature = "rocksdb")]
     data_dir: PathBuf,
     member_dir: Option<PathBuf>,
     /// The facts that only depend on the configuration.
@@ -72,6 +73,7 @@ impl Diagnostics {
                 .chain(&config.peer_tls)
                 .cloned()
                 .collect(),
+            #[cfg(feature = "rocksdb")]
             data_dir: config.data_dir.clone(),
             member_dir: config.member_dir(),
             fixed,
