@@ -59,7 +59,7 @@ impl fmt::Display for Disagreement {
 /// The disagreements since a loss was last accepted.
 #[derive(Clone, PartialEq, Eq, Message)]
 pub struct Disagreements {
-    /// Those that wait for an operator.
+    /// The disagreements that an operator has yet to decide.
     #[prost(message, repeated, tag = "1")]
     pub open: Vec<Disagreement>,
     /// The caches that an operator has declared foreign, oldest first.

@@ -49,10 +49,10 @@ impl From<Shortage> for tonic::Status {
     }
 }
 
-/// What a reader keeps.
+/// The memory and disk space that a reader holds.
 #[derive(Clone, Default)]
 pub struct Holdings {
-    /// Its part of the store's past.
+    /// The old history and key index that the reader pins.
     pub footprint: Footprint,
     /// The size of its [`Share`](super::Share).
     pub share_bytes: usize,

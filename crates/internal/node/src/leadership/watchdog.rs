@@ -104,7 +104,7 @@ fn publish(flag: &watch::Sender<bool>, value: bool) -> bool {
 enum Quorum {
     /// There is no other member to which clients could go.
     Alone,
-    /// So many voters report a stalled log that the rest is no majority.
+    /// At least half of the voters report a stalled log, so nothing can be committed.
     Stalled,
     Unreachable,
     Reachable,
