@@ -19,6 +19,7 @@
 //! |---|---|
 //! | open a store, write and compact | [`Store`], on an [`engine`] |
 //! | read keys or changes at one revision | [`View`] |
+//! | learn what changed in compacted revisions | [`View::survey`], [`View::last_changes`] |
 //! | be told of each commit | [`Observer`] |
 //! | apply the entries of a replicated log | [`check`], then [`Store::write`] and [`Group`] |
 //! | compare replicas, or find damage | [`View::checksum`], [`View::hash`], [`Scrub`] |
@@ -71,7 +72,7 @@ mod scrub;
 mod work;
 
 pub use attachments::Attachments;
-pub use discarded::Coverage;
+pub use discarded::{Gap, Missed, Reach};
 pub use error::Error;
 pub use extension::{Extension, Published};
 pub use history::change::ChangeId;

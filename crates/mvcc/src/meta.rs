@@ -18,6 +18,8 @@ pub(crate) const UNFINISHED: &[u8] = b"unfinished";
 /// The two records of [`crate::discarded::Discarded`].
 pub(crate) const DISCARDED: &[u8] = b"discarded";
 pub(crate) const DISCARDED_DELETES: &[u8] = b"discarded/deletes";
+/// Start of the keys under which a snapshot has [files of tombstones](crate::discarded::transfer).
+pub(crate) const DISCARDED_FILE_PREFIX: &[u8] = b"discarded/file/";
 
 /// The keys of all records that belong to the store, and not to an extension.
 pub(crate) const OWN: [&[u8]; 6] = [
@@ -31,7 +33,7 @@ pub(crate) const OWN: [&[u8]; 6] = [
 
 /// Returns whether a record in [`Family::Meta`] belongs to the store, and not to an extension.
 pub fn is_own(key: &[u8]) -> bool {
-    OWN.contains(&key)
+    OWN.contains(&key) || key.starts_with(DISCARDED_FILE_PREFIX)
 }
 
 fn decode<M: Message + Default>(bytes: Option<Bytes>, key: &[u8]) -> Result<Option<M>, Error> {

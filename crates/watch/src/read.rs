@@ -3,7 +3,7 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
 
 use prost::Message;
-use stentor_mvcc::{ChangeId, Coverage, Error, Record};
+use stentor_mvcc::{ChangeId, Error, Record};
 use stentor_proto::mvccpb::KeyValue;
 use stentor_proto::{EtcdError, Revision};
 
@@ -64,8 +64,9 @@ impl Request {
         let Err(ReadFailure::Compacted(compacted)) = ensure_kept(history, from) else {
             return None;
         };
-        let coverage = history.coverage(&span.range(), from, usize::MAX);
-        (coverage == Coverage::Complete).then_some(Found::Unchanged { watcher, compacted })
+        let missed = history.missed(&span.range(), from, usize::MAX);
+        (missed == Some(stentor_mvcc::Missed::Nothing))
+            .then_some(Found::Unchanged { watcher, compacted })
     }
 }
 

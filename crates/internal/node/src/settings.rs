@@ -58,8 +58,8 @@ pub struct Settings {
     pub max_backpressure_wait: Duration,
     /// Sizes of caches and buffers.
     pub memory: Memory,
-    /// Memory for the summary of compacted deletes, in bytes. Only tests change it.
-    pub delete_summary_bytes: usize,
+    /// Maximum size of the tombstones that compaction keeps, in bytes.
+    pub kept_tombstone_bytes: usize,
     /// Retention of history.
     pub auto_compaction: AutoCompaction,
     /// Limits for keeping compacted history; `None` to keep none.
@@ -276,7 +276,7 @@ mod tests {
                 max_request_bytes: 3 << 19,
                 max_backpressure_wait: Duration::from_secs(1),
                 memory: Memory::of(4 << 30),
-                delete_summary_bytes: 4 << 20,
+                kept_tombstone_bytes: 4 << 20,
                 auto_compaction: AutoCompaction::Off,
                 history_retention: None,
                 records_users: false,

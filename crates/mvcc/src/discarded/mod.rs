@@ -1,41 +1,92 @@
-//! What is known about the changes that compaction has discarded, so that a watcher can tell that it missed none.
+//! What is known about the changes that compaction has discarded, so that a watcher can tell what it has missed.
 //!
-//! A key has changed between some revision and the compacted one if its *last* change before the compacted revision is in
-//! that period. If that change is a put, the key index keeps it. If it is a delete, it enters the [summary](DeleteSummary)
-//! before it leaves the index. docs/design/watch.md has the design.
+//! The store knows each key's *last* change before the compacted revision. If that is a put, the key index keeps it. A
+//! delete is written to a [file] of tombstones before it leaves the index. The oldest files age out, and leave only a
+//! coarse [trace]. docs/design/watch.md has the design.
 
-mod summary;
+mod extend;
+mod file;
+mod gap;
+mod trace;
+pub(crate) mod transfer;
 
+use std::io;
 use std::sync::Arc;
 
 use bytes::{Buf as _, BufMut as _};
-use stentor_proto::{KeyInterval, Revision};
+use stentor_proto::Revision;
 use tracing::warn;
 
-use self::summary::DeleteSummary;
-use crate::engine::{Batch, Engine, Family};
-use crate::key_index::IndexView;
+use self::file::{FileId, TombstoneFile};
+pub use self::gap::{Gap, Missed, Reach};
+use self::trace::Trace;
+use crate::engine::{Batch, Engine, EngineError, Family};
 use crate::{Error, View, meta};
-
-/// Tells whether a watcher can start at a revision; see [`View::coverage`].
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Coverage {
-    /// History has every change of the range from that revision on.
-    Complete,
-    /// Compaction may have discarded one of them.
-    Incomplete,
-    /// The search has reached its limit.
-    Undecided,
-}
 
 /// The store's knowledge of its discarded deletes.
 #[derive(Clone)]
 pub(crate) struct Discarded {
     /// Nothing is known about the revisions below this one.
     pub(crate) floor: Revision,
-    /// The summary covers the deletes below this revision. The index has all later ones, even if they are compacted.
+    /// The files and the trace cover the deletes below this revision. The index has all later ones, even if they are
+    /// compacted.
     pub(crate) until: Revision,
-    deletes: Arc<DeleteSummary>,
+    /// Shared, since every group of writes copies the published state.
+    deletes: Arc<Deletes>,
+}
+
+#[derive(Clone, Default)]
+struct Deletes {
+    /// The deletes below this revision have aged out, and are only in the trace.
+    horizon: Revision,
+    trace: Arc<Trace>,
+    /// Oldest first. Their periods don't overlap.
+    files: Vec<Arc<TombstoneFile>>,
+}
+
+/// The record that ties the files and the trace together.
+struct Header {
+    floor: Revision,
+    until: Revision,
+    horizon: Revision,
+    files: Vec<FileId>,
+}
+
+impl Header {
+    /// Encodes the fields, and a CRC-32C of them and the trace.
+    fn encode(&self, trace: &[u8]) -> Vec<u8> {
+        let mut bytes = Vec::new();
+        for revision in [self.floor, self.until, self.horizon] {
+            bytes.put_i64(revision.get());
+        }
+        for file in &self.files {
+            bytes.put_i64(file.end.get());
+            bytes.put_u32(file.checksum);
+        }
+        bytes.put_u32(crc32c::crc32c_append(crc32c::crc32c(&bytes), trace));
+        bytes
+    }
+
+    fn decode(bytes: &[u8], trace: &[u8]) -> Option<Header> {
+        let (mut rest, _checksum) = bytes.split_last_chunk::<4>()?;
+        let mut header = Header {
+            floor: take_revision(&mut rest)?,
+            until: take_revision(&mut rest)?,
+            horizon: take_revision(&mut rest)?,
+            files: Vec::new(),
+        };
+        while !rest.is_empty() {
+            header.files.push(FileId {
+                end: take_revision(&mut rest)?,
+                checksum: rest.try_get_u32().ok()?,
+            });
+        }
+        (header.encode(trace) == bytes).then_some(header)
+    }
+}
+
+fn take_revision(rest: &mut &[u8]) -> Option<Revision> {
+    Revision::new(rest.try_get_i64().ok()?)
 }
 
 impl Discarded {
@@ -50,9 +101,16 @@ impl Discarded {
         }
     }
 
+    /// Like [`Discarded::unknown_below`], for a store that can't read its files.
+    fn unreadable(floor: Revision, until: Revision, error: &io::Error) -> Discarded {
+        warn!(%error, revision = %until, "can't read the tombstones: watchers can't resume below this revision");
+        Discarded::unknown_below(floor, until)
+    }
+
+    /// Returns a copy whose floor is at least `floor`.
     pub(crate) fn with_floor(&self, floor: Revision) -> Discarded {
         Discarded {
-            floor,
+            floor: self.floor.max(floor),
             ..self.clone()
         }
     }
@@ -68,134 +126,93 @@ impl Discarded {
         let Some(header) = engine.get(Family::Meta, meta::DISCARDED)? else {
             return Ok(unknown);
         };
-        let deletes = engine
+        let trace = engine
             .get(Family::Meta, meta::DISCARDED_DELETES)?
             .unwrap_or_default();
-        let stored = Discarded::decode(&header, &deletes);
-        Ok(stored.filter(|stored| (reclaimed..=compacted).contains(&stored.until)).unwrap_or_else(|| {
-            warn!(%compacted, "can't use the summary of compacted deletes: watchers can't resume below this revision");
-            unknown
-        }))
-    }
 
-    fn decode(header: &[u8], deletes: &[u8]) -> Option<Discarded> {
-        let mut rest = header;
-        let floor = Revision::new(rest.try_get_i64().ok()?)?;
-        let until = Revision::new(rest.try_get_i64().ok()?)?;
-        let decoded = Discarded {
-            floor,
-            until,
-            deletes: Arc::new(DeleteSummary::decode(deletes)?),
+        let header = Header::decode(&header, &trace)
+            .filter(|header| (reclaimed..=compacted).contains(&header.until));
+        let Some((header, trace)) = header.zip(Trace::decode(&trace)) else {
+            warn!(%compacted, "can't use the record of compacted deletes: watchers can't resume below this revision");
+            return Ok(unknown);
         };
-        (decoded.header() == header).then_some(decoded)
+
+        let files = header
+            .files
+            .iter()
+            .map(|id| TombstoneFile::open(engine, *id).map(Arc::new));
+        Ok(match files.collect() {
+            Ok(files) => Discarded {
+                floor: header.floor,
+                until: header.until,
+                deletes: Arc::new(Deletes {
+                    horizon: header.horizon,
+                    trace: Arc::new(trace),
+                    files,
+                }),
+            },
+            // `until` stays as it is. If the files are readable at the next start, the index must have all later deletes.
+            Err(error) => Discarded::unreadable(header.floor, header.until, &error),
+        })
     }
 
-    /// Encodes both revisions, and a CRC-32C of them and the summary.
-    fn header(&self) -> Vec<u8> {
-        let mut header = Vec::new();
-        header.put_i64(self.floor.get());
-        header.put_i64(self.until.get());
-        header.put_u32(crc32c::crc32c_append(
-            crc32c::crc32c(&header),
-            self.deletes.encoded(),
-        ));
-        header
-    }
-
-    /// Returns the records for [`Family::Meta`], with their keys.
-    pub(crate) fn records(&self) -> [(&'static [u8], Vec<u8>); 2] {
-        [
-            (meta::DISCARDED, self.header()),
-            (meta::DISCARDED_DELETES, self.deletes.encoded().to_vec()),
-        ]
+    fn header(&self) -> Header {
+        Header {
+            floor: self.floor,
+            until: self.until,
+            horizon: self.deletes.horizon,
+            files: self.deletes.files.iter().map(|file| file.id).collect(),
+        }
     }
 
     /// Adds the records to a batch.
     pub(crate) fn save(&self, batch: &mut Batch) {
-        for (key, value) in self.records() {
-            batch.put(Family::Meta, key, value);
-        }
+        let trace = self.deletes.trace.encoded();
+        batch.put(Family::Meta, meta::DISCARDED, self.header().encode(trace));
+        batch.put(Family::Meta, meta::DISCARDED_DELETES, trace);
     }
 
-    /// Like [`Discarded::save`], but doesn't write the summary again if `earlier` has it already.
+    /// Like [`Discarded::save`], but doesn't write the trace again if `earlier` has it already.
     pub(crate) fn save_after(&self, earlier: &Discarded, batch: &mut Batch) {
-        // An empty summary may stand in for a damaged record.
-        if Arc::ptr_eq(&self.deletes, &earlier.deletes) && !self.deletes.encoded().is_empty() {
-            batch.put(Family::Meta, meta::DISCARDED, self.header());
+        let trace = self.deletes.trace.encoded();
+        // An empty trace may stand in for a damaged record.
+        if Arc::ptr_eq(&self.deletes.trace, &earlier.deletes.trace) && !trace.is_empty() {
+            batch.put(Family::Meta, meta::DISCARDED, self.header().encode(trace));
         } else {
             self.save(batch);
         }
     }
 
-    /// Adds the deletes that a compaction at `compacted` removes from the index. The summary stays within `max_bytes`.
-    pub(crate) fn extended(
-        &self,
-        index: &IndexView,
-        compacted: Revision,
-        max_bytes: usize,
-    ) -> Discarded {
-        let changes = index
-            .last_changes(&KeyInterval::all(), self.until..compacted)
-            .flatten();
-        let deletes = changes
-            .filter(|(_, change)| change.tombstone)
-            .map(|(key, change)| (key, change.id.revision));
-        Discarded {
-            floor: self.floor,
-            until: compacted,
-            deletes: self.deletes.clone().with(deletes, max_bytes),
-        }
+    /// Returns the names of the engine's files of tombstones that aren't used: they were merged, have aged out or were
+    /// voided, or a crash has left them behind.
+    pub(crate) fn unused_files(&self, engine: &dyn Engine) -> Result<Vec<String>, EngineError> {
+        let files = self.deletes.files.iter();
+        let used: Vec<_> = files.map(|used| file::name(used.id.end)).collect();
+
+        let mut names = engine.blob_names()?;
+        names.retain(|name| name.starts_with(file::NAME_PREFIX) && !used.contains(name));
+        Ok(names)
+    }
+}
+
+impl Deletes {
+    fn weight(&self) -> usize {
+        let weights = self.files.iter().map(|file| file.weight);
+        weights.fold(0, usize::saturating_add)
     }
 }
 
 impl View {
-    /// Returns whether history has every change of `range` from revision `from` on. That can be so below the compacted
-    /// revision, if the range didn't change there. A watcher then misses nothing by starting at the compacted revision.
-    ///
-    /// Reads nothing from disk, and gives up after `limit` keys. The result is also [`Coverage::Incomplete`] where the store
-    /// can't tell: at revision 1, below a [break in history](crate::Group::break_history), and among more deleted keys than
-    /// it [can tell apart](crate::Options::delete_summary_bytes).
-    ///
-    /// ```
-    /// use stentor_mvcc::{Coverage, Store, engine::memory::MemoryEngine};
-    /// use stentor_proto::{KeyInterval, etcdserverpb::PutRequest};
-    /// let store = Store::open(MemoryEngine::default(), Default::default())?;
-    /// let from = store.view().revision().next();
-    /// for _ in 0..3 {
-    ///     store.put(PutRequest { key: "busy".into(), ..Default::default() })?;
-    /// }
-    /// store.compact(store.view().revision())?;
-    /// let coverage = |key| store.view().coverage(&KeyInterval::key(key), from, usize::MAX);
-    /// assert_eq!(coverage("quiet"), Coverage::Complete);
-    /// assert_eq!(coverage("busy"), Coverage::Incomplete);
-    /// # Ok::<(), stentor_mvcc::Error>(())
-    /// ```
-    pub fn coverage(&self, range: &KeyInterval, from: Revision, limit: usize) -> Coverage {
-        let discarded = &self.state().discarded;
-        if from < discarded.floor {
-            return Coverage::Incomplete;
-        }
-        let compacted = self.compacted().unwrap_or_default();
-        let in_summary = discarded
-            .deletes
-            .overlapping(range)
-            .map(|deleted| deleted >= from);
-        let in_index = self
-            .index()
-            .last_changes(range, from..compacted)
-            .map(|change| change.is_some());
-        let mut is_missed = in_summary.chain(in_index);
-        if is_missed.by_ref().take(limit).any(|is_missed| is_missed) {
-            Coverage::Incomplete
-        } else if is_missed.next().is_some() {
-            Coverage::Undecided
-        } else {
-            Coverage::Complete
-        }
+    /// Returns the size of the tombstones that compaction has kept, as their [bound](crate::Options::kept_tombstone_bytes)
+    /// counts it.
+    pub fn kept_tombstone_bytes(&self) -> usize {
+        self.state().discarded.deletes.weight()
     }
 
-    /// Returns the memory in bytes of the summary of compacted deletes.
-    pub fn delete_summary_bytes(&self) -> usize {
-        self.state().discarded.deletes.memory_bytes()
+    /// Returns the memory in bytes for finding these tombstones, and for the trace of older ones.
+    pub fn tombstone_memory_bytes(&self) -> usize {
+        let deletes = &self.state().discarded.deletes;
+        let directories: usize = deletes.files.iter().map(|file| file.memory_bytes()).sum();
+        directories + deletes.trace.memory_bytes()
     }
 }

@@ -16,8 +16,8 @@ use rpds::RedBlackTreeMapSync;
 
 use super::failure::Failure;
 use super::{
-    Batch, BlobWriter, DamageSignal, Durability, Engine, EngineError, Entry, Family, Op, Read,
-    Scan, Sizes,
+    Batch, Blob, BlobWriter, DamageSignal, Durability, Engine, EngineError, Entry, Family, Op,
+    Read, Scan, Sizes,
 };
 #[cfg(feature = "simulation")]
 pub use simulation::Fault;
@@ -302,10 +302,30 @@ impl Engine for MemoryEngine {
         Ok(())
     }
 
-    fn load_blob(&self, name: &str) -> Result<Option<Box<dyn io::Read + Send>>, EngineError> {
+    fn load_blob(&self, name: &str) -> Result<Option<Box<dyn Blob>>, EngineError> {
         self.alive()?;
         let blob = self.disk.inner.writing.lock().blobs.get(name).cloned();
-        Ok(blob.map(|blob| Box::new(io::Cursor::new(blob)) as Box<dyn io::Read + Send>))
+        Ok(blob.map(|blob| Box::new(io::Cursor::new(blob)) as Box<dyn Blob>))
+    }
+
+    fn blob_names(&self) -> Result<Vec<String>, EngineError> {
+        self.alive()?;
+        Ok(self
+            .disk
+            .inner
+            .writing
+            .lock()
+            .blobs
+            .keys()
+            .cloned()
+            .collect())
+    }
+
+    fn remove_blob(&self, name: &str) -> Result<(), EngineError> {
+        let mut writing = self.disk.inner.writing.lock();
+        self.alive()?;
+        writing.blobs.remove(name);
+        Ok(())
     }
 
     fn damage(&self) -> &DamageSignal {
@@ -320,6 +340,18 @@ impl Engine for MemoryEngine {
             live: bytes,
             memory: bytes,
         })
+    }
+}
+
+impl Blob for io::Cursor<Bytes> {
+    fn size(&self) -> io::Result<u64> {
+        Ok(self.get_ref().len() as u64)
+    }
+
+    fn read_exact_at(&self, buffer: &mut [u8], offset: u64) -> io::Result<()> {
+        let mut reader = io::Cursor::new(self.get_ref());
+        reader.set_position(offset);
+        io::Read::read_exact(&mut reader, buffer)
     }
 }
 

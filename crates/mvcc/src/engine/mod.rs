@@ -133,6 +133,21 @@ pub struct Sizes {
 /// Writes the content of a blob.
 pub type BlobWriter<'a> = dyn FnMut(&mut dyn io::Write) -> io::Result<()> + 'a;
 
+/// An open blob. Its content stays the same, even if the blob is replaced or removed.
+pub trait Blob: io::Read + Send + Sync {
+    /// Returns the size in bytes.
+    ///
+    /// # Errors
+    /// Returns an error if the disk fails.
+    fn size(&self) -> io::Result<u64>;
+
+    /// Fills `buffer` with the bytes from `offset` on.
+    ///
+    /// # Errors
+    /// Returns an error if the disk fails, or if the blob is too short.
+    fn read_exact_at(&self, buffer: &mut [u8], offset: u64) -> io::Result<()>;
+}
+
 /// A storage engine. All methods can be called from any thread. Everything that an engine finds when it is opened is
 /// durable.
 pub trait Engine: Read + 'static {
@@ -204,7 +219,19 @@ pub trait Engine: Read + 'static {
     /// # Errors
     /// Returns [`EngineError::Io`] if reading fails. An incomplete blob is not an error: the caller must verify the
     /// content.
-    fn load_blob(&self, name: &str) -> Result<Option<Box<dyn io::Read + Send>>, EngineError>;
+    fn load_blob(&self, name: &str) -> Result<Option<Box<dyn Blob>>, EngineError>;
+
+    /// Returns the names of all blobs, in lower case. What a crash has left of an unfinished one is listed with a suffix.
+    ///
+    /// # Errors
+    /// Returns [`EngineError::Io`] if the disk fails.
+    fn blob_names(&self) -> Result<Vec<String>, EngineError>;
+
+    /// Removes an existing blob. After a crash, all or a part of it may be back.
+    ///
+    /// # Errors
+    /// Returns [`EngineError::Io`] if the disk fails.
+    fn remove_blob(&self, name: &str) -> Result<(), EngineError>;
 
     /// Returns the signal that is raised when a read or background work finds damage.
     fn damage(&self) -> &DamageSignal;

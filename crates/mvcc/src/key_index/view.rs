@@ -186,31 +186,21 @@ impl IndexView {
         None
     }
 
-    /// Visits the keys of `range` that have changed since the start of `period`, in ascending order. Yields each with its last
-    /// change in the period, or `None` if it has changed only later. Below the compacted revision, the index keeps a key's
-    /// last change only if that is a put.
-    pub(crate) fn last_changes<'a>(
+    /// Iterates over the keys of `range` that have a change from revision `from` on, in ascending order. Below the
+    /// compacted revision, the index keeps a key's last change only if that is a put.
+    pub(crate) fn changed_since<'a>(
         &'a self,
         range: &KeyInterval,
-        period: Range<Revision>,
-    ) -> impl Iterator<Item = Option<(&'a [u8], KeyChange)>> + use<'a> {
-        let Range { start, end } = period;
-        let walk = (!period.is_empty()).then(|| {
-            Walk::new(
-                &self.root,
-                range,
-                Skip::OlderThan(start),
-                Direction::Ascending,
-            )
-        });
-        let changed = walk
-            .into_iter()
-            .flatten()
-            .filter(move |(_, entry)| entry.head.revision() >= start);
-        changed.map(move |(key, entry)| {
-            let last = entry.change_at(end.previous())?;
-            (last.id.revision >= start).then_some((key, last))
-        })
+        from: Revision,
+    ) -> impl Iterator<Item = KeyEntry<'a>> + use<'a> {
+        Walk::new(
+            &self.root,
+            range,
+            Skip::OlderThan(from),
+            Direction::Ascending,
+        )
+        .filter(move |(_, entry)| entry.head.revision() >= from)
+        .map(|(key, entry)| KeyEntry { key, entry })
     }
 
     /// Returns the key at position `n` among all keys that exist at the newest revision, starting at 0. O(log n).
@@ -327,6 +317,26 @@ impl<'a> KeyEntry<'a> {
     /// Iterates over the changes of the key, newest first. There is at least one.
     pub fn changes(&self) -> impl Iterator<Item = KeyChange> + use<'a> {
         self.entry.changes()
+    }
+
+    /// Returns the last change of the key in a period.
+    pub(crate) fn last_change_in(&self, period: Range<Revision>) -> Option<KeyChange> {
+        let last = self.entry.change_at(period.end.previous())?;
+        (last.id.revision >= period.start).then_some(last)
+    }
+
+    /// Iterates over the revisions in a period that have deleted the key, newest first.
+    pub(crate) fn deletes_in(
+        &self,
+        period: &Range<Revision>,
+    ) -> impl Iterator<Item = Revision> + use<'a> {
+        let Range { start, end } = *period;
+        // This saves going through the versions of a key that is only overwritten.
+        let may_be_deleted = self.generation().is_none_or(|life| life.create >= start);
+        self.changes()
+            .take_while(move |change| may_be_deleted && change.id.revision >= start)
+            .filter(move |change| change.tombstone && change.id.revision < end)
+            .map(|change| change.id.revision)
     }
 
     /// Returns the generation after the newest change, or `None` if that is a tombstone.

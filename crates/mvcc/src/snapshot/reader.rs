@@ -9,6 +9,7 @@ use stentor_proto::snapshot::FORMAT;
 use stentor_proto::storagepb::SnapshotHeader;
 
 use super::frame::{Encoder, FRAME_BYTES};
+use crate::discarded::transfer::Sender;
 use crate::engine::Family;
 use crate::history::record::Parts;
 use crate::key_index::KeyIndex;
@@ -34,8 +35,8 @@ pub struct SnapshotReader {
     unread_bytes: u64,
     /// Logical size in bytes of the records in the snapshot so far.
     kept_bytes: u64,
-    /// The limit for the summary of compacted deletes, if the snapshot includes it.
-    summary_bytes: Option<usize>,
+    /// Present if the snapshot includes the tombstones of compacted deletes.
+    tombstones: Option<Sender>,
     progress: ProgressLog,
 }
 
@@ -86,13 +87,13 @@ impl<E: Extension> Store<E> {
             next: Some(Revision::ZERO.into()),
             unread_bytes: view.logical_bytes(),
             kept_bytes: 0,
-            summary_bytes: None,
+            tombstones: None,
             progress: ProgressLog::new("taking a snapshot", "bytes", view.logical_bytes()),
         })
     }
 
-    /// Like [`Store::snapshot_with`], for a replica that continues this store's history. It includes the summary of compacted
-    /// deletes, so that watchers [can resume](View::coverage) there as they can here.
+    /// Like [`Store::snapshot_with`], for a replica that continues this store's history. It includes the tombstones of
+    /// compacted deletes, so that watchers [can resume](View::survey) there as they can here.
     ///
     /// # Errors
     /// Returns an error if the storage engine fails.
@@ -102,9 +103,9 @@ impl<E: Extension> Store<E> {
         view: &View,
         records: Vec<(Vec<u8>, Vec<u8>)>,
     ) -> Result<SnapshotReader, Error> {
-        let summary_bytes = Some(self.options.delete_summary_bytes);
+        let discarded = view.state().discarded.clone();
         Ok(SnapshotReader {
-            summary_bytes,
+            tombstones: Some(Sender::new(discarded, self.options.kept_tombstone_bytes)),
             ..self.snapshot_with(server_version, view, records)?
         })
     }
@@ -114,7 +115,11 @@ impl SnapshotReader {
     /// Returns an estimate of the bytes that were not returned yet, without a [trailer](super::Trailer). It is 0 only at
     /// the end. It includes compacted history whose space was not reclaimed, and omits about 15 bytes of each change.
     pub fn remaining_bytes(&self) -> u64 {
-        self.encoder.ready() as u64 + self.next.map_or(0, |_| self.unread_bytes.max(1))
+        let tombstones = self.tombstones.as_ref().map_or(0, Sender::remaining_bytes);
+        self.encoder.ready() as u64
+            + self
+                .next
+                .map_or(0, |_| self.unread_bytes.max(1) + tombstones)
     }
 
     /// Returns the header of the snapshot.
@@ -135,9 +140,9 @@ impl SnapshotReader {
         let mut footprint = Footprint::default();
         footprint.pinned_at = Some(Moment::of(&self.view));
 
-        // The index only tells what to leave out, and what to summarize.
+        // The index only tells what to leave out, and which tombstones are in no file yet.
         let is_reclaimed = state.compacted <= Some(state.compaction_finished);
-        if is_reclaimed && self.summary_bytes.is_none() {
+        if is_reclaimed {
             state.index = KeyIndex::new().view();
         } else {
             footprint.add_index(&self.view);
@@ -207,13 +212,29 @@ impl SnapshotReader {
             },
         )?;
         self.progress.add(unread_bytes - self.unread_bytes);
-        match stopped.transpose()? {
-            None => self.end(),
+        if stopped.transpose()?.is_none() && !self.add_tombstones(wanted) {
+            self.end();
+        } else if self.encoder.ready() == 0 {
             // Even an empty frame shows the receiver that we are still there.
-            Some(()) if self.encoder.ready() == 0 => self.encoder.finish_frame(),
-            Some(()) => {}
+            self.encoder.finish_frame();
         }
         Ok(())
+    }
+
+    /// Adds tombstones until `wanted` bytes are ready. Returns whether there are more.
+    fn add_tombstones(&mut self, wanted: usize) -> bool {
+        let Some(sender) = &mut self.tombstones else {
+            return false;
+        };
+        let encoder = &mut self.encoder;
+        while sender.step(&self.view, &mut |key, value| {
+            encoder.entry(Family::Meta, key, value)
+        }) {
+            if encoder.ready() >= wanted {
+                return true;
+            }
+        }
+        false
     }
 
     /// Adds an entry of history, unless reclaiming the space of the compaction at `unreclaimed` would delete it.
@@ -247,18 +268,6 @@ impl SnapshotReader {
     /// Adds the last records. That of the store's progress has the size of all that was kept.
     fn end(&mut self) {
         let view = &self.view;
-        if let Some(max_bytes) = self.summary_bytes {
-            // The snapshot omits even the deletes whose space was not reclaimed yet.
-            let compacted = view.compacted().unwrap_or_default();
-            for (key, value) in view
-                .state()
-                .discarded
-                .extended(view.index(), compacted, max_bytes)
-                .records()
-            {
-                self.encoder.entry(Family::Meta, key, &value);
-            }
-        }
         let sums = view.state().sums;
         let progress = meta::encode_progress(
             view.revision(),

@@ -1,6 +1,6 @@
 //! Restores snapshots.
 
-use std::io::Read;
+use std::io::{self, Read};
 use std::iter;
 
 use bytes::Bytes;
@@ -11,7 +11,7 @@ use stentor_proto::storagepb::{Compaction, Progress, SnapshotHeader};
 use super::contents::{Entry, FrameReader};
 use super::{RestoreError, Trailer, damaged};
 use crate::checksum::Sums;
-use crate::discarded::Discarded;
+use crate::discarded::{Discarded, transfer};
 use crate::engine::{Batch, Durability, Engine, Family};
 use crate::store::index_checkpoint::{self, Header};
 use crate::store::runs::Sorter;
@@ -141,7 +141,7 @@ impl Restorer<'_> {
     fn load_history(&mut self, engine: &dyn Engine) -> Result<(), RestoreError> {
         let mut failed = None;
         let changes = iter::from_fn(|| {
-            self.next_change()
+            self.next_change(engine)
                 .map_err(|error| failed = Some(error))
                 .ok()
                 .flatten()
@@ -150,8 +150,12 @@ impl Restorer<'_> {
         failed.map_or(loaded.map_err(RestoreError::from), Err)
     }
 
-    fn next_change(&mut self) -> Result<Option<(Bytes, Bytes)>, RestoreError> {
+    fn next_change(&mut self, engine: &dyn Engine) -> Result<Option<(Bytes, Bytes)>, RestoreError> {
         while let Some(Entry { key, value, change }) = self.frames.next_entry()? {
+            if let Some(name) = transfer::file_name(&key) {
+                self.save_file(engine, &name, &key, value)?;
+                continue;
+            }
             match (change, &key[..]) {
                 (Some(record), _) => {
                     if self
@@ -182,6 +186,34 @@ impl Restorer<'_> {
             }
         }
         Ok(None)
+    }
+
+    /// Saves a file of tombstones, given its first record.
+    fn save_file(
+        &mut self,
+        engine: &dyn Engine,
+        name: &str,
+        key: &[u8],
+        mut piece: Bytes,
+    ) -> Result<(), RestoreError> {
+        let mut failed = None;
+        let saved = engine.save_blob(name, &mut |out| {
+            while !piece.is_empty() {
+                out.write_all(&piece)?;
+                piece = self
+                    .next_piece(key)
+                    .map_err(|error| io::Error::other(failed.insert(error).to_string()))?;
+            }
+            Ok(())
+        });
+        failed.map_or(saved.map_err(RestoreError::from), Err)
+    }
+
+    fn next_piece(&mut self, key: &[u8]) -> Result<Bytes, RestoreError> {
+        match self.frames.next_entry()? {
+            Some(entry) if entry.key == key => Ok(entry.value),
+            _ => Err(damaged("a file of tombstones is cut short")),
+        }
     }
 
     /// Writes the records that make the engine a valid store.

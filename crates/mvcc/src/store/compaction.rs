@@ -194,10 +194,11 @@ impl<E: Extension> Store<E> {
             self.renew_checkpoint(target);
             return self.compact_step(max_records);
         }
-        // Summarize before deleting. Batches survive a crash in their order, so no delete is ever forgotten.
-        if view.state().discarded.until != target {
-            self.summarize_deletes(&view, target)?;
-        }
+        // Keep the tombstones before deleting. Batches survive a crash in their order, so no delete is ever forgotten.
+        // The view would keep replaced files open, whose space could then not be freed gradually.
+        drop(view);
+        self.keep_tombstones(target)?;
+        let view = self.view();
         let end = ChangeId::from(target.min(compactor.held)).max(from);
         let mut pace = compactor.pace.unwrap_or(Pace {
             begun_at: self.history_cost(),

@@ -74,7 +74,7 @@ pub(crate) fn load<E: Extension>(
         engine: &*engine,
         revision,
         compacted,
-        summarized: discarded.until,
+        tombstones_until: discarded.until,
         complete_from,
         logical_bytes,
         sums,

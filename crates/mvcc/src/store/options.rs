@@ -18,9 +18,10 @@ pub struct Options {
     /// Approximate memory in bytes for the tombstones of a group. Those of larger deletes go straight to the engine,
     /// and observers get a [partial](crate::Commit::large_deletes) commit. Default: 8 MiB, about 50,000 short keys.
     pub tombstone_bytes: usize,
-    /// Maximum size in bytes of the summary of compacted deletes. Beyond it, neighbouring keys are merged, and
-    /// [`View::coverage`](crate::View::coverage) becomes less precise. Default: 4 MiB, about 75,000 keys of 40 bytes.
-    pub delete_summary_bytes: usize,
+    /// Maximum size in bytes of the tombstones that compaction keeps on disk, each counted as its key and 8 bytes. Beyond
+    /// it, up to a quarter ages out at a time, oldest first, which shortens the store's [reach](crate::View::reach).
+    /// Default: 192 MiB, which holds over two million keys of 60 bytes.
+    pub kept_tombstone_bytes: usize,
     /// Called repeatedly while a large store opens. Once it returns true, opening fails with
     /// [`EtcdError::Stopped`](stentor_proto::EtcdError::Stopped). Default: always false.
     pub is_stopping: Arc<dyn Fn() -> bool + Send + Sync>,
@@ -39,7 +40,7 @@ impl Default for Options {
             max_txn_ops: check::MAX_TXN_OPS,
             cache_bytes: 64 << 20,
             tombstone_bytes: 8 << 20,
-            delete_summary_bytes: 4 << 20,
+            kept_tombstone_bytes: 192 << 20,
             is_stopping: Arc::new(|| false),
         }
     }

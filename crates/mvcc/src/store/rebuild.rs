@@ -34,8 +34,8 @@ pub(super) struct Source<'a> {
     pub(super) engine: &'a dyn Engine,
     pub(super) revision: Revision,
     pub(super) compacted: Option<Revision>,
-    /// The index is compacted only up to here, since later deletes are not in the [summary](crate::discarded) yet.
-    pub(super) summarized: Revision,
+    /// The index is compacted only up to here, since later deletes have no [tombstones](crate::discarded) on disk yet.
+    pub(super) tombstones_until: Revision,
     /// See [`View::complete_from`](crate::View::complete_from).
     pub(super) complete_from: Revision,
     pub(super) logical_bytes: u64,
@@ -205,7 +205,7 @@ impl Source<'_> {
                     "history has {newest}, beyond the store's revision {revision}"
                 )));
             }
-            let changes = needed_changes(&item.changes, self.summarized);
+            let changes = needed_changes(&item.changes, self.tombstones_until);
             if !changes.is_empty() {
                 let generation = item.live.map(|(generation, _)| generation);
                 builder

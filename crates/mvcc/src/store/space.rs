@@ -2,10 +2,11 @@
 
 use bytes::Bytes;
 use stentor_proto::Revision;
+use tracing::warn;
 
-use crate::engine::{Batch, Durability, Family};
+use crate::engine::{Batch, Durability, EngineError, Family};
 use crate::read::state::PublishedState;
-use crate::{ChangeId, Error, Extension, Store, View, meta};
+use crate::{ChangeId, Error, Extension, Store, meta};
 
 impl<E: Extension> Store<E> {
     /// Returns whether there are readers from before the last compaction.
@@ -15,14 +16,37 @@ impl<E: Extension> Store<E> {
         !writer.retired.is_empty()
     }
 
-    /// Adds the deletes below `compacted` to the [summary](crate::discarded). The caller holds the compactor's lock, and has
-    /// taken `view` under it.
-    pub(crate) fn summarize_deletes(&self, view: &View, compacted: Revision) -> Result<(), Error> {
+    /// Keeps the [tombstones](crate::discarded) of the deletes below `compacted`. The caller holds the compactor's lock.
+    pub(crate) fn keep_tombstones(&self, compacted: Revision) -> Result<(), Error> {
+        while self.view().state().discarded.until < compacted {
+            self.keep_some_tombstones(compacted)?;
+            if let Err(error) = self.remove_unused_tombstones() {
+                warn!(%error, "can't remove unused files of tombstones; the next compaction tries again");
+            }
+        }
+        Ok(())
+    }
+
+    fn remove_unused_tombstones(&self) -> Result<(), EngineError> {
+        let engine = self.engine();
+        let unused = self.view().state().discarded.unused_files(&*engine)?;
+
+        // A crash must not bring back a record that names these files.
+        if !unused.is_empty() && self.options.durability == Durability::Buffered {
+            engine.flush()?;
+        }
+        unused.iter().try_for_each(|name| engine.remove_blob(name))
+    }
+
+    fn keep_some_tombstones(&self, compacted: Revision) -> Result<(), Error> {
+        let view = self.view();
         let extended = view.state().discarded.extended(
+            &*view.state().engine,
             view.index(),
             compacted,
-            self.options.delete_summary_bytes,
+            self.options.kept_tombstone_bytes,
         );
+
         let mut writer = self.writer();
         let published = self.published();
         let base = published.view.state();

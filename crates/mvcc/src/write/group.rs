@@ -320,7 +320,7 @@ impl<E: Extension> Group<'_, E> {
     }
 
     /// Records that the revisions below `floor` may have had changes that this store doesn't know, because it was restored
-    /// or copied. Their [coverage](View::coverage) is then incomplete for every range, so watchers notice the break once they
+    /// or copied. They are then beyond its [reach](View::reach) for every range, so watchers notice the break once they
     /// are compacted.
     pub fn break_history(&mut self, floor: Revision) {
         self.floor = self.floor.max(floor);

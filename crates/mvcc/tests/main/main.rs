@@ -5,8 +5,8 @@
 mod application;
 mod checkpoints;
 mod checksums;
-mod coverage;
 mod failures;
+mod gaps;
 mod history;
 mod large_deletes;
 mod model;

@@ -76,7 +76,7 @@ pub(crate) fn build(values: &Values, warnings: &mut Vec<String>) -> Result<Confi
         max_request_bytes: bounded(values, "max-request-bytes")?,
         max_backpressure_wait: values.duration("max-backpressure-wait"),
         memory: memory::memory(values.uint("memory-bytes")),
-        delete_summary_bytes: stentor_mvcc::Options::default().delete_summary_bytes,
+        kept_tombstone_bytes: stentor_mvcc::Options::default().kept_tombstone_bytes,
         auto_compaction: auto_compaction(values)?,
         history_retention: history_retention(values)?,
         records_users: audit.is_some(),

@@ -23,5 +23,7 @@ impl Config {
         // Reading the store is cheap, so caches would only hold second copies.
         self.node.memory.unit_bytes /= 2;
         self.node.memory.cache_bytes /= 16;
+        // The files of tombstones are in memory too.
+        self.node.kept_tombstone_bytes = 4 << 20;
     }
 }

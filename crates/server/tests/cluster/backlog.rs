@@ -1,6 +1,5 @@
 //! Storage for a received store, which measures how much data is in flight.
 
-use std::io;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::thread;
@@ -10,7 +9,7 @@ use bytes::Bytes;
 use prometheus_client::metrics::counter::Counter;
 use stentor_mvcc::engine::memory::{Disk, MemoryEngine};
 use stentor_mvcc::engine::{
-    Batch, BlobWriter, DamageSignal, Durability, Engine, EngineError, Family, Op, Read, Scan, Sizes,
+    Batch, Blob, BlobWriter, DamageSignal, Durability, Engine, EngineError, Family, Op, Read, Scan, Sizes,
 };
 use stentor_node::Received;
 
@@ -134,8 +133,16 @@ impl Engine for Measured {
         self.engine.save_blob(name, write)
     }
 
-    fn load_blob(&self, name: &str) -> Result<Option<Box<dyn io::Read + Send>>, EngineError> {
+    fn load_blob(&self, name: &str) -> Result<Option<Box<dyn Blob>>, EngineError> {
         self.engine.load_blob(name)
+    }
+
+    fn blob_names(&self) -> Result<Vec<String>, EngineError> {
+        self.engine.blob_names()
+    }
+
+    fn remove_blob(&self, name: &str) -> Result<(), EngineError> {
+        self.engine.remove_blob(name)
     }
 
     fn damage(&self) -> &DamageSignal {

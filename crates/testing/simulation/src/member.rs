@@ -177,7 +177,7 @@ async fn run_member(
             }
         };
         if state.settings.has_tight_compaction {
-            config.node.delete_summary_bytes = 60;
+            config.node.kept_tombstone_bytes = 60;
             config.node.compaction_batch_limit = 3;
             config.node.compaction_sleep_interval = Duration::from_millis(200);
         }
@@ -323,8 +323,8 @@ async fn run_member(
 
 /// Returns whether a key that is never written counts as deleted, unlike one that is far from all others.
 fn has_merged_deletes(view: &View) -> bool {
-    let coverage = |key| view.coverage(&KeyInterval::key(key), Revision::FIRST.next(), usize::MAX);
-    coverage("/a/1/unused") != coverage("unused")
+    let glance = |key| view.glance(&KeyInterval::key(key), Revision::FIRST.next(), usize::MAX);
+    glance("/a/1/unused") != glance("unused")
 }
 
 /// Waits until the journal doesn't continue what the member has applied.

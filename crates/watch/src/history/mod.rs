@@ -11,7 +11,7 @@ pub(crate) mod recent;
 use std::ops::ControlFlow;
 
 use bytes::Bytes;
-use stentor_mvcc::{ChangeId, Coverage, Error, Extension, Record, Store, View};
+use stentor_mvcc::{ChangeId, Error, Extension, Gap, Missed, Record, Store, View};
 use stentor_proto::mvccpb::KeyValue;
 use stentor_proto::{KeyInterval, Revision};
 
@@ -29,12 +29,12 @@ pub trait HistoryView: Send {
     /// Returns the compacted revision: history below it is gone.
     fn compacted(&self) -> Option<Revision>;
 
-    /// Returns whether history has every change of `range` from revision `from` on, which is at or below the compacted
-    /// revision. Must not block, and must take a time in proportion to `limit` at most.
+    /// Returns what a watcher of `range` from revision `from` has missed, or `None` if `limit` steps don't tell. Must
+    /// not block, unless there is no limit.
     ///
-    /// By default it may not, so compaction cancels every watcher that it overtakes.
-    fn coverage(&self, _range: &KeyInterval, _from: Revision, _limit: usize) -> Coverage {
-        Coverage::Incomplete
+    /// By default that is unknown, so compaction cancels every watcher that it overtakes.
+    fn missed(&self, _range: &KeyInterval, _from: Revision, _limit: usize) -> Option<Missed> {
+        Some(Missed::Unknown)
     }
 
     /// Passes the changes from `from` to the end of revision `to` to `take`, in order, until `take` breaks.
@@ -112,8 +112,12 @@ impl HistoryView for View {
         View::compacted(self)
     }
 
-    fn coverage(&self, range: &KeyInterval, from: Revision, limit: usize) -> Coverage {
-        View::coverage(self, range, from, limit)
+    fn missed(&self, range: &KeyInterval, from: Revision, limit: usize) -> Option<Missed> {
+        if limit < usize::MAX {
+            return self.glance(range, from, limit);
+        }
+        let mut gap = Gap::new(range.clone(), from..self.compacted()?);
+        self.survey(&mut gap, limit).ok()?
     }
 
     fn changes(

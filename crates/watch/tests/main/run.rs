@@ -48,7 +48,7 @@ pub(crate) struct Run {
     pub(crate) reached: Reached,
     pub(crate) options: HubOptions,
     stream_options: StreamOptions,
-    delete_summary_bytes: usize,
+    kept_tombstone_bytes: usize,
     disk: Disk,
 }
 
@@ -68,12 +68,12 @@ impl Run {
     }
 
     pub(crate) fn with_summary(
-        delete_summary_bytes: usize,
+        kept_tombstone_bytes: usize,
         options: HubOptions,
         stream_options: StreamOptions,
     ) -> Run {
         let disk = Disk::new();
-        let store = open_with_summary(&disk, delete_summary_bytes);
+        let store = open_with_summary(&disk, kept_tombstone_bytes);
         let hub = Hub::new(&store, options.clone());
         Run {
             store,
@@ -83,7 +83,7 @@ impl Run {
             reached: Reached::default(),
             options,
             stream_options,
-            delete_summary_bytes,
+            kept_tombstone_bytes,
             disk,
         }
     }
@@ -275,7 +275,7 @@ impl Run {
                 let seen = &ledger.watchers[watch_id];
                 if seen.is_canceled_needlessly(&self.log) {
                     assert!(
-                        self.delete_summary_bytes < usize::MAX,
+                        self.kept_tombstone_bytes < usize::MAX,
                         "{seen:?} has missed nothing"
                     );
                     reached.compacted_needlessly += 1;
@@ -324,7 +324,7 @@ impl Run {
             self.clients[client].connection =
                 Connection::of_room(self.clients[client].connection.room);
         }
-        self.store = open_with_summary(&self.disk, self.delete_summary_bytes);
+        self.store = open_with_summary(&self.disk, self.kept_tombstone_bytes);
         self.hub = Hub::new(&self.store, self.options.clone());
         (0..self.clients.len()).for_each(|client| self.break_stream(client));
     }
@@ -338,7 +338,7 @@ impl Run {
         let before = self.log.revision;
         let old = std::mem::replace(
             &mut self.store,
-            open_with_summary(&self.disk, self.delete_summary_bytes),
+            open_with_summary(&self.disk, self.kept_tombstone_bytes),
         );
         writes.iter().for_each(|writes| self.write(writes));
         if let Some(back) = compacted_back {
@@ -381,9 +381,9 @@ pub(crate) fn open(disk: &Disk) -> Arc<Store> {
     open_with_summary(disk, usize::MAX)
 }
 
-fn open_with_summary(disk: &Disk, delete_summary_bytes: usize) -> Arc<Store> {
+fn open_with_summary(disk: &Disk, kept_tombstone_bytes: usize) -> Arc<Store> {
     let options = Options {
-        delete_summary_bytes,
+        kept_tombstone_bytes,
         ..Options::default()
     };
     Arc::new(Store::open(MemoryEngine::open(disk).unwrap(), options).unwrap())

@@ -78,14 +78,14 @@ pub(crate) fn open_store(
     let durability = engine::Durability::Buffered;
     let max_txn_ops = settings.max_txn_ops;
     let cache_bytes = settings.memory.cache_bytes;
-    let delete_summary_bytes = settings.delete_summary_bytes;
+    let kept_tombstone_bytes = settings.kept_tombstone_bytes;
     let stop = environment.stop_opening.clone();
     let is_stopping = Arc::new(move || stop.is_cancelled());
     let options = Options {
         durability,
         max_txn_ops,
         cache_bytes,
-        delete_summary_bytes,
+        kept_tombstone_bytes,
         is_stopping,
         ..Options::default()
     };

@@ -2,7 +2,7 @@
 
 use std::fs::{self, File, TryLockError};
 use std::io::{self, BufWriter, Write};
-use std::os::unix::fs::DirBuilderExt as _;
+use std::os::unix::fs::{DirBuilderExt as _, FileExt};
 use std::path::{Path, PathBuf};
 
 use parking_lot::Mutex;
@@ -12,12 +12,14 @@ use super::errors::io_error;
 use super::manifest::{END_MARKER_FILE, EndMarker};
 use super::trash::Intake;
 use crate::engine::parse::format::{self, Format};
-use crate::engine::{BlobWriter, EngineError};
+use crate::engine::{Blob, BlobWriter, EngineError};
 
 /// The file with the format version. Written before anything else.
 const FORMAT_FILE: &str = "FORMAT";
 /// Version of the format. Programs of format 1 ignored records that they didn't know.
 const VERSION: u32 = 2;
+/// Start of the file names of blobs.
+const BLOB_PREFIX: &str = "STENTOR-";
 /// Number of bytes of a blob that are synced together.
 const SYNC_BYTES: usize = 4 << 20;
 
@@ -148,7 +150,7 @@ impl Directory {
         trash: &Intake,
     ) -> Result<(), EngineError> {
         let path = blob(&self.path, name);
-        let temporary = path.with_extension("tmp");
+        let temporary = blob(&self.path, &format!("{name}.tmp"));
         let mut run = || -> io::Result<()> {
             let mut file = BufWriter::with_capacity(
                 256 << 10,
@@ -181,6 +183,26 @@ impl Directory {
         }
     }
 
+    pub(super) fn blob_names(&self) -> Result<Vec<String>, EngineError> {
+        let failed = io_error("list", &self.path);
+        let mut names = Vec::new();
+        for entry in fs::read_dir(&self.path).map_err(failed)? {
+            let file = entry.map_err(failed)?.file_name();
+            let file = file.to_str().filter(|file| *file != END_MARKER_FILE);
+            let name = file.and_then(|file| file.strip_prefix(BLOB_PREFIX));
+            names.extend(name.map(str::to_ascii_lowercase));
+        }
+        Ok(names)
+    }
+
+    pub(super) fn remove_blob(&self, name: &str, trash: &Intake) -> Result<(), EngineError> {
+        let path = blob(&self.path, name);
+        let _no_reader_between = self.blobs.lock();
+        trash.replacing(&path, || {
+            fs::remove_file(&path).map_err(io_error("remove", &path))
+        })
+    }
+
     /// Returns the total size of all files in bytes.
     pub(super) fn size(&self) -> Result<u64, EngineError> {
         let failed = io_error("list", &self.path);
@@ -195,6 +217,16 @@ impl Directory {
             }
         }
         Ok(total)
+    }
+}
+
+impl Blob for File {
+    fn size(&self) -> io::Result<u64> {
+        Ok(self.metadata()?.len())
+    }
+
+    fn read_exact_at(&self, buffer: &mut [u8], offset: u64) -> io::Result<()> {
+        FileExt::read_exact_at(self, buffer, offset)
     }
 }
 
@@ -249,7 +281,7 @@ impl Files {
 
 /// Returns the path of a blob. RocksDB ignores such a name when it deletes unknown files.
 pub(crate) fn blob(directory: &Path, name: &str) -> PathBuf {
-    directory.join(format!("STENTOR-{}", name.to_ascii_uppercase()))
+    directory.join(format!("{BLOB_PREFIX}{}", name.to_ascii_uppercase()))
 }
 
 /// Creates a directory durably. It is private, since RocksDB leaves the permissions of its files to the umask.

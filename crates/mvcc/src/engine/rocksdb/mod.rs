@@ -31,8 +31,8 @@ use bytes::Bytes;
 
 use super::failure::Failure;
 use super::{
-    Batch, BlobWriter, DamageSignal, Durability, Engine, EngineError, Entry, Family, Op, Read,
-    Sizes,
+    Batch, Blob, BlobWriter, DamageSignal, Durability, Engine, EngineError, Entry, Family, Op,
+    Read, Sizes,
 };
 use directory::Directory;
 pub(crate) use directory::blob;
@@ -416,11 +416,19 @@ impl Engine for RocksDbEngine {
         self.directory.save_blob(name, write, self.trash.intake())
     }
 
-    fn load_blob(&self, name: &str) -> Result<Option<Box<dyn io::Read + Send>>, EngineError> {
+    fn load_blob(&self, name: &str) -> Result<Option<Box<dyn Blob>>, EngineError> {
         Ok(self
             .directory
             .load_blob(name)?
-            .map(|file| Box::new(file) as Box<dyn io::Read + Send>))
+            .map(|file| Box::new(file) as Box<dyn Blob>))
+    }
+
+    fn blob_names(&self) -> Result<Vec<String>, EngineError> {
+        self.directory.blob_names()
+    }
+
+    fn remove_blob(&self, name: &str) -> Result<(), EngineError> {
+        self.directory.remove_blob(name, self.trash.intake())
     }
 
     fn damage(&self) -> &DamageSignal {

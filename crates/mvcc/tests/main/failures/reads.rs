@@ -7,7 +7,8 @@ use std::sync::atomic::{AtomicI64, Ordering};
 use bytes::Bytes;
 use stentor_mvcc::engine::memory::MemoryEngine;
 use stentor_mvcc::engine::{
-    Batch, BlobWriter, DamageSignal, Durability, Engine, EngineError, Family, Read, Scan, Sizes,
+    Batch, Blob, BlobWriter, DamageSignal, Durability, Engine, EngineError, Family, Read, Scan,
+    Sizes,
 };
 use stentor_mvcc::{CompactionStep, Error, Hashed};
 use stentor_proto::etcdserverpb::compare::{CompareResult, CompareTarget, TargetUnion};
@@ -96,8 +97,16 @@ impl Engine for Faulty {
         self.engine.save_blob(name, write)
     }
 
-    fn load_blob(&self, name: &str) -> Result<Option<Box<dyn std::io::Read + Send>>, EngineError> {
+    fn load_blob(&self, name: &str) -> Result<Option<Box<dyn Blob>>, EngineError> {
         self.engine.load_blob(name)
+    }
+
+    fn blob_names(&self) -> Result<Vec<String>, EngineError> {
+        self.engine.blob_names()
+    }
+
+    fn remove_blob(&self, name: &str) -> Result<(), EngineError> {
+        self.engine.remove_blob(name)
     }
 
     fn damage(&self) -> &DamageSignal {

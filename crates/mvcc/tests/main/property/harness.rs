@@ -7,7 +7,7 @@ use parking_lot::Mutex;
 use stentor_mvcc::engine::{Durability, Engine};
 use stentor_mvcc::snapshot::{RecordAction, RestoreOptions, restore_with};
 use stentor_mvcc::{
-    Commit, CompactionStep, Coverage, Hashed, Observer, Options, Published, Revision, check,
+    Commit, CompactionStep, Hashed, Missed, Observer, Options, Published, Revision, check,
 };
 use stentor_proto::etcdserverpb::{RangeRequest, TxnRequest};
 use stentor_proto::{EtcdError, KeyInterval};
@@ -16,6 +16,7 @@ use super::generate::Step;
 use super::reached::Reached;
 use super::{resolve, verify};
 use crate::application::{self, Entry, LEASE_PREFIX, Leases, Op, Outcome, Store};
+use crate::gaps;
 use crate::model::{self, Model};
 use crate::storage::TestStorage;
 
@@ -56,7 +57,7 @@ struct Held {
 
 pub(crate) struct Harness<P: TestStorage> {
     durability: Durability,
-    delete_summary_bytes: usize,
+    kept_tombstone_bytes: usize,
     engine: Option<Arc<dyn Engine>>,
     store: Option<Store>,
     recorder: Arc<Recorder>,
@@ -86,13 +87,13 @@ impl<P: TestStorage> Harness<P> {
     pub(crate) fn new(
         storage: P,
         durability: Durability,
-        delete_summary_bytes: usize,
+        kept_tombstone_bytes: usize,
     ) -> Result<Harness<P>, String> {
         let mut harness = Harness {
             storage,
             replaced_storage: Vec::new(),
             durability,
-            delete_summary_bytes,
+            kept_tombstone_bytes,
             engine: None,
             store: None,
             recorder: Arc::default(),
@@ -125,7 +126,7 @@ impl<P: TestStorage> Harness<P> {
         let options = Options {
             durability: self.durability,
             cache_bytes: 8 << 10,
-            delete_summary_bytes: self.delete_summary_bytes,
+            kept_tombstone_bytes: self.kept_tombstone_bytes,
             ..Options::default()
         };
         let store =
@@ -147,44 +148,40 @@ impl<P: TestStorage> Harness<P> {
 
     pub(crate) fn run(&mut self, step: &Step) -> Checked {
         self.step(step)?;
-        self.check_coverage()
+        self.check_gaps()
     }
 
     /// Compares the watchers that could start at compacted revisions with the model, which keeps all events.
-    fn check_coverage(&mut self) -> Checked {
+    fn check_gaps(&mut self) -> Checked {
         let view = self.store().view();
-        let keys: BTreeSet<_> = self
+        let reach = view.reach();
+        let is_bounded = self.kept_tombstone_bytes < usize::MAX;
+        ensure!(
+            reach.floor.get() == 2 && (is_bounded || reach.tombstones == reach.floor),
+            "the store has only {reach:?}"
+        );
+
+        let history: Vec<_> = self
             .model
             .events
             .iter()
-            .map(|event| event.pair.key.clone())
+            .map(|event| event.pair.clone())
             .collect();
+        let keys: BTreeSet<_> = history.iter().map(|pair| &pair.key).collect();
         let ranges = keys
             .into_iter()
             .flat_map(|key| [KeyInterval::key, KeyInterval::prefix].map(|of| of(key.clone())));
+
         for range in ranges.chain([KeyInterval::all(), KeyInterval::interval("aa", "c")]) {
-            let compacted = self
-                .model
-                .events
-                .iter()
-                .filter(|event| event.revision < self.model.compacted);
-            let last = compacted
-                .rev()
-                .find(|event| range.contains(&event.pair.key));
-            for from in 1..self.model.compacted {
-                let has_missed = from == 1 || last.is_some_and(|last| last.revision >= from);
-                self.reached.note(match view.coverage(&range, model::revision(from), usize::MAX) {
-                    Coverage::Complete if !has_missed && self.interrupted => {
-                        "watcher accepted after interrupted reclaiming"
-                    }
-                    Coverage::Complete if !has_missed => "watcher accepted",
-                    Coverage::Incomplete if has_missed => "watcher refused",
-                    Coverage::Incomplete if self.delete_summary_bytes < usize::MAX => {
-                        "watcher refused by merged deletes"
-                    }
-                    wrong => {
-                        return Err(format!("{range:?} is {wrong:?} from {from} on, and its last change is {last:?}"));
-                    }
+            for from in 2..self.model.compacted {
+                let missed = gaps::check(&view, &history, &range, model::revision(from), 300);
+                self.reached.note(match missed {
+                    Missed::Nothing if self.interrupted => "quiet gap after interrupted reclaiming",
+                    Missed::Nothing => "quiet gap",
+                    Missed::Creations => "gap with creations",
+                    Missed::Puts => "gap with single puts",
+                    Missed::LastChanges => "gap with last changes",
+                    Missed::Unknown => "gap with deletes that have aged out",
                 });
             }
         }

@@ -66,10 +66,12 @@ pub(crate) const NAMES: &[&str] = &[
     "replaced by a snapshot",
     "replaced while a view was held",
     "snapshot omitted reclaimable changes",
-    "watcher accepted",
-    "watcher accepted after interrupted reclaiming",
-    "watcher refused",
-    "watcher refused by merged deletes",
+    "quiet gap",
+    "quiet gap after interrupted reclaiming",
+    "gap with creations",
+    "gap with single puts",
+    "gap with last changes",
+    "gap with deletes that have aged out",
 ];
 
 impl Reached {

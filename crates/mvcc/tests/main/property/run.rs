@@ -37,10 +37,10 @@ pub(crate) fn all<P: TestStorage>(plan: &Plan, storage: impl Fn(Durability) -> P
         };
         let group = rng.random_range(1..5);
         let steps = generate::steps(&mut rng, plan.steps);
-        let summary_bytes = [0, 40, usize::MAX][rng.random_range(0..3)];
+        let tombstone_bytes = [0, 40, usize::MAX][rng.random_range(0..3)];
         let run = |steps: &[Step]| {
             run(
-                Harness::new(storage(durability), durability, summary_bytes)?,
+                Harness::new(storage(durability), durability, tombstone_bytes)?,
                 group,
                 steps,
             )

@@ -144,7 +144,7 @@ impl Probe for MemberProbe {
         self.metrics.count_watching(&self.hub);
         self.metrics
             .watch
-            .delete_summary_bytes
-            .set(self.node.view().delete_summary_bytes() as i64);
+            .tombstone_bytes
+            .set(self.node.view().kept_tombstone_bytes() as i64);
     }
 }

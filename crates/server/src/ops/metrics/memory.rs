@@ -37,7 +37,7 @@ impl Metrics {
     pub(crate) fn measure_index(&self, view: &stentor_state::View) {
         self.memory
             .part("index")
-            .set((view.index().memory_bytes() + view.delete_summary_bytes()) as i64);
+            .set((view.index().memory_bytes() + view.tombstone_memory_bytes()) as i64);
     }
 
     /// Measures the other parts of the memory.

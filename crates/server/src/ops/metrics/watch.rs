@@ -32,8 +32,8 @@ pub struct WatchMetrics {
     pub canceled_by_compaction: Counter,
     /// Watchers that compaction has overtaken, and that have continued because they had missed nothing.
     pub survived_compaction: Counter,
-    /// Memory of the summary of compacted deletes.
-    pub delete_summary_bytes: Gauge,
+    /// Size of the tombstones that compaction has kept.
+    pub tombstone_bytes: Gauge,
     /// Watchers behind for longer than `--slow-watcher-time`.
     pub slow_watchers: Gauge,
     /// Number of reads from history, each of up to 1 MiB or one revision, because the events were no longer in memory.
@@ -95,9 +95,9 @@ impl WatchMetrics {
                 "stentor_watch_survived_compaction",
                 "Number of watchers that continued from a compacted revision, because they had missed nothing",
             ),
-            delete_summary_bytes: registry.add(
-                "stentor_watch_delete_summary_bytes",
-                "Bytes of the summary of compacted deletes, which tells whether a watcher has missed one",
+            tombstone_bytes: registry.add(
+                "stentor_watch_tombstone_bytes",
+                "Bytes of the tombstones that tell a watcher which keys were deleted in compacted revisions",
             ),
             looked_up: way("lookup"),
             scanned: way("scan"),

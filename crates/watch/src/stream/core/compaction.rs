@@ -3,7 +3,7 @@
 //! It continues at that revision if compaction has discarded no change of its range. However it was overtaken, it is
 //! unsynced by the time that it needs the missing history, and is checked at the start of its turn.
 
-use stentor_mvcc::Coverage;
+use stentor_mvcc::Missed;
 use stentor_proto::{KeyInterval, Revision};
 
 use super::{Core, Work};
@@ -19,7 +19,7 @@ impl Core {
     /// Returns whether a new watcher may try to start at `from`, which is not above the compacted revision.
     pub(super) fn may_start_compacted(&self, range: &KeyInterval, from: Revision) -> bool {
         self.hub.options.compacted_start == CompactedStart::AcceptUnchanged
-            && self.hub.history.view().coverage(range, from, FEW_KEYS) != Coverage::Incomplete
+            && self.hub.history.view().missed(range, from, FEW_KEYS) != Some(Missed::Unknown)
     }
 
     /// Ends the turn of an unsynced watcher if it can skip the compacted revisions, or has lost an event there. Otherwise it
@@ -32,12 +32,12 @@ impl Core {
         if watcher.from >= compacted {
             return Work::Nothing;
         }
-        match history.coverage(&watcher.span.range(), watcher.from, FEW_KEYS) {
-            Coverage::Complete => {
+        match history.missed(&watcher.span.range(), watcher.from, FEW_KEYS) {
+            Some(Missed::Nothing) => {
                 self.unsynced.retry_turn(key);
                 self.skip_compacted(key, compacted);
             }
-            Coverage::Incomplete
+            Some(Missed::Unknown)
                 if self
                     .chunks
                     .in_memory(watcher.from, Some(&watcher.span))
@@ -45,7 +45,7 @@ impl Core {
             {
                 self.cancel_unreadable(shared, key, ReadFailure::Compacted(compacted));
             }
-            Coverage::Incomplete | Coverage::Undecided => return Work::Nothing,
+            _ => return Work::Nothing,
         }
         Work::Done
     }

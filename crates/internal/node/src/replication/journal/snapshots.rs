@@ -93,8 +93,8 @@ pub(super) async fn run_writer(journal: Arc<Journal>) {
     }
 }
 
-/// Returns whether a snapshot is due. The rows since the last one must be larger than the store, which keeps the cost
-/// per write constant.
+/// Returns whether a snapshot is due. The rows since the last one must be larger than the store with its tombstones,
+/// which keeps the cost per write constant.
 fn is_due(
     Journal {
         local, integrity, ..
@@ -107,7 +107,7 @@ fn is_due(
         .bytes
         .saturating_sub(last.bytes);
     is_intact(integrity)
-        && bytes > view.used_bytes()
+        && bytes > view.used_bytes() + view.kept_tombstone_bytes() as u64
         && (entries >= local.settings.snapshot_count || bytes >= SNAPSHOT_BYTES)
 }
 

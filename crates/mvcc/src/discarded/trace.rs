@@ -1,15 +1,21 @@
-//! A bounded summary of deleted keys, each with the revision of its last delete.
+//! A small trace of the tombstones that have aged out.
 //!
-//! When it is full, keys are merged into their common prefix, with the newest of their revisions. The summary may thus
+//! When it is full, keys are merged into their common prefix, with the newest of their revisions. The trace may thus
 //! report a delete that never happened, but never misses one.
 //!
 //! The keys form a trie, and at each node the branches get equal shares of the memory. What one doesn't need goes to the
 //! others (max-min fairness). So however many keys are deleted below one prefix, the other prefixes keep their shares.
+//!
+//! A merged prefix doesn't absorb later deletes. They get entries of their own below it, so the trace doesn't wear out.
 
+use std::iter;
+use std::ops::Range;
 use std::sync::Arc;
 
 use bytes::{Buf as _, BufMut as _};
 use stentor_proto::{KeyInterval, Revision};
+
+use super::file::{shared_len, truncated};
 
 /// Longer keys are recorded as a prefix of this length. Otherwise one key could exceed the share of all its neighbours.
 const MAX_KEY_BYTES: usize = 512;
@@ -17,18 +23,18 @@ const MAX_KEY_BYTES: usize = 512;
 /// Memory of an entry beside its key: revision, scope, length and offset.
 const ENTRY_BYTES: usize = 15;
 
-/// Number of deletes that are added at a time, which bounds the temporary memory.
-const BATCH: usize = 200_000;
+/// Size in bytes of the entries that are added at a time, which bounds the temporary memory.
+const BATCH_BYTES: usize = 4 << 20;
 
-/// Entries that don't overlap, in the order of their keys.
+/// Entries in the order of their keys.
 #[derive(Default)]
-pub(super) struct DeleteSummary {
+pub(super) struct Trace {
     encoded: Box<[u8]>,
     /// Start of each entry in `encoded`.
     offsets: Box<[u32]>,
 }
 
-/// No key of this entry was deleted after `revision`. An entry sorts before the others that it covers.
+/// Keys that may have been deleted up to `revision`. An entry sorts before the others that it covers.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 struct Entry<'a> {
     key: &'a [u8],
@@ -43,7 +49,7 @@ enum Scope {
 }
 
 impl<'a> Entry<'a> {
-    fn of_delete((key, revision): (&'a [u8], Revision)) -> Entry<'a> {
+    fn of_delete(key: &'a [u8], revision: Revision) -> Entry<'a> {
         match key.get(..MAX_KEY_BYTES) {
             Some(key) => Entry {
                 key,
@@ -88,9 +94,9 @@ impl<'a> Entry<'a> {
     }
 }
 
-impl DeleteSummary {
-    /// Returns `None` if the entries are malformed, overlap or are out of order.
-    pub(super) fn decode(encoded: &[u8]) -> Option<DeleteSummary> {
+impl Trace {
+    /// Returns `None` if the entries are malformed or out of order.
+    pub(super) fn decode(encoded: &[u8]) -> Option<Trace> {
         let mut offsets = Vec::new();
         let mut previous: Option<Entry<'_>> = None;
         let mut rest = encoded;
@@ -99,12 +105,12 @@ impl DeleteSummary {
             let entry = Entry::decode(&mut rest)?;
             if previous
                 .replace(entry)
-                .is_some_and(|previous| previous.key >= entry.key || previous.covers(entry.key))
+                .is_some_and(|previous| (previous.key, previous.scope) >= (entry.key, entry.scope))
             {
                 return None;
             }
         }
-        Some(DeleteSummary {
+        Some(Trace {
             encoded: encoded.into(),
             offsets: offsets.into(),
         })
@@ -120,67 +126,117 @@ impl DeleteSummary {
 
     fn entry(&self, offset: &u32) -> Entry<'_> {
         let entry = Entry::decode(&mut &self.encoded[*offset as usize..]);
-        entry.unwrap_or_else(|| unreachable!("the summary has no entry at {offset}"))
+        entry.unwrap_or_else(|| unreachable!("the trace has no entry at {offset}"))
     }
 
     /// Iterates over the revisions of the entries that overlap a range.
-    pub(super) fn overlapping(&self, range: &KeyInterval) -> impl Iterator<Item = Revision> {
+    pub(super) fn overlapping<'a>(
+        &'a self,
+        range: &'a KeyInterval,
+    ) -> impl Iterator<Item = Revision> {
         let start = &range.start()[..];
-        let reaches_start = |entry: Entry<'_>| entry.key >= start || entry.covers(start);
         let first = self
             .offsets
-            .partition_point(|offset| !reaches_start(self.entry(offset)));
-        let entries = self.offsets[first..]
+            .partition_point(|offset| self.entry(offset).key < start);
+        let (before, rest) = self.offsets.split_at(first);
+
+        let within = rest
             .iter()
-            .map(|offset| self.entry(offset));
-        entries
-            .take_while(|entry| !range.ends_before(entry.key))
+            .map(|offset| self.entry(offset))
+            .take_while(|entry| !range.ends_before(entry.key));
+        self.covering(before, start)
+            .chain(within)
             .map(|entry| entry.revision)
     }
 
-    /// Returns a summary with these deletes too, of at most `max_bytes` or a single entry. It is fastest if their keys
-    /// are in order.
-    pub(super) fn with<'a>(
-        mut self: Arc<Self>,
-        deletes: impl Iterator<Item = (&'a [u8], Revision)>,
-        max_bytes: usize,
-    ) -> Arc<DeleteSummary> {
-        let mut deletes = deletes.map(Entry::of_delete).peekable();
-        while deletes.peek().is_some() {
-            let mut entries: Vec<Entry<'_>> = deletes.by_ref().take(BATCH).collect();
-            entries.extend(self.offsets.iter().map(|offset| self.entry(offset)));
-            entries.sort();
-            entries.dedup_by(|next, kept| {
-                let is_covered = kept.covers(next.key);
-                if is_covered {
-                    kept.revision = kept.revision.max(next.revision);
-                }
-                is_covered
-            });
-            let mut fitted = Vec::new();
-            let root = Branch::new(&entries);
-            root.fit(
-                max_bytes
-                    .min(u32::MAX as usize)
-                    .saturating_sub(root.min_bytes),
-                &mut fitted,
-            );
-            self = Arc::new(DeleteSummary::of(&fitted));
-        }
-        self
+    /// Iterates over those of the entries `before` a key that cover it.
+    fn covering<'a>(
+        &'a self,
+        mut before: &'a [u32],
+        key: &'a [u8],
+    ) -> impl Iterator<Item = Entry<'a>> {
+        let candidates = iter::from_fn(move || {
+            let last = self.entry(before.split_off_last()?);
+            // An earlier prefix of the key is also one of this entry.
+            let shared = &key[..shared_len(last.key, key)];
+            before = &before[..before.partition_point(|offset| self.entry(offset).key <= shared)];
+            Some(last)
+        });
+        candidates.filter(|entry| entry.covers(key))
     }
 
-    fn of(entries: &[Entry<'_>]) -> DeleteSummary {
+    /// Returns a trace with at least one more entry, reduced to `max_bytes` or a single entry.
+    fn with<'a>(&'a self, mut entries: Vec<Entry<'a>>, max_bytes: usize) -> Trace {
+        entries.extend(self.offsets.iter().map(|offset| self.entry(offset)));
+        entries.sort();
+        entries.dedup_by(|next, kept| {
+            if (kept.key, kept.scope) == (next.key, next.scope) {
+                kept.revision = next.revision;
+            }
+            kept.covers(next.key) && kept.revision >= next.revision
+        });
+
+        let mut fitted = Vec::new();
+        let root = Branch::new(&entries);
+        root.fit(max_bytes.saturating_sub(root.min_bytes), &mut fitted);
+        Trace::of(&fitted)
+    }
+
+    fn of(entries: &[Entry<'_>]) -> Trace {
         let mut encoded = Vec::new();
         let mut offsets = Vec::with_capacity(entries.len());
         for entry in entries {
             offsets.push(encoded.len() as u32);
             entry.encode(&mut encoded);
         }
-        DeleteSummary {
+        Trace {
             encoded: encoded.into(),
             offsets: offsets.into(),
         }
+    }
+}
+
+/// Adds deletes to a trace. It is fastest if their keys are in order.
+pub(super) struct TraceBuilder {
+    trace: Arc<Trace>,
+    max_bytes: usize,
+    /// The deletes that were not added yet, each with its part of `keys`.
+    deletes: Vec<(Range<usize>, Revision)>,
+    keys: Vec<u8>,
+}
+
+impl TraceBuilder {
+    pub(super) fn new(trace: Arc<Trace>, max_bytes: usize) -> TraceBuilder {
+        TraceBuilder {
+            trace,
+            max_bytes,
+            deletes: Vec::new(),
+            keys: Vec::new(),
+        }
+    }
+
+    pub(super) fn push(&mut self, key: &[u8], revision: Revision) {
+        let start = self.keys.len();
+        self.keys.extend_from_slice(truncated(key, MAX_KEY_BYTES));
+        self.deletes.push((start..self.keys.len(), revision));
+
+        if self.keys.len() + self.deletes.len() * ENTRY_BYTES >= BATCH_BYTES {
+            self.add_batch();
+        }
+    }
+
+    pub(super) fn finish(mut self) -> Arc<Trace> {
+        if !self.deletes.is_empty() {
+            self.add_batch();
+        }
+        self.trace
+    }
+
+    fn add_batch(&mut self) {
+        let deletes = self.deletes.drain(..);
+        let entries = deletes.map(|(key, revision)| Entry::of_delete(&self.keys[key], revision));
+        self.trace = Arc::new(self.trace.with(entries.collect(), self.max_bytes));
+        self.keys.clear();
     }
 }
 
@@ -200,12 +256,7 @@ impl<'a> Branch<'a> {
     fn new(entries: &'a [Entry<'a>]) -> Branch<'a> {
         let mut merged = entries[0];
         if let [first, .., last] = entries {
-            let common = first
-                .key
-                .iter()
-                .zip(last.key)
-                .take_while(|(a, b)| a == b)
-                .count();
+            let common = shared_len(first.key, last.key);
             let revision = entries
                 .iter()
                 .map(|entry| entry.revision)
@@ -232,9 +283,10 @@ impl<'a> Branch<'a> {
             return out.extend(self.entries);
         }
         let depth = self.merged.key.len();
+        // A prefix and a key that both end here are branches of their own.
         let children = self
             .entries
-            .chunk_by(|a, b| a.key.get(depth) == b.key.get(depth));
+            .chunk_by(|a, b| a.key.len() > depth && a.key.get(depth) == b.key.get(depth));
         let children: Vec<_> = children.map(Branch::new).collect();
         let max_bytes = self.min_bytes + granted;
         let Some(spare) = max_bytes.checked_sub(children.iter().map(|child| child.min_bytes).sum())
@@ -278,43 +330,38 @@ mod tests {
 
     use super::*;
 
-    fn add(
-        summary: Arc<DeleteSummary>,
-        keys: &[impl AsRef<[u8]>],
-        at: i64,
-        max_bytes: usize,
-    ) -> Arc<DeleteSummary> {
-        let summary = summary.with(
-            keys.iter()
-                .map(|key| (key.as_ref(), Revision::new(at).unwrap())),
-            max_bytes,
-        );
-        assert!(summary.memory_bytes() <= max_bytes || summary.offsets.len() == 1);
+    fn add(trace: Arc<Trace>, keys: &[impl AsRef<[u8]>], at: i64, max_bytes: usize) -> Arc<Trace> {
+        let mut builder = TraceBuilder::new(trace, max_bytes);
+        for key in keys {
+            builder.push(key.as_ref(), Revision::new(at).unwrap());
+        }
+        let trace = builder.finish();
+        assert!(trace.memory_bytes() <= max_bytes || trace.offsets.len() == 1);
         assert_eq!(
-            DeleteSummary::decode(summary.encoded()).unwrap().offsets,
-            summary.offsets
+            Trace::decode(trace.encoded()).unwrap().offsets,
+            trace.offsets
         );
-        summary
+        trace
     }
 
-    fn newest(summary: &DeleteSummary, range: KeyInterval) -> Option<i64> {
-        summary.overlapping(&range).max().map(Revision::get)
+    fn newest(trace: &Trace, range: KeyInterval) -> Option<i64> {
+        trace.overlapping(&range).max().map(Revision::get)
     }
 
     #[test]
     fn keys_are_merged_only_as_far_as_needed() {
         let fitted = |max_bytes| {
-            let summary = add(
+            let trace = add(
                 Arc::default(),
                 &["a", "b1", "b2", "c1", "c2x", "c2y"],
                 5,
                 max_bytes,
             );
-            let keys = summary
+            let keys = trace
                 .offsets
                 .iter()
-                .map(|offset| summary.entry(offset).key.escape_ascii().to_string());
-            (keys.collect::<Vec<_>>().join(" "), summary.memory_bytes())
+                .map(|offset| trace.entry(offset).key.escape_ascii().to_string());
+            (keys.collect::<Vec<_>>().join(" "), trace.memory_bytes())
         };
         assert_eq!(fitted(103), ("a b1 b2 c1 c2x c2y".into(), 103));
         assert_eq!(fitted(102), ("a b1 b2 c1 c2".into(), 84));
@@ -333,11 +380,11 @@ mod tests {
                 .collect()
         };
         for max_bytes in [0, 100, 400, 1_000, usize::MAX] {
-            let mut summary = Arc::default();
+            let mut trace = Arc::default();
             let mut deletes = Vec::new();
             for revision in 2..200 {
                 let [deleted, a, b] = [key(), key(), key()];
-                summary = add(summary, &[&deleted], revision, max_bytes);
+                trace = add(trace, &[&deleted], revision, max_bytes);
                 deletes.push((deleted, revision));
                 for range in [
                     KeyInterval::key(a.clone()),
@@ -349,7 +396,7 @@ mod tests {
                         .filter(|(key, _)| range.contains(key))
                         .map(|(_, at)| *at)
                         .max();
-                    let found = newest(&summary, range);
+                    let found = newest(&trace, range);
                     assert!(
                         found == real || (found > real && max_bytes < usize::MAX),
                         "{found:?}, not {real:?}"
@@ -372,7 +419,7 @@ mod tests {
         ];
         let random = &mut SmallRng::seed_from_u64(1);
         for (shape, key) in shapes.iter().enumerate() {
-            let mut summary = Arc::default();
+            let mut trace = Arc::default();
             for round in 0..4 {
                 let mut keys: Vec<_> = (0..5_000)
                     .map(|n| key(round * 5_000 + n, random.random()))
@@ -382,11 +429,11 @@ mod tests {
                         .step_by(10)
                         .map(|agent| format!("/company/task/{agent}/{round}").into()),
                 );
-                summary = add(summary, &keys, 2, 100_000);
+                trace = add(trace, &keys, 2, 100_000);
             }
             for agent in 0..1_000 {
                 let found = newest(
-                    &summary,
+                    &trace,
                     KeyInterval::prefix(format!("/company/task/{agent}/")),
                 );
                 assert_eq!(
@@ -399,11 +446,23 @@ mod tests {
     }
 
     #[test]
+    fn a_merged_prefix_does_not_absorb_later_deletes() {
+        let everywhere: Vec<_> = ('a'..='z').map(|job| format!("/jobs/{job}")).collect();
+        let mut trace = add(Arc::default(), &everywhere, 2, 200);
+        assert_eq!(trace.offsets.len(), 1);
+
+        for revision in 3..500 {
+            trace = add(trace, &[format!("/jobs/busy/{revision}")], revision, 200);
+        }
+        assert_eq!(newest(&trace, KeyInterval::prefix("/jobs/quiet/")), Some(2));
+    }
+
+    #[test]
     fn a_long_key_is_recorded_by_its_prefix() {
         let long = "k".repeat(100_000);
-        let summary = add(Arc::default(), &["a", &long], 7, 1_000);
-        assert_eq!(newest(&summary, KeyInterval::key(long)), Some(7));
-        assert_eq!(newest(&summary, KeyInterval::key("kk")), None);
+        let trace = add(Arc::default(), &["a", &long], 7, 1_000);
+        assert_eq!(newest(&trace, KeyInterval::key(long)), Some(7));
+        assert_eq!(newest(&trace, KeyInterval::key("kk")), None);
     }
 
     #[test]
@@ -413,23 +472,22 @@ mod tests {
             scope,
             revision: Revision::FIRST,
         };
-        let is_valid = |entries: &[Entry<'_>]| {
-            DeleteSummary::decode(DeleteSummary::of(entries).encoded()).is_some()
-        };
+        let is_valid =
+            |entries: &[Entry<'_>]| Trace::decode(Trace::of(entries).encoded()).is_some();
         assert!(is_valid(&[
             entry(b"a", Scope::Key),
             entry(b"ab", Scope::Key)
         ]));
         assert!(!is_valid(&[
-            entry(b"a", Scope::Prefix),
-            entry(b"ab", Scope::Key)
+            entry(b"a", Scope::Key),
+            entry(b"a", Scope::Key)
         ]));
         assert!(!is_valid(&[
             entry(b"b", Scope::Key),
             entry(b"a", Scope::Key)
         ]));
         assert!(!is_valid(&[entry(&[0; MAX_KEY_BYTES + 1], Scope::Key)]));
-        let whole = DeleteSummary::of(&[entry(b"key", Scope::Key)]).encoded;
-        assert!((1..whole.len()).all(|len| DeleteSummary::decode(&whole[..len]).is_none()));
+        let whole = Trace::of(&[entry(b"key", Scope::Key)]).encoded;
+        assert!((1..whole.len()).all(|len| Trace::decode(&whole[..len]).is_none()));
     }
 }
