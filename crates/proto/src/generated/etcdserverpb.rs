@@ -542,6 +542,10 @@ pub struct WatchCreateRequest {
     pub watch_id: i64,
     #[prost(bool, tag = "8")]
     pub fragment: bool,
+    /// Stentor only; etcd ignores it. If compaction has discarded events of this watcher, send the last change of each key
+    /// instead of cancelling it. See `WatchResponse.gap`.
+    #[prost(bool, tag = "1000")]
+    pub net_changes: bool,
 }
 /// Nested message and enum types in `WatchCreateRequest`.
 pub mod watch_create_request {
@@ -609,6 +613,60 @@ pub struct WatchResponse {
     pub fragment: bool,
     #[prost(message, repeated, tag = "11")]
     pub events: ::prost::alloc::vec::Vec<super::mvccpb::Event>,
+    /// Stentor only, and only for a watcher with `net_changes`.
+    #[prost(enumeration = "watch_response::GapPart", tag = "1000")]
+    pub gap: i32,
+}
+/// Nested message and enum types in `WatchResponse`.
+pub mod watch_response {
+    /// A gap stands in for compacted events. Until its end, the watcher's position doesn't move: if the stream breaks or the
+    /// watcher is cancelled, start again from there.
+    #[derive(
+        Clone,
+        Copy,
+        Debug,
+        PartialEq,
+        Eq,
+        Hash,
+        PartialOrd,
+        Ord,
+        ::prost::Enumeration
+    )]
+    #[repr(i32)]
+    pub enum GapPart {
+        /// The response is no part of a gap.
+        None = 0,
+        /// Net changes follow. The header has the revision before the gap.
+        Begin = 1,
+        /// The last change of some keys, in any order and without `prev_kv`. The header has the revision before the gap.
+        Changes = 2,
+        /// The net changes describe the revision in the header. Ordinary events continue after it.
+        End = 3,
+    }
+    impl GapPart {
+        /// String value of the enum field names used in the ProtoBuf definition.
+        ///
+        /// The values are not transformed in any way and thus are considered stable
+        /// (if the ProtoBuf definition does not change) and safe for programmatic use.
+        pub fn as_str_name(&self) -> &'static str {
+            match self {
+                Self::None => "NONE",
+                Self::Begin => "BEGIN",
+                Self::Changes => "CHANGES",
+                Self::End => "END",
+            }
+        }
+        /// Creates an enum from field names used in the ProtoBuf definition.
+        pub fn from_str_name(value: &str) -> ::core::option::Option<Self> {
+            match value {
+                "NONE" => Some(Self::None),
+                "BEGIN" => Some(Self::Begin),
+                "CHANGES" => Some(Self::Changes),
+                "END" => Some(Self::End),
+                _ => None,
+            }
+        }
+    }
 }
 /// Creates a lease; TTL is in seconds, ID 0 lets the server choose.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]

@@ -182,6 +182,7 @@ impl Run {
             prev_kv: random.random_bool(0.5),
             watch_id: 0,
             fragment: random.random_bool(0.5),
+            net_changes: false,
         };
         self.streams[stream].create(request);
         self.streams[stream]

@@ -252,6 +252,7 @@ impl WatchOptions {
             prev_kv,
             fragment: self.fragment,
             watch_id: 0,
+            net_changes: false,
         }
     }
 }

@@ -201,6 +201,7 @@ fn create(run: &Run, random: &mut SmallRng) -> WatchCreateRequest {
             0
         },
         fragment: random.random_bool(0.4),
+        net_changes: false,
     }
 }
 

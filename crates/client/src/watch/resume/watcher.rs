@@ -236,6 +236,7 @@ impl Watcher {
             prev_kv: self.spec.prev_kv,
             watch_id: 0,
             fragment: self.spec.fragment,
+            net_changes: false,
         })
     }
 
