@@ -136,7 +136,7 @@ impl Member {
                 Node::start_on_journal(*attached, &config.node, environment, of_node, stop)?,
             ),
         };
-        let hub = Hub::new(node.store().mvcc(), config.hub());
+        let hub = Hub::with_archive(node.store().mvcc(), node.history.archive(), config.hub());
         // Clients are disconnected before the node stops, so that their running calls can finish.
         let serving = stop.child_token();
         let background = Background::new(stop.clone());

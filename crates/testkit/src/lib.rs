@@ -17,6 +17,7 @@
 //! server.unreachable();
 //! server.put("/config/limit", "20").await?;
 //! server.put("/config/limit", "30").await?;
+//! server.put("/config/limit", "40").await?;
 //! server.compact().await?;
 //! server.reachable();
 //! let error = changes.next().await.and_then(Result::err).map(|error| error.kind());

@@ -14,6 +14,7 @@ use crate::collections::span::Span;
 use crate::engine::{HistoryView, Hub};
 use crate::history::chunk::{Builder, Chunk};
 use crate::history::failure::{ReadFailure, ensure_kept};
+use crate::history::origin::Origin;
 use crate::history::outline::Outline;
 use crate::integrity::InternalError;
 use crate::watcher::{Options, Watcher};
@@ -52,9 +53,9 @@ pub(crate) enum Phase {
 
 /// The revisions that a watcher has yet to receive.
 pub(crate) struct Missed {
-    pub(crate) span: Span,
+    span: Span,
     options: Options,
-    pub(crate) from: Revision,
+    from: Revision,
     to: Revision,
     way: Way,
     phase: Phase,
@@ -150,6 +151,7 @@ impl Missed {
         mut self,
         hub: &Hub,
         history: &dyn HistoryView,
+        origin: Origin,
         sparse_bytes: usize,
     ) -> Result<Option<(Arc<Chunk>, Way)>, ReadFailure> {
         ensure_kept(history, self.from)?;
@@ -164,7 +166,7 @@ impl Missed {
                 Lookup::ScanTo(last) => last,
             },
         };
-        Ok(Some((self.scan(hub, history)?, Way::ScanTo(last))))
+        Ok(Some((self.scan(hub, history, origin)?, Way::ScanTo(last))))
     }
 
     /// Reads a sparse chunk, or finds that a scan is better.
@@ -260,8 +262,13 @@ impl Missed {
         Ok(Lookup::Found(chunk))
     }
 
-    /// Reads a complete chunk.
-    fn scan(&self, hub: &Hub, history: &dyn HistoryView) -> Result<Arc<Chunk>, ReadFailure> {
+    /// Reads consecutive changes.
+    fn scan(
+        &self,
+        hub: &Hub,
+        history: &dyn HistoryView,
+        origin: Origin,
+    ) -> Result<Arc<Chunk>, ReadFailure> {
         let _reading = hub.chunks.read_lock(self.from, None).lock();
         if let Some(chunk) = hub.chunks.get(self.from, None) {
             return Ok(chunk);
@@ -286,11 +293,16 @@ impl Missed {
             }
         })?;
         hub.totals.scanned.add(scanned as u64);
-        let chunk = Arc::new(match builder.larger_than(hub.max_revision_bytes()) {
+        let chunk = match builder.larger_than(hub.max_revision_bytes()) {
             Some(revision) => {
                 Chunk::outlined(self.from, revision, read_outline(history, revision)?)
             }
             None => builder.finish(self.to),
+        };
+        let chunk = Arc::new(match origin {
+            Origin::History | Origin::Archive { .. } => chunk,
+            // Watchers of other ranges would take discarded changes for ones that never happened.
+            Origin::Kept { .. } | Origin::Remains => chunk.sparse(self.span.clone()),
         });
         hub.chunks.insert(chunk.clone());
         Ok(chunk)

@@ -40,6 +40,19 @@ pub struct Canceled {
     pub by_compaction: u64,
 }
 
+/// Number of times that a watcher has continued although compaction had overtaken it.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct Survived {
+    /// It had missed nothing.
+    pub quiet: u64,
+    /// Compaction had kept all its events.
+    pub kept: u64,
+    /// The archive had its events.
+    pub archive: u64,
+    /// It has received the net changes instead.
+    pub net_changes: u64,
+}
+
 /// Number of changes that were read from history for unsynced watchers, by the way in which they were found.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct ChangesRead {
@@ -56,7 +69,10 @@ pub(crate) struct Totals {
     pub(crate) bytes: Counter,
     pub(crate) canceled_by_client: Counter,
     pub(crate) canceled_by_compaction: Counter,
-    pub(crate) survived_compaction: Counter,
+    pub(crate) survived_quiet: Counter,
+    pub(crate) survived_kept: Counter,
+    pub(crate) survived_archive: Counter,
+    pub(crate) survived_net_changes: Counter,
     pub(crate) looked_up: Counter,
     pub(crate) scanned: Counter,
 }

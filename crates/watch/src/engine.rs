@@ -4,7 +4,8 @@
 //! A watcher is a key range, options and a *cursor*: the next revision it needs. No event is queued for it. A
 //! [`WatchStream`] encodes responses into an [`Outbox`] while that has room, so a client that stops reading costs only
 //! its cursors. Missed events are read again, from recent commits in memory or from history on disk. If compaction has
-//! removed one, the watcher is cancelled with the compacted revision. A watcher that has missed nothing continues.
+//! removed one, and no archive has it, the watcher is cancelled with the compacted revision, unless it has asked for the
+//! last change of each key instead.
 //!
 //! To watch keys in your own program, use `WatchableStore` instead. The parts of the engine are:
 //!
@@ -33,7 +34,7 @@
 //! # Ok::<(), stentor_mvcc::Error>(())
 //! ```
 
-pub use crate::counts::{Canceled, ChangesRead, Gauges, SentEvents};
+pub use crate::counts::{Canceled, ChangesRead, Gauges, SentEvents, Survived};
 pub use crate::history::{History, HistoryView};
 pub use crate::hub::{CompactedStart, Hub, HubOptions, StoreRevisions};
 pub use crate::outbox::Outbox;

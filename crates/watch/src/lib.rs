@@ -38,6 +38,7 @@ mod store; // The embedded store, which is built on the engine.
 mod catch_up; // How an unsynced watcher finds what it has missed.
 mod history; // Where events come from: chunks of history, on disk and in memory.
 mod hub; // What all streams share, and which of them a commit wakes.
+mod overtaken; // What a watcher from below the compacted revision gets.
 mod stream; // The watchers of one client, and their responses.
 
 // What a stream exchanges with its caller.

@@ -3,9 +3,9 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
 
 use prost::Message;
-use stentor_mvcc::{ChangeId, Error, Record};
+use stentor_mvcc::{ChangeId, Error, Gap, Record, View};
 use stentor_proto::mvccpb::KeyValue;
-use stentor_proto::{EtcdError, Revision};
+use stentor_proto::{EtcdError, KeyInterval, Revision};
 
 use crate::catch_up::{Missed, Way};
 use crate::collections::span::Span;
@@ -13,6 +13,8 @@ use crate::engine::{HistoryView, Hub};
 use crate::history::chunk::{Chunk, Events, PrevKv, weight};
 use crate::history::excerpt::{Excerpt, Remaining};
 use crate::history::failure::{ReadFailure, ensure_kept};
+use crate::history::net_changes::Page;
+use crate::history::origin::Origin;
 use crate::history::outline::Measurement;
 use crate::history::prev_kv_cache::PrevKvCache;
 use crate::outbox::{EventRange, PIECE_BYTES};
@@ -25,6 +27,7 @@ pub struct Read {
     pub(crate) hub: Arc<Hub>,
     pub(crate) prev_kvs: Arc<PrevKvCache>,
     pub(crate) chunk_bytes: usize,
+    pub(crate) origin: Origin,
     pub(crate) request: Request,
 }
 
@@ -48,25 +51,42 @@ pub(crate) enum Request {
         positions: Vec<u32>,
         enough: usize,
     },
+    /// What a watcher has missed below the compacted revision. `begun` is where the last read has stopped.
+    Survey {
+        watcher: WatcherKey,
+        range: KeyInterval,
+        from: Revision,
+        begun: Option<Box<Gap>>,
+    },
+    /// The next net changes of a watcher.
+    NetChanges {
+        watcher: WatcherKey,
+        range: KeyInterval,
+        from: Revision,
+        begun: Option<Box<Gap>>,
+        options: Options,
+        response_bytes: usize,
+    },
 }
 
-impl Request {
-    /// Returns a result that makes the read needless: its revisions are compacted, but have no event for the watcher.
-    fn skip_compacted(&self, history: &dyn HistoryView) -> Option<Found> {
-        let (watcher, span, from) = match self {
-            Request::Changes { watcher, missed } => (*watcher, &missed.span, missed.from),
-            Request::Measure {
-                measurement, span, ..
-            } => (measurement.watcher, span, measurement.next.revision),
-            // These reads concern events that were found already.
-            Request::Excerpt(_) | Request::PrevKvs { .. } => return None,
-        };
-        let Err(ReadFailure::Compacted(compacted)) = ensure_kept(history, from) else {
-            return None;
-        };
-        let missed = history.missed(&span.range(), from, usize::MAX);
-        (missed == Some(stentor_mvcc::Missed::Nothing))
-            .then_some(Found::Unchanged { watcher, compacted })
+/// How far a [`Request::Survey`] has come.
+pub(crate) enum Survey {
+    Unfinished(Box<Gap>),
+    /// What the watcher has missed from `from` to before `end`.
+    Finished {
+        missed: stentor_mvcc::Missed,
+        from: Revision,
+        end: Revision,
+    },
+}
+
+impl Survey {
+    /// Returns the compacted revision at the time of the survey.
+    pub(crate) fn end(&self) -> Revision {
+        match self {
+            Survey::Unfinished(gap) => gap.end(),
+            Survey::Finished { end, .. } => *end,
+        }
     }
 }
 
@@ -82,9 +102,13 @@ pub(crate) enum Found {
         watcher: WatcherKey,
         result: Result<Option<(Arc<Chunk>, Way)>, ReadFailure>,
     },
-    Unchanged {
+    Survey {
         watcher: WatcherKey,
-        compacted: Revision,
+        result: Result<Survey, ReadFailure>,
+    },
+    NetChanges {
+        watcher: WatcherKey,
+        result: Result<Box<Page>, ReadFailure>,
     },
     Excerpt(Result<Excerpt, ReadFailure>),
     Measured {
@@ -101,6 +125,9 @@ pub(crate) enum Found {
 /// Maximum number of previous pairs in a quick read.
 const FEW_PAIRS: usize = 4;
 
+/// Bytes that the first read of a survey may visit. That is enough for a narrow range, and costs about as much as a get.
+const QUICK_SURVEY_BYTES: usize = 64 << 10;
+
 /// Maximum number of previous pairs that are read together.
 const MAX_PAIRS_TOGETHER: usize = 4096;
 
@@ -108,36 +135,81 @@ impl Read {
     /// Returns whether the read takes hardly longer than a get, so that moving it to another thread would cost more than
     /// the read itself.
     pub fn is_quick(&self) -> bool {
-        // Large responses have large pairs.
-        matches!(&self.request, Request::PrevKvs { watcher: Some(_), positions, .. } if positions.len() <= FEW_PAIRS)
+        match &self.request {
+            Request::Survey { begun, .. } => begun.is_none(),
+            // Large responses have large pairs, and the archive is locked while it is closed.
+            Request::PrevKvs {
+                watcher: Some(_),
+                positions,
+                ..
+            } => positions.len() <= FEW_PAIRS && self.origin == Origin::History,
+            _ => false,
+        }
     }
 
     /// Runs the read. Blocks while the disk does.
     pub fn run(self) -> ReadDone {
-        let history = self.hub.history.view();
-        if let Some(found) = self.request.skip_compacted(&*history) {
-            return ReadDone { found };
-        }
         let is_quick = self.is_quick();
+        let hub = &*self.hub;
+        let origin = self.origin;
+
         let found = match self.request {
             Request::Changes { watcher, missed } => Found::Changes {
                 watcher,
-                result: missed.read(&self.hub, &*history, self.chunk_bytes),
+                result: origin.read(hub, |history| {
+                    missed.read(hub, history, origin, self.chunk_bytes)
+                }),
             },
-            Request::Excerpt(remaining) => Found::Excerpt(remaining.read(&*history)),
+            Request::Excerpt(remaining) => {
+                Found::Excerpt(origin.read(hub, |history| remaining.read(history)))
+            }
+            Request::Survey {
+                watcher,
+                range,
+                from,
+                begun,
+            } => {
+                let max_bytes = if is_quick {
+                    QUICK_SURVEY_BYTES.min(hub.options.chunk_bytes)
+                } else {
+                    hub.options.chunk_bytes
+                };
+                let result = with_gap(hub, range, from, |view, whole| {
+                    // After another compaction, the keys that were visited may have lost more.
+                    let begun = begun.filter(|begun| begun.end() == whole.end());
+                    survey(view, begun.map_or(whole, |begun| *begun), from, max_bytes)
+                });
+                Found::Survey { watcher, result }
+            }
+            Request::NetChanges {
+                watcher,
+                range,
+                from,
+                begun,
+                options,
+                response_bytes,
+            } => {
+                let result = with_gap(hub, range, from, |view, whole| {
+                    let gap = begun.map_or(whole, |begun| *begun);
+                    Page::read(view, gap, options, response_bytes, self.chunk_bytes).map(Box::new)
+                });
+                Found::NetChanges { watcher, result }
+            }
             Request::Measure {
                 measurement,
                 span,
                 options,
                 last,
             } => {
-                let result = measure(
-                    &*history,
-                    *measurement,
-                    (&span, options),
-                    last,
-                    self.chunk_bytes,
-                );
+                let result = origin.read(hub, |history| {
+                    measure(
+                        history,
+                        *measurement,
+                        (&span, options),
+                        last,
+                        self.chunk_bytes,
+                    )
+                });
                 Found::Measured {
                     watcher: measurement.watcher,
                     result,
@@ -149,8 +221,8 @@ impl Read {
                 positions,
                 enough,
             } => {
-                let changes = Events::new(&chunk, &positions, None).map_err(ReadFailure::from);
-                let result = changes.and_then(|changes| {
+                let result = origin.read(hub, |history| {
+                    let changes = Events::new(&chunk, &positions, None)?;
                     // Late streams run out of cached pairs at the same change. One reads on, and the others wait for it.
                     let is_missing = |record: &&Record| {
                         !is_quick
@@ -161,7 +233,7 @@ impl Read {
                     let _reading = first
                         .map(|first| self.hub.chunks.read_lock(first.id.revision, None).lock());
                     read_prev_kvs(
-                        &*history,
+                        history,
                         &self.prev_kvs,
                         &chunk,
                         changes.records(),
@@ -178,6 +250,37 @@ impl Read {
         };
         ReadDone { found }
     }
+}
+
+/// Calls `read` with the store, and with the gap between `from` and its compacted revision.
+fn with_gap<T>(
+    hub: &Hub,
+    range: KeyInterval,
+    from: Revision,
+    read: impl FnOnce(&View, Gap) -> Result<T, ReadFailure>,
+) -> Result<T, ReadFailure> {
+    let history = hub.history.view();
+    match history.store().zip(history.compacted()) {
+        Some((view, compacted)) if from < compacted => read(view, Gap::new(range, from..compacted)),
+        // Another store has replaced the one that had this gap.
+        _ => Err(ReadFailure::Compacted),
+    }
+}
+
+fn survey(
+    view: &View,
+    mut gap: Gap,
+    from: Revision,
+    max_bytes: usize,
+) -> Result<Survey, ReadFailure> {
+    Ok(match view.survey(&mut gap, max_bytes)? {
+        Some(missed) => Survey::Finished {
+            missed,
+            from,
+            end: gap.end(),
+        },
+        None => Survey::Unfinished(Box::new(gap)),
+    })
 }
 
 /// Continues a measurement up to the change `last`, or until it has read about `enough` bytes. The keys of these
@@ -316,17 +419,14 @@ fn read_prev_kvs<'r>(
 /// Returns the state of a key before a change. Fails rather than reporting a missing pair as "didn't exist".
 fn previous(history: &dyn HistoryView, record: &Record) -> Result<Option<KeyValue>, ReadFailure> {
     let found = history.pair_before(record);
-    let Some(compacted) = history
-        .compacted()
-        .filter(|&compacted| record.id.revision < compacted)
-    else {
+    if ensure_kept(history, record.id.revision).is_ok() {
         return Ok(found?);
-    };
+    }
     // Below the compacted revision the pair may be gone. It did exist, or the change would have created the key.
     match found {
         Ok(Some(pair)) => Ok(Some(pair)),
         Ok(None) | Err(Error::Record { .. } | Error::Refused(EtcdError::Compacted)) => {
-            Err(ReadFailure::Compacted(compacted))
+            Err(ReadFailure::Compacted)
         }
         Err(error) => Err(error.into()),
     }
@@ -460,6 +560,7 @@ mod tests {
             hub: hub.clone(),
             prev_kvs: hub.prev_kvs(),
             chunk_bytes: 1_000,
+            origin: Origin::History,
             request,
         };
         assert!(read.is_quick());

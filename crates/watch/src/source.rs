@@ -4,6 +4,7 @@ use std::pin::Pin;
 use std::task::{Context, Poll};
 
 use stentor_proto::etcdserverpb::WatchCreateRequest;
+use stentor_proto::etcdserverpb::watch_response::GapPart;
 use stentor_proto::mvccpb::Event;
 use stentor_proto::{EtcdError, KeyInterval, Revision};
 
@@ -49,6 +50,9 @@ pub trait SourceWatch: Send {
 pub enum SourceItem {
     /// Events of complete revisions, in order.
     Events(Vec<Event>),
+    /// A part of a gap, if the request has asked for net changes: which one, the revision in its header, and its changes.
+    /// Nothing but the end of the watcher or the stream interrupts a gap.
+    Gap(GapPart, Revision, Vec<Event>),
     /// Every event up to this revision was yielded.
     Progress(Revision),
     /// The source has compacted its history at this revision. Ends the watcher.

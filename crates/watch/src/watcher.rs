@@ -137,6 +137,7 @@ impl Options {
     const PROGRESS_NOTIFY: u8 = 4;
     const NO_PUT: u8 = 8;
     const NO_DELETE: u8 = 16;
+    const NET_CHANGES: u8 = 32;
 
     pub(crate) fn of(request: &WatchCreateRequest) -> Options {
         let has = |filter: FilterType| request.filters.contains(&(filter as i32));
@@ -144,6 +145,7 @@ impl Options {
             (request.prev_kv, Options::PREV_KV),
             (request.fragment, Options::FRAGMENT),
             (request.progress_notify, Options::PROGRESS_NOTIFY),
+            (request.net_changes, Options::NET_CHANGES),
             (has(FilterType::Noput), Options::NO_PUT),
             (has(FilterType::Nodelete), Options::NO_DELETE),
         ];
@@ -172,9 +174,13 @@ impl Options {
         self.has(Options::PROGRESS_NOTIFY)
     }
 
+    pub(crate) fn net_changes(self) -> bool {
+        self.has(Options::NET_CHANGES)
+    }
+
     /// Only the options that affect the content of a response.
     pub(crate) fn of_content(self) -> Options {
-        Options(self.0 & !(Options::FRAGMENT | Options::PROGRESS_NOTIFY))
+        Options(self.0 & !(Options::FRAGMENT | Options::PROGRESS_NOTIFY | Options::NET_CHANGES))
     }
 
     /// Returns whether the filters exclude every event.

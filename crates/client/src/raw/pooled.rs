@@ -1,9 +1,12 @@
 use futures_core::future::BoxFuture;
+use stentor_proto::etcdserverpb::watch_client::WatchClient;
+use stentor_proto::etcdserverpb::{WatchRequest, WatchResponse};
 use tonic::transport::Channel;
+use tonic::{Request, Streaming};
 
 use crate::Endpoint;
 use crate::fault::Fault;
-use crate::transport::{Connection, Pool, Purpose, Unary, WriteCount};
+use crate::transport::{Connection, Pool, Purpose, Unary, WriteCount, require_leader, stub};
 
 /// A gRPC connection to a healthy endpoint, for proxies that forward calls with the credentials of their callers.
 ///
@@ -41,6 +44,31 @@ impl crate::Client {
     /// Returns the refusal of the server, or the reason why none has responded in time.
     pub async fn raw_read<Q: Unary>(&self, request: Q) -> crate::Result<Q::Response> {
         self.read(request).await
+    }
+
+    /// Opens a watch stream with this client's own credentials, and sends these requests. Nothing is retried or resumed.
+    /// Waits while no endpoint is healthy. Cancel safe.
+    ///
+    /// # Errors
+    /// Returns the refusal of the server, or the failure of the login or the connection.
+    pub async fn raw_watch(
+        &self,
+        requests: Vec<WatchRequest>,
+    ) -> Result<Streaming<WatchResponse>, Fault> {
+        let token = self.core.auth.token(None).await?;
+        let connection = self.core.pool.connection(Purpose::Watch, None).await;
+
+        let mut request = Request::new(tokio_stream::iter(requests));
+        token.sign(&mut request);
+        require_leader(&mut request);
+
+        match stub!(WatchClient<_>, connection.channel.clone())
+            .watch(request)
+            .await
+        {
+            Ok(response) => Ok(response.into_inner()),
+            Err(status) => Err(connection.state.fault(&status)),
+        }
     }
 }
 

@@ -39,7 +39,8 @@ mod tree;
 mod usage;
 
 pub use archive::{
-    Archive, ArchiveDisk, ArchiveError, MemoryDisk, Retention, Space, Step, Unusable,
+    Archive, ArchiveDisk, ArchiveError, ArchiveView, Archived, MemoryDisk, Retention, Space, Step,
+    Unusable,
 };
 pub use error::Error;
 pub use page::{PAGE_BYTES, Page};

@@ -108,7 +108,7 @@ pub(crate) fn build(values: &Values, warnings: &mut Vec<String>) -> Result<Confi
         listen_peer_urls,
         needs_peer_sockets: values.is_given("listen-peer-urls"),
         compacted_start: match values.bool("watch-survives-compaction") {
-            true => CompactedStart::AcceptUnchanged,
+            true => CompactedStart::Accept,
             false => CompactedStart::Cancel,
         },
         learner_serves: values.bool("learner-serves"),

@@ -357,7 +357,7 @@ const OWN: &[Section] = &[
         flag(Size, "history-quota-bytes", "2147483648", "Maximum size of the compacted history that is kept, in bytes; the oldest is removed first"),
         flag(Text, "prefix-metrics", "", "Export size, writes and watchers of the 20 largest prefixes below this one, such as /registry/; /metrics then shows their names to anyone"),
         flag(Duration, "max-backpressure-wait", "1s", "Longest time that a write at this member waits while the member's watchers or its compaction fall behind. With 0, writes never wait for them, as in etcd"),
-        flag(Bool, "watch-survives-compaction", "true", "Accept a watch from a compacted revision if no change of its range was compacted. With false, it is always cancelled, as in etcd"),
+        flag(Bool, "watch-survives-compaction", "true", "Accept a watch from a compacted revision if it can get all its events, or net changes that it asks for. With false, it is always cancelled, as in etcd"),
         flag(Bool, "ui", "true", "Serve the web console at /ui on the client ports; needs --enable-grpc-gateway"),
         flag(Bool, "ui-write", "false", "Let the web console change keys. Prevents only accidents: permissions are what protects data"),
         flag(Bool, "auto-repair", "true", "Move damaged data aside and get it from the other members if possible, instead of exiting with status 1"),

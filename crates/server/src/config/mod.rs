@@ -91,7 +91,7 @@ pub struct Config {
     /// True if the peer URLs were chosen, or once a start has found other members. Otherwise the
     /// member runs without them if the default port is taken.
     pub needs_peer_sockets: bool,
-    /// Whether watchers that have missed nothing can start below the compacted revision.
+    /// Whether watchers can start below the compacted revision.
     pub compacted_start: CompactedStart,
     /// Lets a learner serve watches and serializable reads.
     pub learner_serves: bool,

@@ -119,7 +119,10 @@ async fn a_new_member_knows_which_watchers_have_missed_nothing() {
     assert_eq!(watching.until_compacted(missed).await, revision);
     assert_eq!(
         cluster
-            .scrape(new, "stentor_watch_survived_compaction_total")
+            .scrape(
+                new,
+                r#"stentor_watch_survived_compaction_total{by="quiet"}"#
+            )
             .await,
         Some(1.0)
     );

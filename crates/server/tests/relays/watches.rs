@@ -6,8 +6,10 @@ use stentor_harness::network::Mode;
 use stentor_proto::etcdserverpb::WatchCreateRequest;
 use stentor_proto::etcdserverpb::request_op::Request;
 
-use super::Pair;
+use super::{CLUSTER, Pair};
+use crate::harness::TestMember;
 use crate::watch::client::{SENT_BYTES, Watching, everything, from, history, key, metric, range};
+use crate::watch::compaction::{assert_net_changes, lose_events};
 use crate::watch::writes::{Writer, delete_of, put_of};
 
 const KEYS: [&str; 6] = ["a", "b", "c", "d", "e", "f"];
@@ -265,4 +267,24 @@ async fn a_quiet_watcher_resumes_without_the_source_if_the_copy_has_seen_its_who
     }
     let next = writer.put("a/quiet", "").await;
     assert_eq!(watching.events(1).await, [(quiet, next)]);
+}
+
+#[tokio::test(start_paused = true)]
+async fn net_changes_from_before_the_copy_or_outside_of_it_come_from_the_source() {
+    for prefix in ["", "other/"] {
+        let source = Pair::source().await;
+        let log = lose_events(&source).await;
+        let pair = Pair::relay_prefix(source, prefix, |client| client).await;
+        assert_net_changes(Watching::open(pair.relay.channel()).await, &log).await;
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn the_copy_has_net_changes_although_the_source_cancels_like_etcd() {
+    let source = TestMember::start(&[CLUSTER, "--watch-survives-compaction=false"]).await;
+    let pair = Pair::relay(source, |client| client).await;
+    let log = lose_events(&pair.source).await;
+    pair.caught_up().await;
+    pair.copy.compact(pair.copy.revision()).await.unwrap();
+    assert_net_changes(Watching::open(pair.relay.channel()).await, &log).await;
 }

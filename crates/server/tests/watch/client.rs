@@ -254,6 +254,13 @@ pub(crate) fn with_prev_kv(request: WatchCreateRequest) -> WatchCreateRequest {
     }
 }
 
+pub(crate) fn with_net_changes(request: WatchCreateRequest) -> WatchCreateRequest {
+    WatchCreateRequest {
+        net_changes: true,
+        ..request
+    }
+}
+
 pub(crate) fn with_notes(request: WatchCreateRequest) -> WatchCreateRequest {
     WatchCreateRequest {
         progress_notify: true,

@@ -5,6 +5,7 @@
 //! takes no real time, and missing responses are detected immediately.
 
 pub(crate) mod client;
+pub(crate) mod compaction;
 mod raw;
 pub(crate) mod writes;
 

@@ -3,14 +3,16 @@
 //! A [`Ledger`] checks each response when it arrives, as far as the stream alone allows it. With a [`Log`] of what has
 //! happened, it also checks that no event is missing or wrong.
 
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::mem;
+use std::ops::Range;
 
+use stentor_proto::etcdserverpb::watch_response::GapPart;
 use stentor_proto::etcdserverpb::{WatchCreateRequest, WatchResponse};
 use stentor_proto::mvccpb::event::EventType;
 use stentor_proto::mvccpb::{Event, KeyValue};
 
-use crate::log::Log;
+use crate::log::{Change, Log, Published};
 use crate::watch::{WatchBatch, WatchChecker, WatchEvent};
 
 /// Watch id of responses that concern no watcher, or all watchers.
@@ -23,6 +25,15 @@ macro_rules! ensure {
             return Err(format!($($message)+));
         }
     };
+}
+
+/// Net changes that a watcher has received instead of events.
+#[derive(Debug)]
+pub struct Gap {
+    /// The revisions that they stand for. Empty until the end mark.
+    pub revisions: Range<i64>,
+    /// The changes, as they arrived.
+    pub events: Vec<Event>,
 }
 
 /// Responses to one watcher, on all streams that it was on.
@@ -38,6 +49,10 @@ pub struct Seen {
     pub headers: Vec<i64>,
     /// Highest revision in a progress notification for this watcher or its stream, or 0.
     pub noted: i64,
+    /// The gaps that have ended.
+    pub gaps: Vec<Gap>,
+    /// A gap on the current stream that has no end mark.
+    pub open_gap: Option<Gap>,
     /// Cancellation, if any.
     pub cancel: Option<WatchResponse>,
     /// True if the client's request to cancel it was confirmed.
@@ -94,7 +109,7 @@ impl Seen {
         self.start().max(last_complete + 1).max(self.noted + 1)
     }
 
-    /// Returns whether a compaction has cancelled this watcher, although its range had no change that it was yet to pass.
+    /// Returns whether a compaction has cancelled this watcher, although the last change of each key would have served it.
     pub fn is_canceled_needlessly(&self, log: &Log) -> bool {
         let Some(cancel) = self
             .cancel
@@ -103,13 +118,101 @@ impl Seen {
         else {
             return false;
         };
-        let compacted = self.next()..cancel.compact_revision;
-        let mut missed = log
-            .changes
-            .iter()
-            .filter(|change| compacted.contains(&change.revision));
+        let is_served = match self.request.net_changes {
+            true => self.open_gap.is_none(),
+            false => !self.has_lost_events(log, self.next()..cancel.compact_revision),
+        };
         // A start at the first revision is always cancelled.
-        self.next() > 1 && !missed.any(|change| contains(&self.request, change.key.as_bytes()))
+        self.next() > 1 && is_served
+    }
+
+    /// Returns whether compacting these revisions discards a change of the range, or a previous pair that was requested.
+    pub fn has_lost_events(&self, log: &Log, revisions: Range<i64>) -> bool {
+        let mut changed = BTreeSet::new();
+        self.changes_in(log, revisions).any(|change| {
+            change.after.is_none()
+                || !changed.insert(&change.key)
+                || self.request.prev_kv && change.before.is_some()
+        })
+    }
+
+    /// Iterates over the changes of the range in some revisions, whatever the filters are.
+    fn changes_in<'a>(
+        &'a self,
+        log: &'a Log,
+        revisions: Range<i64>,
+    ) -> impl Iterator<Item = &'a Change> {
+        log.changes_from(revisions.start)
+            .iter()
+            .take_while(move |change| change.revision < revisions.end)
+            .filter(|change| contains(&self.request, change.key.as_bytes()))
+    }
+
+    /// Checks that a gap was requested, that its parts are in order, and that only its end moves the position.
+    fn take_gap(&mut self, response: &WatchResponse, header: i64) -> Result<(), String> {
+        ensure!(self.request.net_changes, "a gap that was not requested");
+        ensure!(
+            response.events.is_empty() != (response.gap() == GapPart::Changes)
+                && !response.fragment,
+            "a malformed part of a gap: {response:?}"
+        );
+
+        match (response.gap(), self.open_gap.take()) {
+            (GapPart::Begin, None) => {
+                self.note(header, self.next() - 1)?;
+                self.open_gap = Some(Gap {
+                    revisions: header + 1..header + 1,
+                    events: Vec::new(),
+                });
+            }
+            (GapPart::Changes, Some(mut gap)) if header + 1 == gap.revisions.start => {
+                gap.events.extend_from_slice(&response.events);
+                self.open_gap = Some(gap);
+            }
+            (GapPart::End, Some(mut gap)) => {
+                self.note(header, gap.revisions.start)?;
+                gap.revisions.end = header + 1;
+                self.gaps.push(gap);
+            }
+            (_, open) => return Err(format!("{response:?} doesn't continue the gap {open:?}")),
+        }
+        Ok(())
+    }
+
+    /// Checks that a gap has the last change of each key that the filters let pass, once, and nothing else.
+    fn check_gap(&self, gap: &Gap, log: &Log) -> Result<(), String> {
+        let revisions = &gap.revisions;
+        ensure!(
+            revisions.end <= log.revision,
+            "the gap {revisions:?} ends beyond the log"
+        );
+
+        let mut last = BTreeMap::new();
+        for change in self.changes_in(log, revisions.clone()) {
+            last.insert(change.key.clone(), change);
+        }
+        last.retain(|key, change| selects(&self.request, key.as_bytes(), change.after.is_some()));
+
+        for event in &gap.events {
+            let Published {
+                revision,
+                key,
+                after,
+            } = Published::of_event(event)?;
+            let is_last = last
+                .remove(&key)
+                .is_some_and(|change| change.revision == revision && change.after == after);
+            ensure!(
+                is_last && event.prev_kv.is_none(),
+                "the gap {revisions:?} has a wrong change of {key} at {revision}"
+            );
+        }
+        ensure!(
+            last.is_empty(),
+            "the gap {revisions:?} lacks {:?}",
+            last.keys()
+        );
+        Ok(())
     }
 
     fn selects_event(&self, event: &Event) -> bool {
@@ -130,6 +233,10 @@ impl Seen {
             revision >= least,
             "progress at {revision}, below the start at {least}"
         );
+        ensure!(
+            self.open_gap.is_none() || revision <= self.noted,
+            "progress at {revision} passes an unfinished gap"
+        );
         self.noted = self.noted.max(revision);
         Ok(())
     }
@@ -140,6 +247,7 @@ impl Seen {
             !response.fragment || self.request.fragment,
             "a fragment that was not requested"
         );
+        ensure!(self.open_gap.is_none(), "events within a gap");
         for event in &response.events {
             let revision = revision_of(event);
             let before = self.last();
@@ -209,8 +317,18 @@ impl Seen {
 
     /// Compares the events with the log, and checks a cancellation by compaction.
     fn check(&self, log: &Log, is_settled: bool) -> Result<(), String> {
+        for gap in &self.gaps {
+            self.check_gap(gap, log)?;
+        }
+
         let later = log.changes_from(self.start()).iter();
         let due = later
+            .filter(|change| {
+                !self
+                    .gaps
+                    .iter()
+                    .any(|gap| gap.revisions.contains(&change.revision))
+            })
             .filter(|change| selects(&self.request, change.key.as_bytes(), change.after.is_some()));
         let mut checker = WatchChecker::new(due, self.request.prev_kv);
         let complete = self
@@ -228,6 +346,7 @@ impl Seen {
         }
         checker.check_progress(self.noted, "a progress notification")?;
         match &self.cancel {
+            None if is_settled && self.open_gap.is_some() => Err("a gap has no end".to_owned()),
             None if is_settled => checker.check_progress(log.revision, "the settled stream"),
             Some(cancel) if cancel.compact_revision != 0 => {
                 let at = cancel.compact_revision;
@@ -311,6 +430,7 @@ impl Ledger {
                 continue;
             }
             seen.events.truncate(seen.complete);
+            seen.open_gap = None;
             let request = WatchCreateRequest {
                 start_revision: seen.next(),
                 ..seen.request.clone()
@@ -373,6 +493,8 @@ impl Ledger {
             seen.is_confirmed = confirms;
             seen.cancel.get_or_insert_with(|| response.clone());
             Ok(())
+        } else if response.gap() != GapPart::None {
+            seen.take_gap(response, header)
         } else if has_events {
             self.fragment_of = response.fragment.then_some(id);
             self.fragments += usize::from(response.fragment);

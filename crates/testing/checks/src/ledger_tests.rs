@@ -213,3 +213,48 @@ fn watchers_resume_after_their_last_complete_response() {
         ledger.check(&log(), true).unwrap();
     }
 }
+
+fn gap(part: GapPart, revision: i64, events: &[Event]) -> WatchResponse {
+    let mut response = response(revision, events);
+    response.set_gap(part);
+    for event in &mut response.events {
+        event.prev_kv = None;
+    }
+    response
+}
+
+/// Checks a gap from revision 2 to 3 with these responses between its marks.
+fn check_gap(inside: &[WatchResponse]) -> Result<(), String> {
+    let mut ledger = received(1, &[])?;
+    ledger.watchers.get_mut(&0).unwrap().request.net_changes = true;
+
+    ledger.took(&gap(GapPart::Begin, 1, &[]))?;
+    for response in inside {
+        ledger.took(response)?;
+    }
+    ledger.took(&gap(GapPart::End, 3, &[]))?;
+    ledger.took(&response(4, &events()[3..]))?;
+    ledger.check(&log(), true)
+}
+
+#[test]
+fn a_gap_must_be_requested_and_have_exactly_the_last_changes() {
+    let e = events();
+    let right = gap(GapPart::Changes, 1, &e[1..3]);
+    check_gap(std::slice::from_ref(&right)).unwrap();
+    assert!(received(1, &[gap(GapPart::Begin, 1, &[])]).is_err());
+
+    for (what, inside) in [
+        ("missing", vec![gap(GapPart::Changes, 1, &e[1..2])]),
+        (
+            "outdated",
+            vec![gap(GapPart::Changes, 1, &[e[0].clone(), e[2].clone()])],
+        ),
+        ("too new", vec![gap(GapPart::Changes, 1, &e[2..])]),
+        ("repeated", vec![right.clone(), right.clone()]),
+        ("passed by progress", vec![right.clone(), response(2, &[])]),
+        ("begun twice", vec![gap(GapPart::Begin, 1, &[]), right]),
+    ] {
+        assert!(check_gap(&inside).is_err(), "{what}");
+    }
+}

@@ -207,7 +207,7 @@ impl WatchOptions {
         let back = random.below(max_offset) as i64;
         let start = match random.below(5) {
             0 | 1 => Start::Now,
-            // Only watchers that have missed nothing may start below the compacted revision.
+            // Watchers that start just below the compacted revision may have lost nothing.
             2 => Start::From((log.revision - back).max(log.compacted() - back / 4).max(1)),
             // Includes compacted and future revisions.
             3 => Start::From((log.revision + max_offset as i64 * 2 / 3 - back * 2).max(1)),

@@ -21,8 +21,14 @@ pub(crate) struct Calls(BTreeMap<usize, Channel>);
 
 impl Calls {
     pub(crate) fn new(members: usize) -> turmoil::Result<Calls> {
+        Calls::with_window(members, None)
+    }
+
+    /// Like [`Calls::new`], but may limit how many unread bytes a call accepts.
+    pub(crate) fn with_window(members: usize, window_bytes: Option<u32>) -> turmoil::Result<Calls> {
         let channel = |number: usize| {
             let endpoint = Endpoint::from_shared(format!("http://{}", member::endpoint(number)))?
+                .initial_stream_window_size(window_bytes)
                 .connect_timeout(Duration::from_secs(1))
                 .http2_keep_alive_interval(Duration::from_secs(5))
                 .keep_alive_timeout(Duration::from_secs(2));

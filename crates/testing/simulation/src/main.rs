@@ -1,6 +1,7 @@
 //! Simulates clusters and their clients in a network with random faults, and checks everything that clients observe.
 //! Started by `cargo xtask simulate`; see docs/development/testing.md.
 
+mod agents;
 mod calls;
 mod check;
 mod clock;

@@ -11,6 +11,7 @@ use stentor_harness::in_process::Disks;
 use stentor_journal::Database;
 use stentor_mvcc::View;
 use stentor_mvcc::engine::memory::MemoryEngine;
+use stentor_mvcc::history::Retention;
 use stentor_node::journal::JournalError;
 use stentor_node::{Damage, Dialer, Environment, Halt, Node, PeerIo, Storage, Target, Workers};
 use stentor_proto::storagepb::Identity;
@@ -181,6 +182,10 @@ async fn run_member(
             config.node.compaction_batch_limit = 3;
             config.node.compaction_sleep_interval = Duration::from_millis(200);
         }
+        config.node.history_retention = state.settings.archive_bytes.map(|quota_bytes| Retention {
+            age: Duration::from_secs(3_600),
+            quota_bytes,
+        });
         (
             host.disks.clone(),
             config,

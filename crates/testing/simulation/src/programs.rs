@@ -120,7 +120,7 @@ fn draw(world: &World, workload: &mut Workload, name: &str) -> Option<(usize, Cl
     ))
 }
 
-async fn compact(world: &World, host: usize, mut kv: KvClient<Channel>, revision: i64) {
+pub(crate) async fn compact(world: &World, host: usize, mut kv: KvClient<Channel>, revision: i64) {
     world
         .lock()
         .lineages

@@ -155,12 +155,19 @@ reached! {
     /// Streams abandoned on a connection that pings had found dead.
     half_open,
     compacted,
-    /// Watchers that continued below the compacted revision.
-    survived_compaction,
+    /// Watchers that continued below the compacted revision, in each of the three ways to get exactly their events.
+    survived_quiet,
+    survived_kept,
+    survived_archive,
     /// Members that started with merged keys in their summary of deletes.
     merged_deletes,
     /// Members that started with the space of a compaction partly reclaimed.
     interrupted_compactions,
+    /// Net changes that were received up to their end mark.
+    gaps,
+    gaps_interrupted,
+    /// Gaps whose records a compaction discarded while they were sent.
+    gaps_compacted,
     history_resets,
     unavailable,
     given_up,

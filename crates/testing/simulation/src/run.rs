@@ -82,6 +82,9 @@ const JOURNAL: Scale = Scale {
 /// No incident begins this long before the faults end, so that most are followed by writes.
 const INCIDENT_TIME: Duration = Duration::from_secs(6);
 
+/// Sizes of archives. Each run has one of them. The small one overflows with a few large values.
+const ARCHIVE_BYTES: [Option<u64>; 5] = [None, None, None, Some(1 << 20), Some(1 << 30)];
+
 /// Maximum errors of wall clocks, in milliseconds. Each run has one of them.
 const CLOCK_ERRORS_MS: [u64; 4] = [0, 2_000, 3_600_000, 86_400_000];
 
@@ -201,6 +204,7 @@ impl Run {
                 },
                 strict: !random.one_in(3),
                 has_tight_compaction: seed.is_multiple_of(2),
+                archive_bytes: ARCHIVE_BYTES[seed as usize % ARCHIVE_BYTES.len()],
                 token: 0,
                 uses_auto: is_cluster && random.one_in(2),
                 max_clock_error_ms: random.pick(&CLOCK_ERRORS_MS).copied().unwrap_or_default(),
@@ -371,6 +375,11 @@ impl Run {
             state.reached.count(record);
             if let Err(error) = check(record, &state.lineages, &self.disruptions) {
                 wrong.push(format!("{} ({:?}): {error}", record.name, record.options));
+            }
+        }
+        for (number, agent) in state.agents.iter().enumerate() {
+            if let Err(error) = agent.check(&state.lineages) {
+                wrong.push(format!("agent {number}: {error}"));
             }
         }
         if has_settled {

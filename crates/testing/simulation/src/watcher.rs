@@ -19,7 +19,7 @@ use turmoil::net::TcpStream;
 
 use crate::calls::Calls;
 use crate::world::{World, now};
-use crate::{leases, member, programs};
+use crate::{agents, leases, member, programs};
 
 /// A watch starts at most about this many revisions before the current one.
 const MAX_START_OFFSET: u64 = 30;
@@ -212,7 +212,7 @@ pub(crate) async fn run(
     mut random: Random,
 ) -> turmoil::Result {
     let members = world.lock().hosts.len();
-    let endpoints: Vec<_> = watched.map(member::endpoint).collect();
+    let endpoints: Vec<_> = watched.clone().map(member::endpoint).collect();
     // One client has a single address, whose connections go to the members in turn.
     let builder = if number == 0 {
         let turn = AtomicUsize::new(0);
@@ -258,6 +258,8 @@ pub(crate) async fn run(
         calls,
         random.fork(),
     ));
+    let calls = Calls::with_window(members, Some(agents::WINDOW_BYTES))?;
+    tokio::spawn(agents::run(world, calls, watched, random.fork()));
     std::future::pending().await
 }
 

@@ -15,6 +15,7 @@ use stentor_node::{Damage, Node};
 use stentor_server::ops::metrics::Metrics;
 use tokio::sync::Notify;
 
+use crate::agents::Agent;
 use crate::database::Database;
 use crate::member;
 use crate::reached::{ClientCounters, Reached};
@@ -61,6 +62,7 @@ pub(crate) struct WorldState {
     /// Pairs of client and member that are disconnected without being notified, with the start time.
     pub(crate) dead_links: Vec<(usize, usize, Duration)>,
     pub(crate) records: Vec<Record>,
+    pub(crate) agents: Vec<Agent>,
     /// Violations by members.
     pub(crate) wrong: Vec<String>,
     /// Set once writing has stopped.
@@ -79,6 +81,8 @@ pub(crate) struct Settings {
     pub(crate) catch_up_entries: u64,
     /// Makes members merge their compacted deletes, and reclaim space so slowly that crashes interrupt it.
     pub(crate) has_tight_compaction: bool,
+    /// Size of the archive of compacted history, if members keep one.
+    pub(crate) archive_bytes: Option<u64>,
     /// Distinguishes clusters with the same members.
     pub(crate) token: u64,
     /// Refuse membership changes that endanger the quorum.
@@ -192,6 +196,7 @@ impl World {
             client_counters: ClientCounters::default(),
             dead_links: Vec::new(),
             records: Vec::new(),
+            agents: Vec::new(),
             wrong: Vec::new(),
             quiet: false,
             closing: false,
@@ -389,7 +394,9 @@ impl WorldState {
             return;
         };
         self.reached.changes_looked_up += client_counters.watch.looked_up.get();
-        self.reached.survived_compaction += client_counters.watch.survived_compaction.get();
+        self.reached.survived_quiet += client_counters.watch.survived_quiet.get();
+        self.reached.survived_kept += client_counters.watch.survived_kept.get();
+        self.reached.survived_archive += client_counters.watch.survived_archive.get();
         self.reached.changes_scanned += client_counters.watch.scanned.get();
         self.reached.relay_source_watches += client_counters.relay.source_watches.get();
         self.reached.comparisons += client_counters.node.corruption.equal.get();

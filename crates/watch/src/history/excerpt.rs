@@ -54,6 +54,11 @@ impl Remaining {
             }
             ControlFlow::Continue(())
         })?;
+        if end == self.from {
+            // Not even the last event is left.
+            return Err(ReadFailure::Compacted);
+        }
+
         let chunk = Chunk::new(self.from.revision, self.last.revision, records.into());
         Ok(Excerpt {
             chunk: Arc::new(chunk),

@@ -1,7 +1,7 @@
 //! Reasons why events can't be read.
 
 use stentor_mvcc::Error;
-use stentor_proto::Revision;
+use stentor_proto::{EtcdError, Revision};
 
 use crate::engine::HistoryView;
 use crate::integrity::InternalError;
@@ -9,8 +9,8 @@ use crate::integrity::InternalError;
 /// Reason for a failed read.
 #[derive(Clone, Debug)]
 pub(crate) enum ReadFailure {
-    /// Compaction at this revision has removed the event.
-    Compacted(Revision),
+    /// The event is no longer where it was read. The stream decides anew what its watcher gets.
+    Compacted,
     /// The disk or the system has failed, but the data may be intact.
     Unavailable,
     /// Reading failed for good, with this message.
@@ -19,6 +19,9 @@ pub(crate) enum ReadFailure {
 
 impl From<Error> for ReadFailure {
     fn from(error: Error) -> ReadFailure {
+        if matches!(error, Error::Refused(EtcdError::Compacted)) {
+            return ReadFailure::Compacted;
+        }
         if matches!(error, Error::Engine(_)) && !error.is_damage() {
             tracing::warn!(%error, "can't read history for a watcher: ending its stream, so that it resumes");
             return ReadFailure::Unavailable;
@@ -38,6 +41,8 @@ impl From<InternalError> for ReadFailure {
 /// # Errors
 /// Fails if `from` was compacted.
 pub(crate) fn ensure_kept(history: &dyn HistoryView, from: Revision) -> Result<(), ReadFailure> {
-    let compacted = history.compacted().filter(|&compacted| from < compacted);
-    compacted.map_or(Ok(()), |compacted| Err(ReadFailure::Compacted(compacted)))
+    if Some(from) < history.compacted() {
+        return Err(ReadFailure::Compacted);
+    }
+    Ok(())
 }

@@ -4,6 +4,8 @@ pub(crate) mod chunk;
 pub(crate) mod chunk_cache;
 pub(crate) mod excerpt;
 pub(crate) mod failure;
+pub(crate) mod net_changes;
+pub(crate) mod origin;
 pub(crate) mod outline;
 pub(crate) mod prev_kv_cache;
 pub(crate) mod recent;
@@ -11,7 +13,7 @@ pub(crate) mod recent;
 use std::ops::ControlFlow;
 
 use bytes::Bytes;
-use stentor_mvcc::{ChangeId, Error, Extension, Gap, Missed, Record, Store, View};
+use stentor_mvcc::{ChangeId, Error, Extension, Record, Store, View};
 use stentor_proto::mvccpb::KeyValue;
 use stentor_proto::{KeyInterval, Revision};
 
@@ -29,12 +31,11 @@ pub trait HistoryView: Send {
     /// Returns the compacted revision: history below it is gone.
     fn compacted(&self) -> Option<Revision>;
 
-    /// Returns what a watcher of `range` from revision `from` has missed, or `None` if `limit` steps don't tell. Must
-    /// not block, unless there is no limit.
+    /// Returns the store's own view, which knows what has changed below the compacted revision.
     ///
-    /// By default that is unknown, so compaction cancels every watcher that it overtakes.
-    fn missed(&self, _range: &KeyInterval, _from: Revision, _limit: usize) -> Option<Missed> {
-        Some(Missed::Unknown)
+    /// By default there is none, so compaction cancels every watcher that it overtakes.
+    fn store(&self) -> Option<&View> {
+        None
     }
 
     /// Passes the changes from `from` to the end of revision `to` to `take`, in order, until `take` breaks.
@@ -112,12 +113,8 @@ impl HistoryView for View {
         View::compacted(self)
     }
 
-    fn missed(&self, range: &KeyInterval, from: Revision, limit: usize) -> Option<Missed> {
-        if limit < usize::MAX {
-            return self.glance(range, from, limit);
-        }
-        let mut gap = Gap::new(range.clone(), from..self.compacted()?);
-        self.survey(&mut gap, limit).ok()?
+    fn store(&self) -> Option<&View> {
+        Some(self)
     }
 
     fn changes(
@@ -126,12 +123,7 @@ impl HistoryView for View {
         to: Revision,
         take: &mut dyn FnMut(Record) -> ControlFlow<()>,
     ) -> Result<(), Error> {
-        for record in self.history(from, to)? {
-            if take(record?).is_break() {
-                break;
-            }
-        }
-        Ok(())
+        pass_on(self.history(from, to)?, take)
     }
 
     fn changes_since(
@@ -158,4 +150,17 @@ impl HistoryView for View {
     ) -> Result<Vec<Option<Bytes>>, Error> {
         View::pairs_before(self, changes, max_bytes)
     }
+}
+
+/// Passes records to `take` until it breaks.
+fn pass_on(
+    records: impl Iterator<Item = Result<Record, Error>>,
+    take: &mut dyn FnMut(Record) -> ControlFlow<()>,
+) -> Result<(), Error> {
+    for record in records {
+        if take(record?).is_break() {
+            break;
+        }
+    }
+    Ok(())
 }

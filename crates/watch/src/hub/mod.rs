@@ -4,17 +4,19 @@ pub(crate) mod filter;
 pub(crate) mod inbox;
 mod wake;
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 
 use slab::Slab;
+use stentor_mvcc::history::{Archive, Archived};
 use stentor_mvcc::internal::LargeDeleteKeys;
 use stentor_mvcc::{ChangeId, Commit, Extension, Observer, Record, Store};
 use stentor_proto::Revision;
 
 use crate::collections::span::Span;
 use crate::counts::Totals;
-use crate::engine::{Canceled, ChangesRead, Gauges, History, OpenStream, SentEvents};
+use crate::engine::{Canceled, ChangesRead, Gauges, History, OpenStream, SentEvents, Survived};
 use crate::history::chunk::{Builder, Chunk, PrevKv};
 use crate::history::chunk_cache::ChunkCache;
 use crate::history::prev_kv_cache::PrevKvCache;
@@ -35,8 +37,8 @@ const MIN_CHUNK_BYTES: usize = 32 << 10;
 /// What happens to a watcher that asks to start below the compacted revision.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum CompactedStart {
-    /// It is cancelled only if compaction may have discarded a change of its range.
-    AcceptUnchanged,
+    /// It is cancelled only if it can get neither all its events, nor net changes that it has asked for.
+    Accept,
     /// It is always cancelled, as in etcd.
     Cancel,
 }
@@ -55,7 +57,7 @@ pub struct HubOptions {
     /// Maximum total size in bytes of watched ranges that are longer than 1 KiB each. Watches beyond it are refused
     /// with "too many requests".
     pub range_bytes: usize,
-    /// Whether watchers that have missed nothing can start below the compacted revision. By default they can.
+    /// Whether watchers can start below the compacted revision. By default they can.
     pub compacted_start: CompactedStart,
 }
 
@@ -67,7 +69,7 @@ impl Default for HubOptions {
             cache_bytes: 16 << 20,
             chunk_bytes: 1 << 20,
             range_bytes: 64 << 20,
-            compacted_start: CompactedStart::AcceptUnchanged,
+            compacted_start: CompactedStart::Accept,
         }
     }
 }
@@ -85,6 +87,9 @@ pub struct StoreRevisions {
 /// matches a commit.
 pub struct Hub {
     pub(crate) history: Arc<dyn History>,
+    pub(crate) archive: Option<Arc<Archive>>,
+    /// Streams to wake when the archive changes. Some may have been closed since.
+    awaiting_archive: Mutex<BTreeSet<StreamId>>,
     /// Locked by the writer to add a commit and by streams to take commits out, but never while reading from disk or
     /// encoding.
     recent: RwLock<Recent>,
@@ -114,19 +119,48 @@ pub struct Hub {
 impl Hub {
     /// Creates a hub that observes `store` for as long as the hub exists.
     pub fn new<E: Extension>(store: &Arc<Store<E>>, options: HubOptions) -> Arc<Hub> {
+        Hub::with_archive(store, None, options)
+    }
+
+    /// Like [`Hub::new`], but serves compacted events from the store's archive, if it has one. Watchers wait for the
+    /// archive to copy their events, so it must [keep working](Archive::step).
+    pub fn with_archive<E: Extension>(
+        store: &Arc<Store<E>>,
+        archive: Option<Arc<Archive>>,
+        options: HubOptions,
+    ) -> Arc<Hub> {
         // No commit may arrive before the hub knows its tip: it would take all earlier revisions for empty ones.
-        store.observe_with(|view| {
+        let hub = store.observe_with(|view| {
             let tip = StoreRevisions {
                 revision: view.revision(),
                 compacted: view.compacted(),
             };
-            Hub::with_history(store.clone(), tip, options)
-        })
+            Hub::build(store.clone(), archive, tip, options)
+        });
+
+        if let Some(archive) = &hub.archive {
+            let hub = Arc::downgrade(&hub);
+            archive.observe(move || {
+                if let Some(hub) = hub.upgrade() {
+                    hub.archive_changed();
+                }
+            });
+        }
+        hub
     }
 
     /// Creates a hub over any history. The writer must report each commit through [`Observer`].
     pub fn with_history(
         history: Arc<dyn History>,
+        tip: StoreRevisions,
+        options: HubOptions,
+    ) -> Arc<Hub> {
+        Hub::build(history, None, tip, options)
+    }
+
+    fn build(
+        history: Arc<dyn History>,
+        archive: Option<Arc<Archive>>,
         tip: StoreRevisions,
         options: HubOptions,
     ) -> Arc<Hub> {
@@ -137,6 +171,8 @@ impl Hub {
         );
         Arc::new(Hub {
             history,
+            archive,
+            awaiting_archive: Mutex::default(),
             recent: RwLock::new(recent),
             chunks: ChunkCache::new(options.cache_bytes),
             filter: Filter::default(),
@@ -206,9 +242,14 @@ impl Hub {
         }
     }
 
-    /// Returns how often a watcher has continued although compaction had overtaken it, because it had missed nothing.
-    pub fn survived_compaction(&self) -> u64 {
-        self.totals.survived_compaction.get()
+    /// Returns how often a watcher has continued although compaction had overtaken it.
+    pub fn survived_compaction(&self) -> Survived {
+        Survived {
+            quiet: self.totals.survived_quiet.get(),
+            kept: self.totals.survived_kept.get(),
+            archive: self.totals.survived_archive.get(),
+            net_changes: self.totals.survived_net_changes.get(),
+        }
     }
 
     /// Returns the number of changes that were read from history for unsynced watchers.
@@ -280,6 +321,26 @@ impl Hub {
         // stream (test `progress_at_a_future_revision_wakes_the_stream`).
         self.scheduled_wakes.schedule(stream.id, revision);
         if revision <= self.revision() {
+            stream.inbox.alert();
+        }
+    }
+
+    /// Returns the revisions that the archive has.
+    pub(crate) fn archived(&self) -> Archived {
+        self.archive
+            .as_deref()
+            .map_or(Archived::Nothing, Archive::revisions)
+    }
+
+    /// Wakes the stream at the next change of [`Hub::archived`]. Read that afterwards, or a change may go unnoticed.
+    pub(crate) fn wake_for_archive(&self, stream: &SharedStream) {
+        self.awaiting_archive.lock().insert(stream.id);
+    }
+
+    fn archive_changed(&self) {
+        let waiting = std::mem::take(&mut *self.awaiting_archive.lock());
+        let streams = self.streams.read();
+        for stream in waiting.iter().filter_map(|id| streams.get(id.0 as usize)) {
             stream.inbox.alert();
         }
     }

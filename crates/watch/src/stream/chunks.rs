@@ -14,6 +14,7 @@ use crate::collections::span::Span;
 use crate::engine::{Hub, Read, StoreRevisions};
 use crate::history::chunk::{Chunk, Events, PrevKv};
 use crate::history::excerpt::{Excerpt, Remaining};
+use crate::history::origin::Origin;
 use crate::history::outline::{Measurement, Outline};
 use crate::outbox::{EncodedEvent, EventRange};
 use crate::read::{Request, is_creation};
@@ -25,6 +26,8 @@ pub(super) struct Chunks {
     pub(super) is_reading: bool,
     /// Number of watchers that take turns with chunks of their own, as far as known; at least 1.
     readers: u32,
+    /// Where the events of the current response are read.
+    pub(super) origin: Origin,
     /// The chunk that events are taken from.
     pub(super) chunk: Option<Arc<Chunk>>,
     /// Events of the large response, if no chunk has them.
@@ -44,6 +47,7 @@ impl Chunks {
             hub,
             is_reading: false,
             readers: 1,
+            origin: Origin::History,
             chunk: None,
             excerpt: None,
             prev_kvs: HashMap::new(),
@@ -206,6 +210,7 @@ impl Chunks {
             hub: self.hub.clone(),
             prev_kvs: self.hub.prev_kvs(),
             chunk_bytes: self.hub.chunk_bytes(),
+            origin: self.origin,
             request,
         }
     }

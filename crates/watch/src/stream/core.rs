@@ -6,6 +6,7 @@
 //! history.
 
 mod compaction;
+mod gap;
 mod source;
 
 use std::collections::{HashSet, VecDeque};
@@ -16,12 +17,13 @@ use bytes::Bytes;
 use stentor_proto::etcdserverpb::WatchCreateRequest;
 use stentor_proto::{EtcdError, KeyInterval, Revision};
 
+pub(super) use self::compaction::Overtaken;
 use super::chunks::Chunks;
 use super::encoder::Encoder;
 use super::ids::WatchIds;
 use super::output::Output;
 use super::progress::Progress;
-use super::remote::{self, Remote};
+use super::remote::Remote;
 use super::reply::{Reply, grpc_text};
 use super::report::Backlog;
 use super::synced::Synced;
@@ -35,8 +37,10 @@ use crate::engine::{
     FillOutcome, Hub, Outbox, ReadDone, StoreRevisions, StreamError, StreamOptions,
 };
 use crate::history::failure::ReadFailure;
+use crate::history::origin::Origin;
 use crate::integrity::InternalError;
 use crate::outbox::EventRange;
+use crate::overtaken::Outcome;
 use crate::read::Found;
 use crate::watcher::{Notification, Options, SyncState, Watcher, WatcherKey};
 
@@ -207,19 +211,14 @@ impl Core {
         } else {
             start
         };
-        let may_start_compacted = || compacted.is_some() && self.may_start_compacted(&range, from);
-        let is_local = |remote: &Remote| {
-            remote.is_copied(&range)
-                && (remote::is_in_copy(from, compacted) || may_start_compacted())
-        };
-        if !self.remote.as_deref().is_none_or(is_local) {
-            self.make_remote(shared, key, from, floor);
-        } else if let Some(compacted) =
-            compacted.filter(|&compacted| from < compacted && !may_start_compacted())
-        {
-            self.cancel_unreadable(shared, key, ReadFailure::Compacted(compacted));
-        } else {
-            self.start(shared, key, from, floor, announced);
+
+        match self.decide_start(&range, options, from, compacted) {
+            Outcome::AskSource(ask) => self.make_remote(shared, key, from, floor, ask),
+            Outcome::Compacted => self.cancel_compacted(shared, id, compacted.unwrap_or_default()),
+            _ => {
+                self.start(shared, key, from, floor, announced);
+                self.bypass_memory(key, from, compacted);
+            }
         }
         Ok(())
     }
@@ -431,7 +430,7 @@ impl Core {
             Ok(next) => next,
             Err(Stop::Read(read)) => FillOutcome::Read(read),
             Err(Stop::TooLarge(key)) => {
-                self.cancel_unreadable(shared, key, ReadFailure::Failed(TOO_LARGE.to_owned()));
+                self.read_failed(shared, key, ReadFailure::Failed(TOO_LARGE.to_owned()));
                 FillOutcome::More
             }
             Err(Stop::Failed(error)) => {
@@ -644,10 +643,12 @@ impl Core {
         (from, to): (Revision, Revision),
         out: &mut dyn Outbox,
     ) -> Result<u64, Stop> {
-        // The watcher may have been cancelled.
-        let Some(watcher) = self.watchers.get(key) else {
+        // The watcher may have been cancelled, or overtaken by a compaction.
+        let victim = self.watchers.get(key);
+        let Some(watcher) = victim.filter(|watcher| watcher.state == SyncState::Victim) else {
             return Ok(0);
         };
+        self.chunks.origin = Origin::History;
         let from = watcher.from.max(from);
         let selected = match self.encoder.shared(watcher, from, to) {
             Some(selected) => Ok(selected),
@@ -755,6 +756,11 @@ impl Core {
         tip: StoreRevisions,
         out: &mut dyn Outbox,
     ) -> Result<Work, Stop> {
+        if self.unsynced.parked() > 0 {
+            self.hub.wake_for_archive(shared);
+            self.unsynced.unpark(&self.hub.archived());
+        }
+
         let share = self.options.response_bytes.max(1) as u64;
         let key = match self
             .unsynced
@@ -767,10 +773,12 @@ impl Core {
             }
             Turn::Nobody => return Ok(Work::Nothing),
         };
-        if self.check_overtaken(shared, key) == Work::Done {
+        let Some(origin) = self.begin_turn(shared, key, out)? else {
             self.fairness.unsynced_first = false;
             return Ok(Work::Done);
-        }
+        };
+        self.chunks.origin = origin;
+
         let watcher = &*self.watchers.existing_mut(key)?;
         let from = watcher.from;
         let unsynced = self.unsynced.len();
@@ -783,7 +791,7 @@ impl Core {
             unsynced,
         );
         let chunk = chunk.inspect_err(|_| self.unsynced.retry_turn(key))?;
-        let to = chunk.to.min(tip.revision);
+        let to = chunk.to.min(tip.revision).min(origin.last());
         if let Some(unix_ms) = chunk.first_unix_ms(from, to) {
             self.unsynced.set_behind_since(key, unix_ms)?;
         }
@@ -869,7 +877,14 @@ impl Core {
             Found::Changes {
                 result: Ok(None), ..
             } => self.chunks.exhausted_at = Some(self.tip),
-            Found::Unchanged { watcher, compacted } => self.skip_compacted(watcher, compacted),
+            Found::Survey {
+                watcher,
+                result: Ok(survey),
+            } => self.survey_done(watcher, survey),
+            Found::NetChanges {
+                watcher,
+                result: Ok(page),
+            } => self.page_done(watcher, page),
             Found::PrevKvs {
                 chunk,
                 result: Ok(found),
@@ -888,11 +903,19 @@ impl Core {
                 watcher: key,
                 result: Err(failure),
             }
+            | Found::Survey {
+                watcher: key,
+                result: Err(failure),
+            }
+            | Found::NetChanges {
+                watcher: key,
+                result: Err(failure),
+            }
             | Found::Measured {
                 watcher: key,
                 result: Err(failure),
             } => {
-                self.cancel_unreadable(shared, key, failure);
+                self.read_failed(shared, key, failure);
             }
             Found::Excerpt(Ok(excerpt)) => self.chunks.excerpt = Some(excerpt),
             Found::Excerpt(Err(_))
@@ -907,40 +930,43 @@ impl Core {
         self.report_usage();
     }
 
-    /// Cancels a watcher that can't get its events, and queues a response with the reason. After a compaction, it
-    /// continues at the source if there is one.
-    fn cancel_unreadable(&mut self, shared: &SharedStream, key: WatcherKey, failure: ReadFailure) {
-        let Some((id, from)) = self
-            .watchers
-            .get(key)
-            .map(|watcher| (watcher.id, self.cursor(watcher)))
-        else {
+    /// Handles a watcher whose events can't be read. Ends the stream instead of the watcher if the failure may pass.
+    fn read_failed(&mut self, shared: &SharedStream, key: WatcherKey, failure: ReadFailure) {
+        // The watcher may have been cancelled during the read.
+        let Some(watcher) = self.watchers.get(key) else {
             return;
         };
-        if matches!(failure, ReadFailure::Compacted(_)) && self.make_remote(shared, key, from, from)
-        {
-            return;
+        match failure {
+            ReadFailure::Compacted => {
+                if self.decide_again(shared, key).is_err() {
+                    self.output.fail(StreamError::Internal);
+                }
+            }
+            ReadFailure::Failed(reason) => self.cancel_failed(shared, watcher.id, reason),
+            ReadFailure::Unavailable => self.output.closing = Some(StreamError::Storage),
         }
-        self.cancel_with(shared, id, failure);
     }
 
-    /// Removes a local or remote watcher, and tells its client why. Ends the stream instead if the failure may pass.
-    fn cancel_with(&mut self, shared: &SharedStream, id: i64, failure: ReadFailure) {
-        let reply = match failure {
-            ReadFailure::Compacted(compacted) => {
-                self.hub.totals.canceled_by_compaction.add(1);
-                Reply::Compacted { id, compacted }
-            }
-            ReadFailure::Failed(reason) => Reply::Failed {
+    fn cancel_compacted(&mut self, shared: &SharedStream, id: i64, compacted: Revision) {
+        self.hub.totals.canceled_by_compaction.add(1);
+        self.cancel_with(shared, id, Reply::Compacted { id, compacted });
+    }
+
+    fn cancel_failed(&mut self, shared: &SharedStream, id: i64, reason: String) {
+        let revision = self.hub.revision();
+        self.cancel_with(
+            shared,
+            id,
+            Reply::Failed {
                 id,
-                revision: self.hub.revision(),
+                revision,
                 reason,
             },
-            ReadFailure::Unavailable => {
-                self.output.closing = Some(StreamError::Storage);
-                return;
-            }
-        };
+        );
+    }
+
+    /// Removes a local or remote watcher, and tells its client why.
+    fn cancel_with(&mut self, shared: &SharedStream, id: i64, reply: Reply) {
         self.remove_by_id(shared, id);
         self.ids.end(id);
         self.output.reply(reply);

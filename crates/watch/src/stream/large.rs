@@ -12,7 +12,7 @@ use crate::history::chunk::{Chunk, Events, PrevKv};
 use crate::history::excerpt::Remaining;
 use crate::outbox::{EncodedEvent, EventRange, FRAGMENT, PIECE_BYTES};
 use crate::read::Request;
-use crate::watcher::Watcher;
+use crate::watcher::{Options, Watcher};
 
 pub(super) struct LargeResponse {
     /// The header and the watch id of each message, encoded.
@@ -71,6 +71,17 @@ impl LargeResponse {
             part,
             fragment_bytes,
         }
+    }
+
+    /// Creates a response with one of the net changes of `watcher`. These have no previous values.
+    pub(super) fn of_net_change(
+        watcher: &Watcher,
+        head: Vec<u8>,
+        put: EventRange,
+    ) -> LargeResponse {
+        let mut response = LargeResponse::new(watcher, head, put, None);
+        response.remaining.options = Options::default();
+        response
     }
 
     /// Returns the length of the response in bytes, or `None` if it is sent in fragments, which have their own lengths.

@@ -16,6 +16,7 @@ use stentor_proto::{EtcdError, KeyInterval, Revision};
 use super::SharedStream;
 use super::watchers::Watchers;
 use crate::engine::{PermissionCheck, Source, SourceItem, SourceWatch, StreamOptions};
+use crate::overtaken::Ask;
 use crate::sync::Mutex;
 use crate::watcher::Watcher;
 
@@ -42,6 +43,7 @@ pub(super) struct RemoteWatcher {
     pub(super) watcher: Watcher,
     /// True if the local store has its keys, so that it is remote only until it has caught up.
     pub(super) is_copied: bool,
+    pub(super) ask: Ask,
     /// Lowest revision that a progress notification may report.
     floor: Revision,
     /// True if the next progress from the source is sent to the client.
@@ -103,10 +105,12 @@ impl Remote {
     }
 
     /// Adds a watcher, which continues at its cursor. It gets no progress notification below `floor`.
-    pub(super) fn add(&mut self, watcher: Watcher, floor: Revision) {
+    pub(super) fn add(&mut self, watcher: Watcher, floor: Revision, ask: Ask) {
         let id = watcher.id;
         let is_copied = self.is_copied(&watcher.span.range());
-        let source_watch = self.source.watch(watcher.request());
+        let mut request = watcher.request();
+        request.net_changes = watcher.options.net_changes() && ask == Ask::AsRequested;
+        let source_watch = self.source.watch(request);
         let waker = Waker::from(Arc::new(RemoteWaker {
             id,
             woken: self.woken.clone(),
@@ -117,6 +121,7 @@ impl Remote {
             RemoteWatcher {
                 watcher,
                 is_copied,
+                ask,
                 floor,
                 wants_progress: false,
                 source_watch,

@@ -1,6 +1,8 @@
-//! Responses without local events: replies to requests, cancellations by the server, and those of remote watchers.
+//! Responses without local events: replies to requests, cancellations by the server, gaps, and those of remote watchers.
 
 use stentor_proto::etcdserverpb::WatchResponse;
+use stentor_proto::etcdserverpb::watch_response::GapPart;
+use stentor_proto::mvccpb::Event;
 use stentor_proto::{EtcdError, Revision};
 
 use crate::engine::HeaderFn;
@@ -41,6 +43,13 @@ pub(super) enum Reply {
     },
     /// Events of a remote watcher.
     Remote(Box<WatchResponse>),
+    /// A mark of a gap, or some of its net changes.
+    Gap {
+        id: i64,
+        part: GapPart,
+        revision: Revision,
+        events: Vec<Event>,
+    },
     /// A progress notification.
     Progress {
         id: i64,
@@ -74,6 +83,17 @@ impl Reply {
                 ..at(revision)
             },
             Reply::Remote(response) => *response,
+            Reply::Gap {
+                id,
+                part,
+                revision,
+                events,
+            } => WatchResponse {
+                watch_id: id,
+                gap: part.into(),
+                events,
+                ..at(revision)
+            },
             Reply::Progress { id, revision } => WatchResponse {
                 watch_id: id,
                 ..at(revision)

@@ -7,11 +7,13 @@
 //!
 //! This module only tracks cursors. It doesn't read or deliver events.
 
-use std::collections::VecDeque;
 use std::collections::hash_map::{Entry, HashMap};
+use std::collections::{BTreeSet, VecDeque};
 
+use stentor_mvcc::history::Archived;
 use stentor_proto::Revision;
 
+use super::core::Overtaken;
 use super::watchers::Watchers;
 use crate::catch_up::{Phase, Way};
 use crate::history::chunk::Chunk;
@@ -23,6 +25,14 @@ pub(super) struct Unsynced {
     /// Watchers in the order of their turns. May contain keys of watchers that are gone.
     queue: VecDeque<WatcherKey>,
     lags: HashMap<WatcherKey, Lag>,
+    parked: Option<Box<Parked>>,
+}
+
+/// Watchers that have left the queue until the archive changes.
+struct Parked {
+    keys: BTreeSet<WatcherKey>,
+    /// What the archive had when the first of them left.
+    archived: Archived,
 }
 
 /// State that a watcher needs only while it is unsynced. Its cursor is [`Watcher::from`](crate::watcher::Watcher::from).
@@ -35,6 +45,7 @@ struct Lag {
     /// Bytes received beyond its share.
     debt: u64,
     way: Way,
+    overtaken: Option<Box<Overtaken>>,
 }
 
 /// Next watcher to be served, if any.
@@ -42,7 +53,7 @@ pub(super) enum Turn {
     Watcher(WatcherKey),
     /// Every unsynced watcher waits for the store to reach this revision or a later one.
     WaitFor(Revision),
-    /// There are no unsynced watchers.
+    /// There are no unsynced watchers, or only parked ones.
     Nobody,
 }
 
@@ -62,6 +73,7 @@ impl Unsynced {
                 since_unix_ms,
                 debt: 0,
                 way: Way::Undecided,
+                overtaken: None,
             },
         );
     }
@@ -69,10 +81,13 @@ impl Unsynced {
     /// Removes a cancelled watcher.
     pub(super) fn remove(&mut self, key: WatcherKey) {
         self.lags.remove(&key);
+        if let Some(parked) = &mut self.parked {
+            parked.keys.remove(&key);
+        }
         self.release();
     }
 
-    /// Releases the memory of both collections after the last watcher.
+    /// Releases the memory of the collections after the last watcher.
     fn release(&mut self) {
         if self.lags.is_empty() {
             *self = Unsynced::default();
@@ -128,6 +143,37 @@ impl Unsynced {
         self.lags.entry(key).and_modify(|lag| lag.way = way);
     }
 
+    /// Returns how far a watcher has come in passing compacted revisions, if it has begun.
+    pub(super) fn overtaken(&self, key: WatcherKey) -> Option<&Overtaken> {
+        self.lags.get(&key)?.overtaken.as_deref()
+    }
+
+    /// Like [`Unsynced::overtaken`], but begins if necessary. Returns `None` unless the watcher is unsynced.
+    pub(super) fn overtaken_mut(&mut self, key: WatcherKey) -> Option<&mut Overtaken> {
+        Some(self.lags.get_mut(&key)?.overtaken.get_or_insert_default())
+    }
+
+    /// Ends the turn of a watcher, which gets no other while the archive has the revisions `archived`.
+    pub(super) fn park(&mut self, key: WatcherKey, archived: Archived) {
+        let keys = BTreeSet::new();
+        let parked = self
+            .parked
+            .get_or_insert_with(|| Box::new(Parked { keys, archived }));
+        parked.keys.insert(key);
+    }
+
+    /// Returns the number of watchers that wait for the archive.
+    pub(super) fn parked(&self) -> usize {
+        self.parked.as_ref().map_or(0, |parked| parked.keys.len())
+    }
+
+    /// Returns the parked watchers to the queue, if the archive has changed.
+    pub(super) fn unpark(&mut self, archived: &Archived) {
+        if let Some(parked) = self.parked.take_if(|parked| parked.archived != *archived) {
+            self.queue.extend(parked.keys);
+        }
+    }
+
     /// Takes the next watcher from the queue. A watcher may receive `share` bytes per turn.
     pub(super) fn next_turn(
         &mut self,
@@ -159,8 +205,8 @@ impl Unsynced {
             }
             self.queue.push_back(key);
         }
-        if waiting < self.lags.len() {
-            let lost = self.lags.len() - waiting;
+        if waiting + self.parked() < self.lags.len() {
+            let lost = self.lags.len() - waiting - self.parked();
             return Err(InternalError::report(format_args!(
                 "{lost} unsynced watchers never get a turn"
             )));
@@ -197,7 +243,7 @@ impl Unsynced {
         bytes: u64,
         share: u64,
     ) -> Result<bool, InternalError> {
-        let Entry::Occupied(mut lag) = self.lags.entry(key) else {
+        let Entry::Occupied(lag) = self.lags.entry(key) else {
             return Err(not_unsynced(key));
         };
         // Synced watchers never return to the matched revision, and the inbox may lack changes up to `created_at`.
@@ -207,12 +253,23 @@ impl Unsynced {
             self.release();
             return Ok(true);
         }
+        self.requeue(key, bytes, share)?;
+        Ok(false)
+    }
+
+    /// Ends a turn in which a watcher received `bytes`, and after which it remains unsynced.
+    pub(super) fn requeue(
+        &mut self,
+        key: WatcherKey,
+        bytes: u64,
+        share: u64,
+    ) -> Result<(), InternalError> {
         if bytes > 0 {
-            let lag = lag.get_mut();
+            let lag = self.lag(key)?;
             lag.debt = (lag.debt + bytes).saturating_sub(share);
         }
         self.queue.push_back(key);
-        Ok(false)
+        Ok(())
     }
 
     /// Moves the watchers that can continue from a complete chunk to the front, so that it is read once for all of them.

@@ -2,7 +2,11 @@
 
 use std::sync::atomic::Ordering;
 
+use prost::Message as _;
+use stentor_proto::mvccpb::Event;
+
 use crate::engine::{Hub, SentEvents};
+use crate::watcher::Watcher;
 
 /// Contribution of a stream to its hub's counters. [`Usage::close`] subtracts everything that ends with the stream.
 #[derive(Default)]
@@ -17,6 +21,20 @@ pub(super) struct Usage {
 }
 
 impl Usage {
+    /// Counts events for the stream and for their watcher. Returns their size in bytes.
+    pub(super) fn count_sent(&mut self, watcher: &mut Watcher, events: &[Event]) -> u64 {
+        let bytes = events.iter().map(|event| event.encoded_len() as u64).sum();
+        self.count(watcher, events.len() as u64, bytes);
+        bytes
+    }
+
+    /// Like [`Usage::count_sent`], for events that are not in memory.
+    pub(super) fn count(&mut self, watcher: &mut Watcher, events: u64, bytes: u64) {
+        watcher.count(events, bytes);
+        self.sent.events += events;
+        self.sent.bytes += bytes;
+    }
+
     /// Updates the hub's counters, given the number of unsynced watchers.
     pub(super) fn report(&mut self, hub: &Hub, unsynced: usize) {
         let is_reader = unsynced > 0;

@@ -9,7 +9,7 @@ use stentor_proto::etcdserverpb::WatchCreateRequest;
 use stentor_watch::engine::{HubOptions, StreamOptions};
 
 use crate::model::Write;
-use crate::run::{Reached, Run};
+use crate::run::{Keeps, Reached, Run};
 
 /// Default number of runs. Fewer may miss a situation.
 const CASES: u64 = 600;
@@ -26,8 +26,8 @@ fn random_runs_keep_every_guarantee() {
         let mut run = one(seed);
         run.drain_all();
         run.check(true).unwrap_or_else(|broken| panic!("{broken}"));
+        run.count_survivors();
         all.add(&run.reached);
-        all.survived += run.hub.survived_compaction() as usize;
     }
     println!("{cases} runs reached {all:?}");
     if cases >= CASES {
@@ -61,11 +61,11 @@ fn one(seed: u64) -> Run {
         response_bytes: pick(random, &[1, 200, 1 << 20]),
         ..StreamOptions::default()
     };
-    let mut run = Run::with_summary(
-        [0, 40, usize::MAX][seed as usize % 3],
-        options,
-        stream_options,
-    );
+    let keeps = Keeps {
+        tombstone_bytes: pick(random, &[0, 40, usize::MAX, usize::MAX]),
+        archive_bytes: [None, None, None, Some(3_000), Some(u64::MAX)][seed as usize % 5],
+    };
+    let mut run = Run::keeping(keeps, options, stream_options);
     let clients = random.random_range(1..=3);
     for _ in 0..clients {
         let client = run.client();
@@ -85,7 +85,7 @@ fn one(seed: u64) -> Run {
 
 fn act(run: &mut Run, random: &mut SmallRng, wild: bool) {
     let client = random.random_range(0..run.clients.len());
-    match random.random_range(0..100) {
+    match random.random_range(0..108) {
         0..25 => {
             let writes = writes(random);
             run.write(&writes);
@@ -139,7 +139,35 @@ fn act(run: &mut Run, random: &mut SmallRng, wild: bool) {
             let compacted_back = random.random_bool(0.3).then(|| random.random_range(0..30));
             run.replace(&writes, compacted_back);
         }
+        99..101 => _ = run.step_archive(),
+        101 if random.random_bool(0.3) => run.break_history(),
+        101 => {
+            run.store.compact_step(random.random_range(1..20)).unwrap();
+            run.crash();
+        }
+        102..105 => reclaim(run),
+        105..107 => compact_during_gap(run, client, random),
         _ => run.drain(client),
+    }
+}
+
+fn reclaim(run: &mut Run) {
+    while run.step_archive() {}
+    run.store.finish_compactions().unwrap();
+}
+
+fn compact_during_gap(run: &mut Run, client: usize, random: &mut SmallRng) {
+    for _ in 0..30 {
+        if run.clients[client]
+            .ledger
+            .live()
+            .any(|(_, seen)| seen.open_gap.is_some())
+        {
+            run.write(&writes(random));
+            run.compact(run.log.revision);
+            return reclaim(run);
+        }
+        run.step(client);
     }
 }
 
@@ -201,7 +229,7 @@ fn create(run: &Run, random: &mut SmallRng) -> WatchCreateRequest {
             0
         },
         fragment: random.random_bool(0.4),
-        net_changes: false,
+        net_changes: random.random_bool(0.5),
     }
 }
 
@@ -215,6 +243,14 @@ impl Reached {
         self.compacted += other.compacted;
         self.compacted_while_live += other.compacted_while_live;
         self.compacted_needlessly += other.compacted_needlessly;
+        self.survived_quiet += other.survived_quiet;
+        self.survived_kept += other.survived_kept;
+        self.survived_archive += other.survived_archive;
+        self.gaps += other.gaps;
+        self.gaps_across_compactions += other.gaps_across_compactions;
+        self.gaps_cancelled += other.gaps_cancelled;
+        self.below_breaks += other.below_breaks;
+        self.interrupted_compactions += other.interrupted_compactions;
         self.refused += other.refused;
         self.cancelled += other.cancelled;
         self.reads += other.reads;
@@ -246,10 +282,26 @@ impl Reached {
                 self.compacted_while_live,
             ),
             (
-                "compaction cancels because deletes were merged",
+                "compaction cancels because tombstones have aged out",
                 self.compacted_needlessly,
             ),
-            ("watchers that survived a compaction", self.survived),
+            (
+                "quiet watchers that survived a compaction",
+                self.survived_quiet,
+            ),
+            (
+                "watchers whose events a compaction has kept",
+                self.survived_kept,
+            ),
+            ("watchers that read the archive", self.survived_archive),
+            ("gaps", self.gaps),
+            (
+                "gaps that ended after another compaction",
+                self.gaps_across_compactions,
+            ),
+            ("gaps that were cancelled", self.gaps_cancelled),
+            ("starts below a break in history", self.below_breaks),
+            ("crashes during a compaction", self.interrupted_compactions),
             ("refusals", self.refused),
             ("cancels", self.cancelled),
             ("reads of history", self.reads),

@@ -22,3 +22,10 @@ pub(crate) fn from(start_revision: i64, request: WatchCreateRequest) -> WatchCre
         ..request
     }
 }
+
+pub(crate) fn net(request: WatchCreateRequest) -> WatchCreateRequest {
+    WatchCreateRequest {
+        net_changes: true,
+        ..request
+    }
+}

@@ -1,13 +1,17 @@
 //! Test harness: a store, its hub, and clients with watch streams, driven step by step.
 
+use std::collections::VecDeque;
 use std::sync::Arc;
+use std::time::Duration;
 
 use stentor_checks::ledger::{Ledger, NOBODY, Seen};
 use stentor_checks::log::Log;
 use stentor_mvcc::engine::memory::{Disk, MemoryEngine};
+use stentor_mvcc::history::{Archive, Archived, MemoryDisk, Retention, Step};
 use stentor_mvcc::internal::ResponseGuard;
 use stentor_mvcc::{Group, Options, Store};
 use stentor_proto::Revision;
+use stentor_proto::etcdserverpb::watch_response::GapPart;
 use stentor_proto::etcdserverpb::{WatchCreateRequest, WatchResponse};
 use stentor_watch::engine::{FillOutcome, Hub, HubOptions, Read, StreamOptions, WatchStream};
 
@@ -25,7 +29,14 @@ pub(crate) struct Reached {
     pub(crate) compacted: usize,
     pub(crate) compacted_while_live: usize,
     pub(crate) compacted_needlessly: usize,
-    pub(crate) survived: usize,
+    pub(crate) survived_quiet: usize,
+    pub(crate) survived_kept: usize,
+    pub(crate) survived_archive: usize,
+    pub(crate) gaps: usize,
+    pub(crate) gaps_across_compactions: usize,
+    pub(crate) gaps_cancelled: usize,
+    pub(crate) below_breaks: usize,
+    pub(crate) interrupted_compactions: usize,
     pub(crate) refused: usize,
     pub(crate) cancelled: usize,
     pub(crate) reads: usize,
@@ -48,8 +59,34 @@ pub(crate) struct Run {
     pub(crate) reached: Reached,
     pub(crate) options: HubOptions,
     stream_options: StreamOptions,
-    kept_tombstone_bytes: usize,
+    keeps: Keeps,
     disk: Disk,
+    archive: Option<Arc<Archive>>,
+    pub(crate) archive_disk: MemoryDisk,
+    /// The last break in history.
+    floor: i64,
+}
+
+/// What a store keeps of its compacted history.
+#[derive(Clone, Copy)]
+pub(crate) struct Keeps {
+    pub(crate) tombstone_bytes: usize,
+    pub(crate) archive_bytes: Option<u64>,
+}
+
+impl Keeps {
+    pub(crate) const TOMBSTONES: Keeps = Keeps {
+        tombstone_bytes: usize::MAX,
+        archive_bytes: None,
+    };
+    pub(crate) const EVERYTHING: Keeps = Keeps {
+        tombstone_bytes: usize::MAX,
+        archive_bytes: Some(u64::MAX),
+    };
+
+    fn has_all_events(self) -> bool {
+        self.archive_bytes == Some(u64::MAX)
+    }
 }
 
 /// A stream and what its client knows about it.
@@ -58,24 +95,24 @@ pub(crate) struct Client {
     pub(crate) ledger: Ledger,
     /// The read that the stream is waiting for.
     read: Option<Read>,
+    /// For each request without a response, whether it starts below a break in history.
+    are_below_break: VecDeque<bool>,
+    /// The watcher that the next response must cancel.
+    doomed: Option<i64>,
     /// The client's side of the connection.
     pub(crate) connection: Connection,
 }
 
 impl Run {
     pub(crate) fn new(options: HubOptions, stream_options: StreamOptions) -> Run {
-        Run::with_summary(usize::MAX, options, stream_options)
+        Run::keeping(Keeps::TOMBSTONES, options, stream_options)
     }
 
-    pub(crate) fn with_summary(
-        kept_tombstone_bytes: usize,
-        options: HubOptions,
-        stream_options: StreamOptions,
-    ) -> Run {
+    pub(crate) fn keeping(keeps: Keeps, options: HubOptions, stream_options: StreamOptions) -> Run {
         let disk = Disk::new();
-        let store = open_with_summary(&disk, kept_tombstone_bytes);
+        let store = open_keeping(&disk, keeps);
         let hub = Hub::new(&store, options.clone());
-        Run {
+        let mut run = Run {
             store,
             hub,
             log: Log::new(),
@@ -83,9 +120,48 @@ impl Run {
             reached: Reached::default(),
             options,
             stream_options,
-            kept_tombstone_bytes,
+            keeps,
             disk,
-        }
+            archive: None,
+            archive_disk: MemoryDisk::default(),
+            floor: 2,
+        };
+        run.start_hub();
+        run.step_archive();
+        run
+    }
+
+    fn start_hub(&mut self) {
+        self.archive = self.keeps.archive_bytes.map(|quota_bytes| {
+            let retention = Retention {
+                age: Duration::from_secs(3_600),
+                quota_bytes,
+            };
+            let disk = Arc::new(self.archive_disk.clone());
+            Arc::new(Archive::new(&self.store, disk, retention).unwrap())
+        });
+        self.hub = Hub::with_archive(&self.store, self.archive.clone(), self.options.clone());
+    }
+
+    /// Lets the archive work. Returns false if there was nothing to do.
+    pub(crate) fn step_archive(&mut self) -> bool {
+        self.archive.as_ref().is_some_and(|archive| {
+            let was_closed = archive.revisions() == Archived::Unknown;
+            let step = archive.step(&self.store, 1, Duration::ZERO).unwrap();
+            was_closed || !matches!(step, Step::Idle { .. })
+        })
+    }
+
+    /// Compacts everything and forgets what has happened before, as a restore does.
+    pub(crate) fn break_history(&mut self) {
+        self.compact(self.log.revision);
+        self.floor = self.floor.max(self.log.revision);
+        let floor = Revision::new(self.floor).unwrap();
+        let broken = self.store.write(|group| {
+            group.break_history(floor);
+            Ok(())
+        });
+        broken.unwrap();
     }
 
     /// Creates a run with default options.
@@ -110,6 +186,8 @@ impl Run {
             stream: self.new_stream(),
             ledger: Ledger::default(),
             read: None,
+            are_below_break: VecDeque::new(),
+            doomed: None,
             connection: Connection::default(),
         });
         self.clients.len() - 1
@@ -168,6 +246,12 @@ impl Run {
 
     pub(crate) fn create(&mut self, client: usize, request: WatchCreateRequest) {
         self.clients[client].ledger.requested(request.clone());
+        self.send(client, request);
+    }
+
+    fn send(&mut self, client: usize, request: WatchCreateRequest) {
+        let is_below = (1..self.floor.min(self.log.compacted())).contains(&request.start_revision);
+        self.clients[client].are_below_break.push_back(is_below);
         self.clients[client].stream.create(request);
     }
 
@@ -224,7 +308,7 @@ impl Run {
     /// Reads a stream until nothing is left.
     pub(crate) fn drain(&mut self, client: usize) {
         let mut steps = 0;
-        while self.step(client) {
+        while self.step(client) || self.step_archive() {
             steps += 1;
             assert!(steps < 1_000_000, "the stream doesn't become idle");
         }
@@ -239,7 +323,24 @@ impl Run {
         self.clients[client].stream.next_response()
     }
 
+    /// Checks that a watcher from below a break in history is cancelled, whatever the store and the archive have.
+    fn check_break(&mut self, client: usize, response: &WatchResponse) {
+        let this = &mut self.clients[client];
+        if let Some(id) = this.doomed.take() {
+            assert!(
+                response.watch_id == id && response.compact_revision > 0,
+                "watcher {id} has passed a break in history"
+            );
+            self.reached.below_breaks += usize::from(this.ledger.watchers[&id].next() > 1);
+        }
+        if response.created && this.are_below_break.pop_front() == Some(true) && !response.canceled
+        {
+            this.doomed = Some(response.watch_id);
+        }
+    }
+
     fn receive(&mut self, client: usize, response: &WatchResponse) {
+        self.check_break(client, response);
         let ledger = &mut self.clients[client].ledger;
         let reached = &mut self.reached;
         ledger.took(response).unwrap();
@@ -248,6 +349,18 @@ impl Run {
             "{response:?} is ahead of the store"
         );
         match response {
+            WatchResponse { watch_id, .. } if response.gap() == GapPart::End => {
+                let seen = &ledger.watchers[watch_id];
+                let revisions = seen.gaps.last().unwrap().revisions.clone();
+                reached.gaps += 1;
+                reached.gaps_across_compactions +=
+                    usize::from(self.log.compacted() > revisions.end);
+                assert!(
+                    seen.has_lost_events(&self.log, revisions) && !self.keeps.has_all_events(),
+                    "{seen:?} could have had its events"
+                );
+            }
+            _ if response.gap() != GapPart::None => {}
             WatchResponse {
                 created: true,
                 canceled,
@@ -273,10 +386,16 @@ impl Run {
                 ..
             } => {
                 let seen = &ledger.watchers[watch_id];
-                if seen.is_canceled_needlessly(&self.log) {
+                let is_in_lineage = seen.next() >= self.floor;
+                assert!(
+                    !(is_in_lineage && self.keeps.has_all_events()),
+                    "the archive has the events of {seen:?}"
+                );
+                reached.gaps_cancelled += usize::from(seen.open_gap.is_some());
+                if is_in_lineage && seen.is_canceled_needlessly(&self.log) {
                     assert!(
-                        self.kept_tombstone_bytes < usize::MAX,
-                        "{seen:?} has missed nothing"
+                        self.keeps.tombstone_bytes < usize::MAX,
+                        "{seen:?} could have continued"
                     );
                     reached.compacted_needlessly += 1;
                 }
@@ -304,17 +423,43 @@ impl Run {
         let this = &mut self.clients[client];
         this.stream = stream;
         this.read = None;
+        this.are_below_break.clear();
+        this.doomed = None;
         this.connection = Connection::of_room(this.connection.room);
         for request in this.ledger.resume() {
             self.reached.resumed += 1;
-            this.stream.create(request);
+            self.send(client, request);
         }
     }
 
     /// Restarts the server, which breaks all streams.
     pub(crate) fn reopen(&mut self) {
         self.store.flush().unwrap();
+        self.restart();
+    }
+
+    /// Cuts the power and restarts. Writes are durable, but the latest work of a compaction or the archive is lost.
+    pub(crate) fn crash(&mut self) {
+        let is_reclaiming = self.store.compaction_finished() < self.store.view().complete_from();
+        self.reached.interrupted_compactions += usize::from(is_reclaiming);
+        self.disk.crash();
+        self.archive_disk.disk().crash();
+        self.restart();
+    }
+
+    /// Adds the counters of the hub to what the run has reached.
+    pub(crate) fn count_survivors(&mut self) {
+        let survived = self.hub.survived_compaction();
+        self.reached.survived_quiet += survived.quiet as usize;
+        self.reached.survived_kept += survived.kept as usize;
+        self.reached.survived_archive += survived.archive as usize;
+    }
+
+    fn restart(&mut self) {
+        self.count_survivors();
+
         // Release every handle to the store first.
+        self.archive = None;
         self.store = open(&Disk::new());
         self.hub = Hub::new(&self.store, self.options.clone());
         for client in 0..self.clients.len() {
@@ -324,8 +469,8 @@ impl Run {
             self.clients[client].connection =
                 Connection::of_room(self.clients[client].connection.room);
         }
-        self.store = open_with_summary(&self.disk, self.kept_tombstone_bytes);
-        self.hub = Hub::new(&self.store, self.options.clone());
+        self.store = open_keeping(&self.disk, self.keeps);
+        self.start_hub();
         (0..self.clients.len()).for_each(|client| self.break_stream(client));
     }
 
@@ -336,10 +481,7 @@ impl Run {
         self.disk.write_back();
         self.disk.crash();
         let before = self.log.revision;
-        let old = std::mem::replace(
-            &mut self.store,
-            open_with_summary(&self.disk, self.kept_tombstone_bytes),
-        );
+        let old = std::mem::replace(&mut self.store, open_keeping(&self.disk, self.keeps));
         writes.iter().for_each(|writes| self.write(writes));
         if let Some(back) = compacted_back {
             self.compact(self.log.revision - back);
@@ -378,12 +520,12 @@ pub(crate) fn header_of(response: &WatchResponse) -> i64 {
 }
 
 pub(crate) fn open(disk: &Disk) -> Arc<Store> {
-    open_with_summary(disk, usize::MAX)
+    open_keeping(disk, Keeps::TOMBSTONES)
 }
 
-fn open_with_summary(disk: &Disk, kept_tombstone_bytes: usize) -> Arc<Store> {
+fn open_keeping(disk: &Disk, keeps: Keeps) -> Arc<Store> {
     let options = Options {
-        kept_tombstone_bytes,
+        kept_tombstone_bytes: keeps.tombstone_bytes,
         ..Options::default()
     };
     Arc::new(Store::open(MemoryEngine::open(disk).unwrap(), options).unwrap())

@@ -44,7 +44,7 @@ pub struct History {
 
 /// The archive of a member.
 struct Archiver {
-    archive: Archive,
+    archive: Arc<Archive>,
     /// Readers of a store that is compacted up to this revision needn't wait for the archive.
     ready_for: watch::Sender<Revision>,
 }
@@ -59,7 +59,7 @@ impl History {
         if let Some(retention) = local.settings.history_retention {
             let archive = Archive::new(local.store.mvcc(), disk, retention)?;
             archiver = Some(Archiver {
-                archive,
+                archive: Arc::new(archive),
                 ready_for: watch::Sender::default(),
             });
         } else if disk.exists() {
@@ -73,6 +73,11 @@ impl History {
             reads,
             archiver,
         })
+    }
+
+    /// Returns the archive, if the settings keep one.
+    pub fn archive(&self) -> Option<Arc<Archive>> {
+        Some(self.archiver.as_ref()?.archive.clone())
     }
 
     /// Copies compacted history and removes old history until stopped. Ends at once if there is no archive.

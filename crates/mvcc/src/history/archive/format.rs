@@ -10,6 +10,8 @@
 //! The entries with `k` are the index. They sort by key, and the changes of a key from newest to oldest. A zero in a key
 //! is escaped as `00 ff`, so that the changes of `a` come before those of `a\0`.
 
+use std::ops::Range;
+
 use bytes::Bytes;
 use prost::Message as _;
 use stentor_proto::storagepb::{ArchiveAges, ArchiveState};
@@ -19,6 +21,9 @@ use crate::engine::{Batch, Entry, Family, Read};
 use crate::history::Stamp;
 use crate::key_index::KeyChange;
 use crate::{ChangeId, Error, Record};
+
+/// Number of index entries that are skipped one by one. Starting another scan costs about as much.
+pub(crate) const SKIP_BY_STEPS: usize = 16;
 
 const STATE: &[u8] = b"archive";
 const AGES: &[u8] = b"ages";
@@ -51,6 +56,14 @@ pub(crate) struct Seal {
 }
 
 impl Extent {
+    /// Returns the revisions of which no change is missing.
+    pub(super) fn revisions(&self) -> Range<Revision> {
+        match self.start.sub {
+            0 => self.start.revision..self.end.revision,
+            _ => self.start.revision.next()..self.end.revision,
+        }
+    }
+
     /// Returns the state of an archive, or `None` if the engine is empty.
     pub(crate) fn load(engine: &dyn Read) -> Result<Option<Extent>, Error> {
         let Some(bytes) = engine.get(Family::Meta, STATE)? else {
@@ -224,7 +237,7 @@ pub(crate) fn index_position(key: &[u8], at: Revision) -> Vec<u8> {
 }
 
 /// Returns the position in the index after all changes of a key.
-fn after_key(key: &[u8]) -> Vec<u8> {
+pub(super) fn after_key(key: &[u8]) -> Vec<u8> {
     let mut position = escaped(key);
     position.extend([0, 1]);
     position

@@ -9,13 +9,17 @@
 //!
 //! An archive that can't be used is set aside. Only age, the quota and a nearly full disk remove anything.
 //!
-//! Lock order: `Archive::work`, then `Archive::engine`, or the locks of the store.
+//! Lock order: `Archive::work`, then `Archive::engine`, or the locks of the store. No lock is taken under
+//! `Archive::archived`.
 
 mod ages;
 mod disk;
 pub(crate) mod format;
+mod view;
 mod writer;
 
+use std::mem;
+use std::ops::Range;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::thread;
@@ -29,6 +33,7 @@ use crate::{Extension, Store, View};
 
 pub use disk::{ArchiveDisk, MemoryDisk, Space};
 use format::{Extent, Update};
+pub use view::ArchiveView;
 use writer::Writer;
 
 use super::timeline::oldest_from;
@@ -65,6 +70,17 @@ pub enum Step {
         /// Size of the archive before compression, in bytes.
         bytes: u64,
     },
+}
+
+/// The revisions that an archive has; see [`Archive::revisions`].
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Archived {
+    /// The archive is being opened, or waits for its store to catch up.
+    Unknown,
+    /// The archive can't be used at the moment.
+    Nothing,
+    /// It has all changes of these revisions. Later ones follow once they are compacted.
+    Revisions(Range<Revision>),
 }
 
 /// Reason why an archive was set aside.
@@ -118,6 +134,9 @@ pub struct Archive {
     /// True if a reader has found damage.
     is_damaged: AtomicBool,
     work: Mutex<Work>,
+    /// What the last step has left. Readers of this never wait for the disk.
+    archived: Mutex<Archived>,
+    observers: Mutex<Vec<Box<dyn Fn() + Send>>>,
 }
 
 /// State that is kept between steps.
@@ -160,6 +179,8 @@ impl Archive {
             engine: RwLock::default(),
             is_damaged: AtomicBool::new(false),
             work,
+            archived: Mutex::new(Archived::Unknown),
+            observers: Mutex::default(),
         })
     }
 
@@ -185,8 +206,10 @@ impl Archive {
         };
         let Err(error) = &step else {
             work.failing_since = None;
+            self.publish(self.archived_after(work));
             return step;
         };
+        self.publish(Archived::Nothing);
         self.close(work);
         let needs_space = matches!(
             error,
@@ -198,6 +221,45 @@ impl Archive {
             store.hold_history(Revision::MAX);
         }
         step
+    }
+
+    fn archived_after(&self, work: &Work) -> Archived {
+        match &work.writer {
+            Some(writer) if self.engine.read().is_some() => {
+                Archived::Revisions(writer.state.revisions())
+            }
+            _ => Archived::Unknown,
+        }
+    }
+
+    fn publish(&self, archived: Archived) {
+        let before = mem::replace(&mut *self.archived.lock(), archived.clone());
+        if before != archived {
+            for observer in self.observers.lock().iter() {
+                observer();
+            }
+        }
+    }
+
+    /// Returns the revisions that the archive had after its last step. Doesn't block.
+    pub fn revisions(&self) -> Archived {
+        if self.is_damaged.load(Ordering::Relaxed) {
+            return Archived::Nothing;
+        }
+        self.archived.lock().clone()
+    }
+
+    /// Calls `changed` within each step that changes the archive's [revisions](Archive::revisions). It must not block.
+    pub fn observe(&self, changed: impl Fn() + Send + 'static) {
+        self.observers.lock().push(Box::new(changed));
+    }
+
+    /// Reads the archive alone, without its store. Returns `None` if it is closed or can't be read.
+    pub fn with_view<T>(&self, read: impl FnOnce(&ArchiveView<'_>) -> T) -> Option<T> {
+        let engine = self.engine.read();
+        let snapshot = engine.as_ref()?.view();
+        let view = ArchiveView::new(&*snapshot, &self.is_damaged)?;
+        Some(read(&view))
     }
 
     /// Declares that the store has all writes that were acknowledged before the archive was created. An archive that is

@@ -8,12 +8,9 @@ use stentor_proto::{KeyInterval, Revision};
 
 use crate::ChangeId;
 use crate::engine::{Family, Read, Scan};
-use crate::history::archive::format;
+use crate::history::archive::format::{self, SKIP_BY_STEPS};
 use crate::history::{Error, Timeline};
 use crate::key_index::KeyChange;
-
-/// Number of index entries that are skipped one by one. Starting another scan costs about as much.
-const SKIP_BY_STEPS: usize = 16;
 
 /// A key, and the put that had set its value, or `None` if it didn't exist.
 pub(super) type KeyState = (Bytes, Option<ChangeId>);

@@ -30,8 +30,14 @@ pub struct WatchMetrics {
     pub canceled_by_client: Counter,
     /// Watchers cancelled because the history that they need was compacted.
     pub canceled_by_compaction: Counter,
-    /// Watchers that compaction has overtaken, and that have continued because they had missed nothing.
-    pub survived_compaction: Counter,
+    /// Watchers that compaction has overtaken, and that had missed nothing.
+    pub survived_quiet: Counter,
+    /// Those whose events compaction had kept.
+    pub survived_kept: Counter,
+    /// Those whose events were in the archive.
+    pub survived_archive: Counter,
+    /// Those that have received net changes.
+    pub survived_net_changes: Counter,
     /// Size of the tombstones that compaction has kept.
     pub tombstone_bytes: Gauge,
     /// Watchers behind for longer than `--slow-watcher-time`.
@@ -67,6 +73,11 @@ impl WatchMetrics {
             "stentor_watch_history_changes",
             "Number of changes that watchers have read to catch up, by way: lookup or scan",
         );
+        let survived: Family<_, _> = registry.add(
+            "stentor_watch_survived_compaction",
+            "Number of watchers that continued from a compacted revision: quiet, kept, archive or net_changes",
+        );
+        let by = |name| survived.get_or_create_owned(&[("by", name)]);
         let state = |name| watchers.get_or_create_owned(&[("state", name)]);
         let reason = |name| canceled.get_or_create_owned(&[("reason", name)]);
         let way = |name| changes.get_or_create_owned(&[("way", name)]);
@@ -91,10 +102,10 @@ impl WatchMetrics {
             ),
             canceled_by_client: reason("client"),
             canceled_by_compaction: reason("compaction"),
-            survived_compaction: registry.add(
-                "stentor_watch_survived_compaction",
-                "Number of watchers that continued from a compacted revision, because they had missed nothing",
-            ),
+            survived_quiet: by("quiet"),
+            survived_kept: by("kept"),
+            survived_archive: by("archive"),
+            survived_net_changes: by("net_changes"),
             tombstone_bytes: registry.add(
                 "stentor_watch_tombstone_bytes",
                 "Bytes of the tombstones that tell a watcher which keys were deleted in compacted revisions",
@@ -155,6 +166,7 @@ impl Metrics {
     /// Updates the counters from the totals since the start.
     pub(crate) fn count_watching(&self, hub: &Hub) {
         let metrics = &self.watch;
+        let survived = hub.survived_compaction();
         for (counter, total) in [
             (&metrics.events, hub.sent().events),
             (&metrics.sent_bytes, hub.sent().bytes),
@@ -163,7 +175,10 @@ impl Metrics {
                 &metrics.canceled_by_compaction,
                 hub.canceled().by_compaction,
             ),
-            (&metrics.survived_compaction, hub.survived_compaction()),
+            (&metrics.survived_quiet, survived.quiet),
+            (&metrics.survived_kept, survived.kept),
+            (&metrics.survived_archive, survived.archive),
+            (&metrics.survived_net_changes, survived.net_changes),
             (&metrics.looked_up, hub.changes_read().looked_up),
             (&metrics.scanned, hub.changes_read().scanned),
         ] {

@@ -451,10 +451,10 @@ pub(crate) const KNOWN: &[KnownDifference] = &[
     KnownDifference {
         id: "watch-survives",
         between: Between::EtcdAndStentor,
-        what: "etcd cancels every watch that starts below the compacted revision. Stentor accepts it if it can tell that \
-               no change of its range was compacted, except from revision 1. `--watch-survives-compaction=false` \
+        what: "etcd cancels every watch that starts below the compacted revision. Stentor accepts it if it still has \
+               all its events, except from revision 1. `--watch-survives-compaction=false` \
                restores etcd's behaviour, and the test uses it.",
-        reason: "A watcher that has missed nothing need not list its keys again.",
+        reason: "A watcher that has lost no event need not list its keys again.",
         pattern: Pattern::NotReached,
     },
     KnownDifference {

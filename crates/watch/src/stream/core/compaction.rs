@@ -1,61 +1,315 @@
-//! Decides what happens to a watcher whose cursor is below the compacted revision.
+//! Gathers the facts about a watcher whose cursor is below the compacted revision, and does what [`decide`] says.
 //!
-//! It continues at that revision if compaction has discarded no change of its range. However it was overtaken, it is
-//! unsynced by the time that it needs the missing history, and is checked at the start of its turn.
+//! However the watcher was overtaken, it is unsynced by the time that it needs the missing history, and is decided on at
+//! the start of each of its turns. Whatever needs the disk is a [`Read`](crate::engine::Read) of bounded size.
+
+use std::mem;
 
 use stentor_mvcc::Missed;
+use stentor_mvcc::history::Archived;
 use stentor_proto::{KeyInterval, Revision};
 
-use super::{Core, Work};
-use crate::engine::CompactedStart;
-use crate::history::failure::ReadFailure;
-use crate::stream::SharedStream;
-use crate::watcher::WatcherKey;
+use super::Core;
+use crate::catch_up::Way;
+use crate::engine::{CompactedStart, HistoryView, Outbox};
+use crate::history::net_changes::Page;
+use crate::history::origin::Origin;
+use crate::integrity::InternalError;
+use crate::overtaken::{Ask, Facts, Outcome, decide};
+use crate::read::{Request, Survey};
+use crate::stream::{SharedStream, Stop, remote};
+use crate::watcher::{Options, SyncState, WatcherKey};
 
-/// Number of keys that a stream checks on its own thread, which takes microseconds. A [`Read`](crate::engine::Read) checks more.
+/// Number of keys that a stream checks on its own thread, which takes microseconds. A survey checks more.
 const FEW_KEYS: usize = 256;
 
+/// How far an unsynced watcher has come in passing compacted revisions.
+#[derive(Default)]
+pub(in crate::stream) struct Overtaken {
+    survey: Option<Survey>,
+    is_counted: bool,
+    /// Set from the beginning of a gap to its end.
+    pub(super) page: Option<Box<Page>>,
+    /// Revisions below this one aren't served merely because they are in memory.
+    memory_from: Revision,
+    /// The cursor at which the source had no events either.
+    refused_at: Option<Revision>,
+    failures: Failures,
+}
+
+/// Reads that found their events gone, while neither the cursor nor the compacted revision has moved.
+#[derive(Default)]
+struct Failures {
+    from: Revision,
+    compacted: Revision,
+    count: u8,
+}
+
+impl Overtaken {
+    /// Adds what earlier turns have found out.
+    fn complete(&self, facts: &mut Facts) {
+        facts.has_source &= self.refused_at != Some(facts.from);
+
+        if let Some(Survey::Finished { missed, from, end }) = self.survey
+            && facts.missed.is_none()
+            && facts.from < end
+        {
+            let surveyed = Facts {
+                missed: Some(missed),
+                end,
+                ..facts.clone()
+            };
+            // A watcher that has moved on may have left the lost changes behind. It gets less than its events only after
+            // another survey.
+            if from == facts.from || matches!(decide(&surveyed), Outcome::Events(_)) {
+                *facts = surveyed;
+            }
+        }
+
+        // The first failure may be a race. Further ones rule out one way after the other, so that the attempts end.
+        if self.failures.from == facts.from {
+            if self.failures.count >= 2 {
+                facts.archived = Archived::Nothing;
+            }
+            if self.failures.count >= 3 {
+                facts.missed = Some(Missed::Unknown);
+            }
+        }
+    }
+}
+
 impl Core {
-    /// Returns whether a new watcher may try to start at `from`, which is not above the compacted revision.
-    pub(super) fn may_start_compacted(&self, range: &KeyInterval, from: Revision) -> bool {
-        self.hub.options.compacted_start == CompactedStart::AcceptUnchanged
-            && self.hub.history.view().missed(range, from, FEW_KEYS) != Some(Missed::Unknown)
-    }
-
-    /// Ends the turn of an unsynced watcher if it can skip the compacted revisions, or has lost an event there. Otherwise it
-    /// goes on to find its events in memory, or to read history.
-    pub(super) fn check_overtaken(&mut self, shared: &SharedStream, key: WatcherKey) -> Work {
-        let history = self.hub.history.view();
-        let Some((watcher, compacted)) = self.watchers.get(key).zip(history.compacted()) else {
-            return Work::Nothing;
+    /// Decides on a new watcher as far as memory allows, so that a certain cancellation directly follows the confirmation.
+    pub(super) fn decide_start(
+        &self,
+        range: &KeyInterval,
+        options: Options,
+        from: Revision,
+        compacted: Option<Revision>,
+    ) -> Outcome {
+        let is_in_history = match &self.remote {
+            // A copy is incomplete until its first compaction.
+            Some(remote) if !remote.is_copied(range) || compacted.is_none() => {
+                return Outcome::AskSource(Ask::AsRequested);
+            }
+            Some(_) => remote::is_in_copy(from, compacted),
+            None => Some(from) >= compacted,
         };
-        if watcher.from >= compacted {
-            return Work::Nothing;
+        if is_in_history {
+            return Outcome::Events(Origin::History);
         }
-        match history.missed(&watcher.span.range(), watcher.from, FEW_KEYS) {
-            Some(Missed::Nothing) => {
-                self.unsynced.retry_turn(key);
-                self.skip_compacted(key, compacted);
-            }
-            Some(Missed::Unknown)
-                if self
-                    .chunks
-                    .in_memory(watcher.from, Some(&watcher.span))
-                    .is_none() =>
-            {
-                self.cancel_unreadable(shared, key, ReadFailure::Compacted(compacted));
-            }
-            _ => return Work::Nothing,
+
+        let mut facts = self.facts(&*self.hub.history.view(), range, options, from);
+        if self.hub.options.compacted_start == CompactedStart::Cancel {
+            facts.missed = Some(Missed::Unknown);
+            facts.archived = Archived::Nothing;
         }
-        Work::Done
+        decide(&facts)
     }
 
-    /// Moves a watcher to the compacted revision. Its range has no change in between.
-    pub(super) fn skip_compacted(&mut self, key: WatcherKey, compacted: Revision) {
-        // The watcher may have been cancelled during a read.
-        if let Some(watcher) = self.watchers.get_mut(key) {
-            watcher.from = compacted;
-            self.hub.totals.survived_compaction.add(1);
+    /// Keeps what a watcher gets below `compacted` from depending on what happens to be cached.
+    pub(super) fn bypass_memory(
+        &mut self,
+        key: WatcherKey,
+        from: Revision,
+        compacted: Option<Revision>,
+    ) {
+        if let Some(compacted) = compacted
+            && from < compacted
+            && let Some(overtaken) = self.unsynced.overtaken_mut(key)
+        {
+            overtaken.memory_from = overtaken.memory_from.max(compacted);
         }
+    }
+
+    /// Records that the source has compacted the revision `from` too.
+    pub(super) fn source_refused(&mut self, key: WatcherKey, from: Revision) {
+        if let Some(overtaken) = self.unsynced.overtaken_mut(key) {
+            overtaken.refused_at = Some(from);
+        }
+    }
+
+    /// Begins the turn of an unsynced watcher. Returns where its next events are, or `None` if the turn is over.
+    pub(super) fn begin_turn(
+        &mut self,
+        shared: &SharedStream,
+        key: WatcherKey,
+        out: &mut dyn Outbox,
+    ) -> Result<Option<Origin>, Stop> {
+        if self.is_in_gap(key) {
+            self.continue_gap(key, out)?;
+            return Ok(None);
+        }
+        let Some(facts) = self.facts_of(key)? else {
+            return Ok(Some(Origin::History));
+        };
+
+        let watcher = self.watchers.existing_mut(key)?;
+        let id = watcher.id;
+        match decide(&facts) {
+            Outcome::Skip => {
+                watcher.from = facts.end;
+                self.unsynced.retry_turn(key);
+                self.count_survival(key, Origin::History);
+            }
+            Outcome::Events(Origin::History) => return Ok(Some(Origin::History)),
+            Outcome::Events(origin) => {
+                // Its chunks will be in memory, but previous values and large responses still have to be read there.
+                self.bypass_memory(key, facts.from, Some(facts.end));
+                self.count_survival(key, origin);
+                return Ok(Some(origin));
+            }
+            Outcome::NetChanges => return Err(self.read_page(key, None)?.into()),
+            Outcome::Compacted => {
+                let newest = self.tip.compacted.unwrap_or_default();
+                self.cancel_compacted(shared, id, facts.end.max(newest));
+            }
+            Outcome::Survey => {
+                let range = watcher.span.range();
+                return Err(self.read_survey(key, range, facts.from));
+            }
+            Outcome::AwaitArchive => self.unsynced.park(key, facts.archived),
+            Outcome::AskSource(ask) => self.make_remote(shared, key, facts.from, facts.from, ask),
+        }
+        Ok(None)
+    }
+
+    /// Returns the facts about an unsynced watcher, or `None` if it isn't overtaken.
+    fn facts_of(&mut self, key: WatcherKey) -> Result<Option<Facts>, InternalError> {
+        let history = self.hub.history.view();
+        let watcher = self.watchers.existing_mut(key)?;
+        if Some(watcher.from) >= history.compacted() {
+            return Ok(None);
+        }
+
+        let from = watcher.from;
+        let options = watcher.options;
+        let span = watcher.span.clone();
+        let mut facts = self.facts(&*history, &span.range(), options, from);
+
+        let overtaken = self.unsynced.overtaken(key);
+        if let Some(overtaken) = overtaken {
+            overtaken.complete(&mut facts);
+        }
+        facts.is_in_memory = facts.missed != Some(Missed::Nothing)
+            && overtaken.is_none_or(|overtaken| from >= overtaken.memory_from)
+            && self.chunks.in_memory(from, Some(&span)).is_some();
+        Ok(Some(facts))
+    }
+
+    /// Returns the facts that need neither the disk nor an earlier turn.
+    fn facts(
+        &self,
+        history: &dyn HistoryView,
+        range: &KeyInterval,
+        options: Options,
+        from: Revision,
+    ) -> Facts {
+        let store = history.store();
+        Facts {
+            options,
+            from,
+            end: history.compacted().unwrap_or_default(),
+            floor: store.map_or(Revision::MAX, |view| view.reach().floor),
+            missed: store.map_or(Some(Missed::Unknown), |view| {
+                view.glance(range, from, FEW_KEYS)
+            }),
+            archived: self.hub.archived(),
+            is_in_memory: false,
+            has_source: self.remote.is_some(),
+        }
+    }
+
+    /// Counts a watcher once, however many turns it takes.
+    fn count_survival(&mut self, key: WatcherKey, origin: Origin) {
+        let Some(overtaken) = self.unsynced.overtaken_mut(key) else {
+            return;
+        };
+        if mem::replace(&mut overtaken.is_counted, true) {
+            return;
+        }
+
+        let totals = &self.hub.totals;
+        match origin {
+            Origin::History => totals.survived_quiet.add(1),
+            Origin::Kept { .. } | Origin::Remains => totals.survived_kept.add(1),
+            Origin::Archive { .. } => totals.survived_archive.add(1),
+        }
+    }
+
+    fn read_survey(&mut self, watcher: WatcherKey, range: KeyInterval, from: Revision) -> Stop {
+        let begun = match self.unsynced.overtaken(watcher) {
+            Some(Overtaken {
+                survey: Some(Survey::Unfinished(gap)),
+                ..
+            }) => Some(gap.clone()),
+            _ => None,
+        };
+        self.unsynced.retry_turn(watcher);
+        self.chunks
+            .read(Request::Survey {
+                watcher,
+                range,
+                from,
+                begun,
+            })
+            .into()
+    }
+
+    pub(super) fn survey_done(&mut self, key: WatcherKey, survey: Survey) {
+        // The watcher may have been cancelled during the read.
+        let Some(overtaken) = self.unsynced.overtaken_mut(key) else {
+            return;
+        };
+        // The cursor must not move during a survey.
+        overtaken.memory_from = survey.end();
+        overtaken.survey = Some(survey);
+
+        // A way that suited history says nothing about other origins.
+        self.unsynced.set_way(key, Way::Undecided);
+        // A survey of many reads must not hold up the synced watchers.
+        self.fairness.unsynced_first = false;
+    }
+
+    /// Forgets what was known about a watcher, because a read has found its events gone.
+    pub(super) fn decide_again(
+        &mut self,
+        shared: &SharedStream,
+        key: WatcherKey,
+    ) -> Result<(), InternalError> {
+        let compacted = self.hub.history.view().compacted().unwrap_or_default();
+        if self.watchers.existing_mut(key)?.state == SyncState::Victim {
+            self.fall_behind(
+                key,
+                self.synced.batch_from(),
+                self.synced.behind_since_unix_ms(),
+            )?;
+        }
+
+        let watcher = self.watchers.existing_mut(key)?;
+        let id = watcher.id;
+        let from = watcher.from;
+        let Some(overtaken) = self.unsynced.overtaken_mut(key) else {
+            return Ok(());
+        };
+        if let Some(page) = &overtaken.page {
+            // The rest would describe another revision than the changes that were sent.
+            let end = page.rest.end();
+            self.cancel_compacted(shared, id, compacted.max(end));
+            return Ok(());
+        }
+
+        let failures = &mut overtaken.failures;
+        if (failures.from, failures.compacted) != (from, compacted) {
+            *failures = Failures {
+                from,
+                compacted,
+                count: 0,
+            };
+        }
+        failures.count = failures.count.saturating_add(1);
+        overtaken.survey = None;
+        overtaken.memory_from = compacted;
+        Ok(())
     }
 }

@@ -2,12 +2,12 @@
 
 use std::task::Poll;
 
-use prost::Message as _;
 use stentor_proto::Revision;
+use stentor_proto::etcdserverpb::watch_response::GapPart;
 
 use super::{Core, Work};
 use crate::engine::{SourceItem, StoreRevisions, StreamError};
-use crate::history::failure::ReadFailure;
+use crate::overtaken::Ask;
 use crate::stream::SharedStream;
 use crate::stream::remote::{self, RemoteWatcher};
 use crate::stream::reply::Reply;
@@ -36,24 +36,21 @@ impl Core {
             .is_some_and(|remote| remote.is_checking())
     }
 
-    /// Lets the source serve a local watcher from `from` on. Returns false if there is no source.
+    /// Lets the source serve a local watcher from `from` on.
     pub(super) fn make_remote(
         &mut self,
         shared: &SharedStream,
         key: WatcherKey,
         from: Revision,
         floor: Revision,
-    ) -> bool {
-        if self.remote.is_none() {
-            return false;
-        }
+        ask: Ask,
+    ) {
         if let (Some(mut watcher), Some(remote)) = (self.detach(shared, key), &mut self.remote) {
             watcher.from = from;
             watcher.state = SyncState::Synced;
             watcher.notification = Notification::None;
-            remote.add(watcher, floor);
+            remote.add(watcher, floor, ask);
         }
-        true
     }
 
     /// Queues the next responses from the source. A watcher that has reached the local history continues there.
@@ -68,14 +65,23 @@ impl Core {
         let watcher = &mut remote.watcher;
         match item {
             SourceItem::Events(events) => {
-                let count = events.len() as u64;
-                let bytes = events.iter().map(|event| event.encoded_len() as u64).sum();
-                watcher.count(count, bytes);
-                self.usage.sent.events += count;
-                self.usage.sent.bytes += bytes;
+                self.usage.count_sent(watcher, &events);
                 for response in remote::responses(watcher, events, &self.options) {
                     self.output.reply(Reply::Remote(Box::new(response)));
                 }
+            }
+            SourceItem::Gap(part, revision, events) => {
+                self.usage.count_sent(watcher, &events);
+                self.output.reply(Reply::Gap {
+                    id,
+                    part,
+                    revision,
+                    events,
+                });
+                if part != GapPart::End {
+                    return Work::Done;
+                }
+                watcher.from = revision.next();
             }
             SourceItem::Progress(revision) if revision < watcher.from => {}
             SourceItem::Progress(revision) => {
@@ -84,12 +90,21 @@ impl Core {
                     self.output.reply(Reply::Progress { id, revision });
                 }
             }
+            SourceItem::Compacted(_) if remote.ask == Ask::EventsOnly => {
+                if let Some(watcher) = all.remove(id) {
+                    let from = watcher.from;
+                    let key = self.make_local(shared, watcher);
+                    self.bypass_memory(key, from, tip.compacted);
+                    self.source_refused(key, from);
+                }
+                return Work::Done;
+            }
             SourceItem::Compacted(compacted) => {
-                self.cancel_with(shared, id, ReadFailure::Compacted(compacted));
+                self.cancel_compacted(shared, id, compacted);
                 return Work::Done;
             }
             SourceItem::Failed(reason) => {
-                self.cancel_with(shared, id, ReadFailure::Failed(reason));
+                self.cancel_failed(shared, id, reason);
                 return Work::Done;
             }
             SourceItem::Lost => return self.close_with_positions(shared, tip),
@@ -99,10 +114,17 @@ impl Core {
             && remote::is_in_copy(from, tip.compacted)
             && let Some(watcher) = all.remove(id)
         {
-            let key = self.add(shared, watcher);
-            self.start(shared, key, from, from.previous(), self.hub.announced());
+            self.make_local(shared, watcher);
         }
         Work::Done
+    }
+
+    /// Lets a watcher that was remote continue at its cursor.
+    fn make_local(&mut self, shared: &SharedStream, watcher: Watcher) -> WatcherKey {
+        let from = watcher.from;
+        let key = self.add(shared, watcher);
+        self.start(shared, key, from, from.previous(), self.hub.announced());
+        key
     }
 
     /// Requests a progress notification of its own for each selected remote watcher.
@@ -134,7 +156,7 @@ impl Core {
             .map(|watcher| watcher.id)
             .collect();
         for id in void {
-            self.cancel_with(shared, id, ReadFailure::Compacted(below));
+            self.cancel_compacted(shared, id, below);
         }
         Work::Done
     }

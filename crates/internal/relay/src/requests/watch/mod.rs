@@ -4,9 +4,10 @@
 //! of each new watcher, and `decision.rs` lets the service refuse it at its place in the stream.
 //!
 //! Through `source.rs`, the service gets the events that the copy lacks: those before its history, and those of keys
-//! without the prefix.
+//! without the prefix. If the source has compacted them, `gap.rs` asks it for the net changes.
 
 mod decision;
+mod gap;
 mod requests;
 mod source;
 

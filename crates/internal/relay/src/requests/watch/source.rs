@@ -12,12 +12,14 @@ use stentor_client::request::{ReadPoint, WatchBuilder};
 use stentor_client::{Error, ErrorKind, Interruption, WatchItem};
 use stentor_proto::etcdserverpb::WatchCreateRequest;
 use stentor_proto::etcdserverpb::watch_create_request::FilterType;
+use stentor_proto::etcdserverpb::watch_response::GapPart;
 use stentor_proto::{KeyInterval, Revision};
 use stentor_transport::ClientId;
 use stentor_watch::engine::{PermissionCheck, Source, SourceItem, SourceWatch};
 use tokio::sync::{Notify, Semaphore};
-use tokio::time::{Instant, sleep};
+use tokio::time::{Instant, sleep, timeout};
 
+use super::gap::SourceGap;
 use super::requests::range_of;
 use crate::copy::CopyError;
 use crate::pair::{event_to_wire, to_client_range};
@@ -67,6 +69,7 @@ impl Source for CallerSource {
             client,
             request,
             items: None,
+            is_in_gap: false,
             progress: Arc::default(),
         })
     }
@@ -101,6 +104,8 @@ struct SourceFeed {
     request: WatchCreateRequest,
     /// `None` until the stream wants an item.
     items: Option<ReadAhead<SourceItem>>,
+    /// True if the stream has taken the beginning of a gap, but not its end.
+    is_in_gap: bool,
     progress: Arc<Notify>,
 }
 
@@ -139,13 +144,18 @@ impl SourceWatch for SourceFeed {
                             .last()
                             .and_then(|e| e.kv.as_ref())
                             .map(|kv| kv.mod_revision),
-                        SourceItem::Progress(revision) => Some(revision.get()),
+                        SourceItem::Progress(revision) | SourceItem::Gap(_, revision, _) => {
+                            Some(revision.get())
+                        }
                         _ => None,
                     };
                     let next = last.unwrap_or(0).saturating_add(1);
                     self.request.start_revision = self.request.start_revision.max(next);
+                    self.is_in_gap =
+                        matches!(item, SourceItem::Gap(GapPart::Begin | GapPart::Changes, ..));
                     return Poll::Ready(item);
                 }
+                Some(Err(Discarded)) if self.is_in_gap => return Poll::Ready(SourceItem::Lost),
                 // The source sends the events again.
                 Some(Err(Discarded)) => self.items = None,
                 None => return Poll::Ready(SourceItem::Lost),
@@ -160,7 +170,7 @@ impl SourceWatch for SourceFeed {
 
 fn size(item: &SourceItem) -> usize {
     match item {
-        SourceItem::Events(events) => events
+        SourceItem::Events(events) | SourceItem::Gap(_, _, events) => events
             .iter()
             .map(|event| event.encoded_len() + size_of_val(event))
             .sum(),
@@ -168,10 +178,7 @@ fn size(item: &SourceItem) -> usize {
     }
 }
 
-/// Watches the source with the relay's own credentials. The source has permitted the watcher to the caller.
-///
-/// Watchers share streams, on which one with a full buffer is cancelled and created again. So one that replays history,
-/// or has filled its buffer, gets its own stream with backpressure, if `backpressure` has a permit left.
+/// Yields the events of a watcher. Where the source has compacted them, yields its net changes if those were requested.
 fn items(
     relay: Arc<Relay>,
     backpressure: Arc<Semaphore>,
@@ -180,11 +187,59 @@ fn items(
 ) -> impl Stream<Item = SourceItem> + Send {
     stream! {
         relay.metrics.source_watches.inc();
-        let is_copied = relay.source().is_copied(&range_of(&request));
+        loop {
+            let mut compacted = None;
+            let wants_net_changes = request.net_changes;
+            for await item in events(&relay, &backpressure, &mut request, &progress) {
+                match item {
+                    SourceItem::Compacted(_) if wants_net_changes => compacted = Some(item),
+                    item => yield item,
+                }
+            }
+            let Some(compacted) = compacted else { return };
+
+            // A client that reads its gap slowly applies backpressure at the source.
+            let permit = timeout(STALL_TIMEOUT, backpressure.acquire()).await;
+            let begun = match permit {
+                Ok(_) => Box::pin(SourceGap::begin(&relay, request.clone())).await,
+                Err(_) => None,
+            };
+            let Some((mut gap, mut item)) = begun else {
+                yield compacted;
+                return;
+            };
+
+            while let SourceItem::Gap(GapPart::Begin | GapPart::Changes, ..) = item {
+                yield item;
+                item = gap.next().await;
+            }
+            let SourceItem::Gap(_, revision, _) = item else {
+                yield item;
+                return;
+            };
+            request.start_revision = revision.next().get();
+            drop((gap, permit));
+            yield item;
+        }
+    }
+}
+
+/// Watches the source with the relay's own credentials. The source has permitted the watcher to the caller.
+///
+/// Watchers share streams, on which one with a full buffer is cancelled and created again. So one that replays history,
+/// or has filled its buffer, gets its own stream with backpressure, if `backpressure` has a permit left.
+fn events(
+    relay: &Relay,
+    backpressure: &Semaphore,
+    request: &mut WatchCreateRequest,
+    progress: &Notify,
+) -> impl Stream<Item = SourceItem> + Send {
+    stream! {
+        let is_copied = relay.source().is_copied(&range_of(request));
         let mut permit = if is_copied { backpressure.try_acquire().ok() } else { None };
         let mut has_own_stream = false;
         loop {
-            let mut builder = builder(&relay, &request);
+            let mut builder = builder(relay, request);
             if permit.is_some() {
                 builder = builder.backpressure();
                 has_own_stream = true;
