@@ -133,3 +133,14 @@ fn huge_keys_are_exact_and_travel_in_pieces() {
     let mut gap = gap_of(&view, &KeyInterval::prefix("k"), from);
     assert_eq!(next_page(&view, &mut gap, 100_000).unwrap().len(), 1);
 }
+
+#[test]
+fn a_burst_of_deletes_in_a_long_period_ages_out_in_parts() {
+    let store = open(&Disk::new(), 2_000);
+    let later = Revision::new(1 << 40).unwrap();
+    store.write(|group| group.copy_changes(&[], later)).unwrap();
+    churn(&store, (0..100).map(job));
+    store.finish_compactions().unwrap();
+
+    assert!((1_500..=2_000).contains(&store.view().kept_tombstone_bytes()));
+}

@@ -6,8 +6,9 @@ use stentor_mvcc::snapshot::RestoreOptions;
 use stentor_mvcc::{Missed, Options, Store};
 use stentor_proto::KeyInterval;
 use stentor_proto::etcdserverpb::{DeleteRangeRequest, PutRequest};
+use stentor_proto::mvccpb::{Event, KeyValue};
 
-use super::{for_replica, restored, survey, tombstone_files};
+use super::{for_replica, gap_of, next_page, restored, survey, tombstone_files};
 use crate::model::revision;
 
 const RECORDS: [&[u8]; 2] = [b"discarded", b"discarded/deletes"];
@@ -238,4 +239,37 @@ fn puts_do_not_write_the_records() {
     let store = open(&Disk::new());
     put(&store, "k");
     assert_eq!(store.engine().get(Family::Meta, RECORDS[0]).unwrap(), None);
+}
+
+#[test]
+fn a_copied_put_without_its_predecessor_may_not_be_the_only_change() {
+    let pair = KeyValue {
+        key: "k".into(),
+        create_revision: 2,
+        mod_revision: 3,
+        version: 2,
+        ..Default::default()
+    };
+    let event = Event {
+        kv: Some(pair),
+        ..Default::default()
+    };
+    let store = open(&Disk::new());
+    store
+        .write(|group| group.copy_changes(&[event], revision(3)))
+        .unwrap();
+    compact(&store);
+
+    let missed = survey(&store.view(), &KeyInterval::key("k"), revision(2), 0);
+    assert_eq!(missed, Missed::LastChanges);
+}
+
+#[test]
+fn a_gap_does_not_continue_on_an_older_store() {
+    let older = open(&Disk::new());
+    let newer = open(&Disk::new());
+    churn(&newer);
+
+    let mut gap = gap_of(&newer.view(), &KeyInterval::all(), revision(2));
+    assert_eq!(next_page(&older.view(), &mut gap, 0), None);
 }
