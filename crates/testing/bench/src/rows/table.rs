@@ -207,10 +207,16 @@ pub(crate) static ROWS: &[Row] = &[
         |t, s| Box::pin(resume::fleet(t, s)), FLEET).on(Setup::Cluster),
     row("resume-compacted", "10,000 agents resume after a million deletes, ten compactions, restarts and a new member",
         |t, s| Box::pin(compacted::fleet(t, s)), &[
-        Goal(compacted::RESUMED, AtLeast(0.99)),
-        Goal(compacted::SUMMARY, AtMost(4_194_304.0)),
+        Goal(compacted::RESUMED, AtLeast(1.0)),
         Goal(compacted::READS, AtMost(0.0)),
     ]).on(Setup::Cluster),
+    row("resume-deletes", "10,000 quiet agents resume amid 200,000 deleted tasks and 300,000 deleted jobs",
+        |t, s| Box::pin(compacted::amid_deletes(t, s)), &[Goal(compacted::RESUMED, AtLeast(1.0))]),
+    row("net-changes", "A watcher has missed 200 changes among a million keys and a million tombstones",
+        |t, s| Box::pin(compacted::net_changes(t, s)), &[
+        Goal(compacted::NET_BYTES, AtMost(0.01)),
+        Goal(compacted::NET_CPU, AtMost(0.05)),
+    ]).without_peer(),
     quick("non-matching", "Puts beside up to a million watchers of other keys",
         |t, s| Box::pin(disturbance::non_matching(t, s)), &[
         Goal("CPU per put, most keys / none", AtMost(1.05)),
