@@ -1,7 +1,7 @@
 //! What is known about the changes that compaction has discarded, so that a watcher can tell what it has missed.
 //!
 //! The store knows each key's *last* change before the compacted revision. If that is a put, the key index keeps it. A
-//! delete is written to a [file] of tombstones before it leaves the index. The oldest files age out, and leave only a
+//! delete is written to a [file](mod@file) of tombstones before it leaves the index. The oldest files age out, and leave only a
 //! coarse [trace]. docs/design/watch.md has the design.
 
 mod extend;

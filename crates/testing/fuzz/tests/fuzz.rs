@@ -45,5 +45,6 @@ targets! {
     snapshot: stentor_fuzz::targets::SNAPSHOT;
     snapshot_file: stentor_fuzz::targets::SNAPSHOT_FILE;
     stored_records: stentor_fuzz::targets::STORED_RECORDS;
+    tombstones: stentor_fuzz::targets::TOMBSTONES;
     torn_log: stentor_fuzz::targets::TORN_LOG;
 }

@@ -144,3 +144,28 @@ fn a_burst_of_deletes_in_a_long_period_ages_out_in_parts() {
 
     assert!((1_500..=2_000).contains(&store.view().kept_tombstone_bytes()));
 }
+
+#[cfg(feature = "rocksdb")]
+#[test]
+fn unused_files_are_removed_but_stay_readable_for_older_views() {
+    use stentor_mvcc::engine::rocksdb::RocksDbEngine;
+
+    let directory = tempfile::tempdir().unwrap();
+    let engine = RocksDbEngine::open(directory.path(), &Default::default()).unwrap();
+    let store = Store::open(engine, Options::default()).unwrap();
+    let left_by_a_crash = directory.path().join("STENTOR-TOMBSTONES-3.TMP");
+    std::fs::write(&left_by_a_crash, "").unwrap();
+
+    let from = churn(&store, (0..1).map(job));
+    store.finish_compactions().unwrap();
+    churn(&store, (1..2).map(job));
+    let older = store.view();
+    store.finish_compactions().unwrap();
+
+    assert_eq!(tombstone_files(&store), ["tombstones-7"]);
+    assert!(!left_by_a_crash.exists());
+    assert_eq!(
+        survey(&older, &KeyInterval::key(job(0)), from, 0),
+        Missed::LastChanges
+    );
+}

@@ -19,6 +19,7 @@ mod snapshot;
 mod snapshot_file;
 mod store;
 mod stored;
+mod tombstones;
 mod torn_log;
 
 pub use checkpoint::INDEX_CHECKPOINT;
@@ -38,6 +39,7 @@ pub use responses::RESPONSES;
 pub use snapshot::SNAPSHOT;
 pub use snapshot_file::SNAPSHOT_FILE;
 pub use stored::STORED_RECORDS;
+pub use tombstones::TOMBSTONES;
 pub use torn_log::TORN_LOG;
 
 use crate::Target;
@@ -62,5 +64,6 @@ pub const ALL: &[&Target] = &[
     &SNAPSHOT,
     &SNAPSHOT_FILE,
     &STORED_RECORDS,
+    &TOMBSTONES,
     &TORN_LOG,
 ];
