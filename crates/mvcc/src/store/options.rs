@@ -27,6 +27,16 @@ pub struct Options {
     pub is_stopping: Arc<dyn Fn() -> bool + Send + Sync>,
 }
 
+impl Options {
+    /// Returns the defaults for an [engine in memory](crate::engine::memory), which keep only 4 MiB of tombstones.
+    pub fn in_memory() -> Options {
+        Options {
+            kept_tombstone_bytes: 4 << 20,
+            ..Options::default()
+        }
+    }
+}
+
 impl Default for Options {
     /// Returns options with durable writes and the system clock.
     fn default() -> Options {

@@ -24,6 +24,6 @@ impl Config {
         self.node.memory.unit_bytes /= 2;
         self.node.memory.cache_bytes /= 16;
         // The files of tombstones are in memory too.
-        self.node.kept_tombstone_bytes = 4 << 20;
+        self.node.kept_tombstone_bytes = stentor_mvcc::Options::in_memory().kept_tombstone_bytes;
     }
 }

@@ -9,7 +9,8 @@ use bytes::Bytes;
 use prometheus_client::metrics::counter::Counter;
 use stentor_mvcc::engine::memory::{Disk, MemoryEngine};
 use stentor_mvcc::engine::{
-    Batch, Blob, BlobWriter, DamageSignal, Durability, Engine, EngineError, Family, Op, Read, Scan, Sizes,
+    Batch, Blob, BlobWriter, DamageSignal, Durability, Engine, EngineError, Family, Op, Read, Scan,
+    Sizes,
 };
 use stentor_node::Received;
 

@@ -214,7 +214,8 @@ fn the_position_passes_only_complete_revisions() {
 #[test]
 fn watches_that_are_cancelled_while_they_read_history_lose_nothing() {
     let disk = Disk::new();
-    let open = || WatchableStore::on(MemoryEngine::open(&disk).unwrap()).unwrap();
+    let open =
+        || WatchableStore::on(MemoryEngine::open(&disk).unwrap(), Default::default()).unwrap();
     let store = open();
     // Each revision is sent in several pieces.
     for _ in 0..20 {

@@ -108,7 +108,10 @@ impl WatchableStore {
     /// data, [`Error::Io`] if it can't be read or created, and [`Error::Storage`] if the store is damaged.
     #[cfg(feature = "rocksdb")]
     pub fn open(directory: impl AsRef<std::path::Path>) -> Result<WatchableStore> {
-        WatchableStore::on(super::directory::open(directory.as_ref())?)
+        WatchableStore::on(
+            super::directory::open(directory.as_ref())?,
+            Options::default(),
+        )
     }
 
     /// Creates an empty store at revision 1, whose data is lost when it is closed.
@@ -116,13 +119,13 @@ impl WatchableStore {
     /// # Errors
     /// Returns [`Error::Io`] if its threads can't be started.
     pub fn in_memory() -> Result<WatchableStore> {
-        WatchableStore::on(MemoryEngine::default())
+        WatchableStore::on(MemoryEngine::default(), Options::in_memory())
     }
 
-    pub(crate) fn on(engine: impl Engine) -> Result<WatchableStore> {
+    pub(crate) fn on(engine: impl Engine, options: Options) -> Result<WatchableStore> {
         let options = Options {
             max_txn_ops: MAX_TXN_OPS,
-            ..Options::default()
+            ..options
         };
         let store = Arc::new(Store::open(engine, options).map_err(Error::storage)?);
         let kept = store.clone();
