@@ -636,10 +636,10 @@ fn batch_of<E>(group: &mut Group<'_, E>, base: &PublishedState) -> Batch {
             meta::encode_compaction(compacted, base.compaction_finished, base.compaction_begun);
         batch.put(Family::Meta, meta::COMPACTION, compaction);
     }
-    // A compacted store without this record would know nothing of its past.
-    let is_first_compaction = base.compacted.is_none() && group.compacted.is_some();
-    if is_first_compaction || group.floor != base.discarded.floor {
-        base.discarded.with_floor(group.floor).save(&mut batch);
+    // A new or restored store lacks this record, and would know nothing up to its new compacted revision after a restart.
+    if group.compacted != base.compacted || group.floor != base.discarded.floor {
+        let discarded = base.discarded.with_floor(group.floor);
+        discarded.save_after(&base.discarded, &mut batch);
     }
     // The log position shares the batch of the changes. Otherwise a crash between the two would make the log repeat or
     // skip entries.

@@ -273,3 +273,16 @@ fn a_gap_does_not_continue_on_an_older_store() {
     let mut gap = gap_of(&newer.view(), &KeyInterval::all(), revision(2));
     assert_eq!(next_page(&older.view(), &mut gap, 0), None);
 }
+
+#[test]
+fn a_restored_store_forgets_nothing_if_it_restarts_before_reclaiming() {
+    let original = open(&Disk::new());
+    churn(&original);
+    let disk = restored(original.snapshot("test").unwrap(), &Default::default());
+
+    let store = open(&disk);
+    put(&store, "busy");
+    store.compact(revision(6)).unwrap();
+    drop(store);
+    assert_eq!(first_start(&open(&disk), "quiet"), 6);
+}
