@@ -195,6 +195,7 @@ impl Member {
             hub,
             metrics: metrics.clone(),
             is_stopping: AtomicBool::new(false),
+            compacted_start: config.compacted_start,
             stays_read_only: config.read_only_after_disk_failure,
         });
         // A relay doesn't know the limit of its source.

@@ -610,6 +610,21 @@ pub struct DiagnosticsResponse {
     /// describes each cache with changes that the journal lacks, until an operator decides
     #[prost(string, repeated, tag = "21")]
     pub journal_disagreements: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+    #[prost(message, optional, tag = "22")]
+    pub watch_reach: ::core::option::Option<WatchReach>,
+}
+/// The oldest revisions at which a watcher can start on a member, by what it then receives. A relay reports its own copy.
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct WatchReach {
+    /// every watcher receives all its events
+    #[prost(int64, tag = "1")]
+    pub events: i64,
+    /// a watcher that has missed nothing resumes, and one that asks for them receives at least the net changes
+    #[prost(int64, tag = "2")]
+    pub net_changes: i64,
+    /// the same, but only if its range is far from the keys that were deleted since
+    #[prost(int64, tag = "3")]
+    pub far_from_deletes: i64,
 }
 /// An address on which a member listens.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]

@@ -19,6 +19,34 @@ fn from(start_revision: i64) -> WatchCreateRequest {
     }
 }
 
+#[tokio::test(start_paused = true)]
+async fn a_metric_tells_how_far_back_watchers_can_start() {
+    for (flag, expected) in [
+        ("--watch-survives-compaction=true", [5.0, 2.0, 2.0]),
+        ("--watch-survives-compaction=false", [5.0, 5.0, 5.0]),
+        ("--history-retention=1h", [2.0, 2.0, 2.0]),
+    ] {
+        let cluster = TestCluster::start(1, &[flag]).await;
+        for _ in 2..=5 {
+            cluster.put(1, "k", "v").await.unwrap();
+        }
+        compact(cluster.channel(1), 5).await;
+        until(|| cluster.member(1).node.view().complete_from().get() == 5).await;
+
+        for (reach, oldest) in ["events", "net_changes", "far_from_deletes"]
+            .iter()
+            .zip(expected)
+        {
+            let name = format!(r#"stentor_watch_oldest_revision{{reach="{reach}"}}"#);
+            assert_eq!(
+                cluster.scrape(1, &name).await,
+                Some(oldest),
+                "{reach} with {flag}"
+            );
+        }
+    }
+}
+
 /// etcd 15271: after a partition a watch went back in time, since it was resumed on a member that lagged.
 #[tokio::test(start_paused = true)]
 async fn a_watch_resumed_on_a_lagging_member_waits_for_new_events() {

@@ -1,7 +1,7 @@
 //! Evaluates what the members have reported. No advice may cost data or the majority, even if it is followed blindly.
 
 use stentor_proto::EtcdError;
-use stentor_proto::introspectionpb::DiagnosticsResponse;
+use stentor_proto::introspectionpb::{DiagnosticsResponse, WatchReach};
 
 use super::survey::{Cluster, Server};
 use super::{Check, Finding, Status};
@@ -46,6 +46,7 @@ pub(super) fn run(check: Check, cluster: &Cluster) -> Vec<Finding> {
         Check::Health => health(cluster, &mut found),
         Check::Voters => voters(cluster, &mut found),
         Check::Compaction => compaction(cluster, &mut found),
+        Check::Watches => watches(cluster, &mut found),
         Check::Quota => quota(cluster, &mut found),
         Check::Certificates => certificates(cluster, &mut found),
         Check::Backups => backups(cluster, &mut found),
@@ -227,6 +228,28 @@ fn voters(cluster: &Cluster, found: &mut Findings) -> String {
             voters / 2 + 1
         )
     }
+}
+
+/// Reports the reach that all members have, since a watcher may resume on any of them.
+fn watches(cluster: &Cluster, found: &mut Findings) -> String {
+    let mut common = WatchReach::default();
+    for (server, report) in found.reports(cluster) {
+        let Some(reach) = report.watch_reach else {
+            found.unknown(
+                server,
+                "this version doesn't report how far back watchers can start",
+            );
+            continue;
+        };
+        common.events = common.events.max(reach.events);
+        common.net_changes = common.net_changes.max(reach.net_changes);
+        common.far_from_deletes = common.far_from_deletes.max(reach.far_from_deletes);
+    }
+
+    format!(
+        "all events from revision {}; quiet ranges and net changes from {}, or from {} if far from deleted keys",
+        common.events, common.net_changes, common.far_from_deletes
+    )
 }
 
 fn compaction(cluster: &Cluster, found: &mut Findings) -> String {

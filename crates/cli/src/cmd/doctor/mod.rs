@@ -40,6 +40,8 @@ enum Check {
     Voters,
     /// The history is compacted
     Compaction,
+    /// How far back watchers can start
+    Watches,
     /// Less than 80 % of the quota is used, and the disk has room for a second store
     Quota,
     /// No certificate expires within 30 days

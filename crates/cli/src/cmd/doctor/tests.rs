@@ -1,5 +1,5 @@
 use stentor_proto::etcdserverpb::{Member, StatusResponse};
-use stentor_proto::introspectionpb::{CertificateFile, DiagnosticsResponse, Listener};
+use stentor_proto::introspectionpb::{CertificateFile, DiagnosticsResponse, Listener, WatchReach};
 
 use super::survey::{Cluster, Server};
 use super::*;
@@ -26,6 +26,11 @@ fn sound() -> Cluster {
         compacts_automatically: true,
         snapshot_interval_ms: 7 * DAY,
         scheduled_snapshot_unix_ms: NOW - 7 * DAY,
+        watch_reach: Some(WatchReach {
+            events: 90,
+            net_changes: 40,
+            far_from_deletes: 2,
+        }),
         log_syncs: 1_000,
         slow_log_syncs: 10,
         slow_log_sync_ms: 64,
@@ -324,4 +329,19 @@ fn members_on_a_journal_get_no_advice_about_a_majority_or_their_disks() {
         .unwrap()
         .journal_warning = "pg_dump holds back vacuum".into();
     assert!(findings(&cluster).contains(&"problem disk b: pg_dump holds back vacuum".to_owned()));
+}
+
+#[test]
+fn watches_reach_as_far_back_as_on_every_member() {
+    let mut cluster = sound();
+    cluster.servers[1].diagnostics.as_mut().unwrap().watch_reach = Some(WatchReach {
+        events: 70,
+        net_changes: 60,
+        far_from_deletes: 5,
+    });
+    assert_eq!(
+        checks::run(Check::Watches, &cluster)[0].message,
+        "all events from revision 90; quiet ranges and net changes from 60, or from 5 if far from deleted keys"
+    );
+    expect(1, |report| report.watch_reach = None, "unknown watches a");
 }

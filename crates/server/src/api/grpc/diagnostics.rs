@@ -7,15 +7,17 @@ use std::time::Duration;
 
 use prometheus_client::metrics::gauge::Gauge;
 use stentor_journal::DatabaseError;
-use stentor_node::{AutoCompaction, Leadership, LocalState, Node, Writes};
+use stentor_node::{AutoCompaction, History, Leadership, LocalState, Node, Writes};
 use stentor_proto::introspectionpb::{
     CertificateFile, DiagnosticsResponse, Listener, MemberDetails,
 };
 use stentor_transport::Url;
 use stentor_transport::tls_config::TlsConfig;
+use stentor_watch::engine::CompactedStart;
 
 use crate::config::Config;
 use crate::ops::metrics::{Metrics, SnapshotMetrics};
+use crate::ops::watchers::reach::reach;
 use crate::version;
 
 /// Duration above which a sync of the log is slow: the largest bound of its histogram below the default heartbeat.
@@ -26,6 +28,8 @@ pub(crate) struct Diagnostics {
     local: Arc<LocalState>,
     writes: Arc<Writes>,
     leadership: Arc<Leadership>,
+    history: Arc<History>,
+    compacted_start: CompactedStart,
     snapshots: SnapshotMetrics,
     /// Time at which a client last received a whole snapshot, or 0.
     pub(crate) snapshot_sent_unix_ms: Arc<AtomicU64>,
@@ -65,6 +69,8 @@ impl Diagnostics {
             local: node.local.clone(),
             writes: node.writes.clone(),
             leadership: node.leadership.clone(),
+            history: node.history.clone(),
+            compacted_start: config.compacted_start,
             snapshots: metrics.snapshots.clone(),
             snapshot_sent_unix_ms: Arc::default(),
             tls: config
@@ -135,6 +141,11 @@ impl Diagnostics {
                 .to_owned(),
             compacts_automatically: self.local.settings.auto_compaction != AutoCompaction::Off,
             compacted_unix_ms: self.local.compacted_unix_ms(),
+            watch_reach: Some(reach(
+                &self.local.view(),
+                &self.history,
+                self.compacted_start,
+            )),
             snapshot_interval_ms: milliseconds(&self.snapshots.interval),
             scheduled_snapshot_unix_ms: milliseconds(&self.snapshots.last_success),
             sent_snapshot_unix_ms: self.snapshot_sent_unix_ms.load(Ordering::Relaxed),

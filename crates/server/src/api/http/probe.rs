@@ -8,9 +8,10 @@ use stentor_node::{Consistency, Integrity, Node};
 use stentor_proto::EtcdError;
 use stentor_proto::etcdserverpb::RangeRequest;
 use stentor_state::AlarmKind;
-use stentor_watch::engine::Hub;
+use stentor_watch::engine::{CompactedStart, Hub};
 
 use crate::ops::metrics::Metrics;
+use crate::ops::watchers::reach::reach;
 
 /// Time without writes after which /livez fails, so that a supervisor restarts the member.
 const UNABLE_TO_WRITE_TIME: Duration = Duration::from_secs(60);
@@ -47,6 +48,7 @@ pub(crate) struct MemberProbe {
     pub(crate) hub: Arc<Hub>,
     pub(crate) metrics: Metrics,
     pub(crate) is_stopping: AtomicBool,
+    pub(crate) compacted_start: CompactedStart,
     /// If true, /livez doesn't fail when the member can't write.
     pub(crate) stays_read_only: bool,
 }
@@ -142,9 +144,9 @@ impl Probe for MemberProbe {
         self.metrics.set_watchers(&watch);
         self.metrics.measure_memory(&self.node, &watch);
         self.metrics.count_watching(&self.hub);
-        self.metrics
-            .watch
-            .tombstone_bytes
-            .set(self.node.view().kept_tombstone_bytes() as i64);
+
+        let view = self.node.view();
+        let reach = reach(&view, &self.node.history, self.compacted_start);
+        self.metrics.set_reach(&reach, view.kept_tombstone_bytes());
     }
 }

@@ -7,6 +7,7 @@ use prometheus_client::metrics::family::Family;
 use prometheus_client::metrics::gauge::Gauge;
 use prometheus_client::metrics::histogram::Histogram;
 use prometheus_client::registry::Registry;
+use stentor_proto::introspectionpb::WatchReach;
 use stentor_transport::metrics::Register as _;
 use stentor_watch::engine::{Gauges, Hub};
 
@@ -48,6 +49,9 @@ pub struct WatchMetrics {
     pub looked_up: Counter,
     /// Changes that were read from history in a scan.
     pub scanned: Counter,
+    oldest_with_events: Gauge,
+    oldest_with_net_changes: Gauge,
+    oldest_far_from_deletes: Gauge,
     streams: Gauge,
     behind: Gauge,
     synced: Gauge,
@@ -78,6 +82,11 @@ impl WatchMetrics {
             "Number of watchers that continued from a compacted revision: quiet, kept, archive or net_changes",
         );
         let by = |name| survived.get_or_create_owned(&[("by", name)]);
+        let oldest: Family<_, _> = registry.add(
+            "stentor_watch_oldest_revision",
+            "Oldest revision at which a watcher can start, by reach: events, net_changes or far_from_deletes",
+        );
+        let reach = |name| oldest.get_or_create_owned(&[("reach", name)]);
         let state = |name| watchers.get_or_create_owned(&[("state", name)]);
         let reason = |name| canceled.get_or_create_owned(&[("reason", name)]);
         let way = |name| changes.get_or_create_owned(&[("way", name)]);
@@ -110,6 +119,9 @@ impl WatchMetrics {
                 "stentor_watch_tombstone_bytes",
                 "Bytes of the tombstones that tell a watcher which keys were deleted in compacted revisions",
             ),
+            oldest_with_events: reach("events"),
+            oldest_with_net_changes: reach("net_changes"),
+            oldest_far_from_deletes: reach("far_from_deletes"),
             looked_up: way("lookup"),
             scanned: way("scan"),
             sent_bytes: registry.add("stentor_watch_sent_bytes", "Number of bytes of events sent to watchers"),
@@ -161,6 +173,15 @@ impl Metrics {
         metrics.held_bytes.set(gauge(gauges.bytes));
         metrics.watchers.set(gauge(gauges.watchers()));
         metrics.behind.set(gauge(gauges.unsynced + gauges.victims));
+    }
+
+    /// Records how far back watchers can start.
+    pub(crate) fn set_reach(&self, reach: &WatchReach, tombstone_bytes: usize) {
+        let metrics = &self.watch;
+        metrics.oldest_with_events.set(reach.events);
+        metrics.oldest_with_net_changes.set(reach.net_changes);
+        metrics.oldest_far_from_deletes.set(reach.far_from_deletes);
+        metrics.tombstone_bytes.set(tombstone_bytes as i64);
     }
 
     /// Updates the counters from the totals since the start.

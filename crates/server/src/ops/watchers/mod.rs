@@ -4,6 +4,7 @@
 //! watchers.
 
 mod lag;
+pub(crate) mod reach;
 mod rows;
 mod sampler;
 mod slow;
