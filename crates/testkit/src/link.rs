@@ -7,14 +7,14 @@ use std::collections::VecDeque;
 use std::io;
 use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
-use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize};
+use std::sync::atomic::{AtomicBool, AtomicU64};
 use std::time::Duration;
 
 use parking_lot::Mutex;
 use tokio::io::{
     AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _, DuplexStream, ReadHalf, WriteHalf,
 };
-use tokio::sync::watch;
+use tokio::sync::{Notify, watch};
 use tokio::time::{Instant, sleep, sleep_until};
 
 /// Bytes that a link buffers in each direction of a connection.
@@ -59,7 +59,8 @@ struct Faults {
     refuses: AtomicBool,
     drops_requests: AtomicBool,
     drops_responses: AtomicBool,
-    open: AtomicUsize,
+    /// For each open connection, oldest first, the signal that freezes it.
+    open: Mutex<Vec<Arc<Notify>>>,
     accepted: AtomicU64,
     disruptions: AtomicU64,
 }
@@ -93,6 +94,15 @@ impl Link {
         self.0.cuts.send_replace(());
     }
 
+    /// Lets one connection carry nothing until it is cut, like one that a firewall has forgotten. The oldest open
+    /// connection has the index 0.
+    ///
+    /// # Panics
+    /// Panics if there is no such connection.
+    pub fn freeze(&self, index: usize) {
+        self.0.open.lock()[index].notify_one();
+    }
+
     /// Cuts the connection that receives the last of this many further bytes from the server.
     pub fn cut_after(&self, bytes: usize) {
         *self.0.cut_after.lock() = Some(bytes);
@@ -123,7 +133,7 @@ impl Link {
 
     /// Returns the number of open connections.
     pub fn connections(&self) -> usize {
-        self.0.open.load(Relaxed)
+        self.0.open.lock().len()
     }
 
     /// Returns the number of connections so far, without refused ones.
@@ -162,10 +172,12 @@ impl Link {
             self.0.count_disruption();
             return Err(io::ErrorKind::ConnectionRefused.into());
         }
-        self.0.open.fetch_add(1, Relaxed);
+        let frozen = Arc::<Notify>::default();
+        self.0.open.lock().push(frozen.clone());
         Ok(Admission {
             link: self.0.clone(),
             cuts,
+            frozen,
         })
     }
 }
@@ -180,6 +192,7 @@ impl<T: AsyncRead + AsyncWrite + Send + Unpin + 'static> Stream for T {}
 pub struct Admission {
     link: Arc<Faults>,
     cuts: watch::Receiver<()>,
+    frozen: Arc<Notify>,
 }
 
 impl Admission {
@@ -190,15 +203,19 @@ impl Admission {
         server: Box<dyn Stream>,
     ) -> impl Future<Output = ()> + Send {
         self.link.accepted.fetch_add(1, Relaxed);
-        let (from_client, to_client) = tokio::io::split(client);
-        let (from_server, to_server) = tokio::io::split(server);
+        let (mut from_client, mut to_client) = tokio::io::split(client);
+        let (mut from_server, mut to_server) = tokio::io::split(server);
         async move {
-            let Admission { link, cuts } = &mut self;
+            let Admission { link, cuts, frozen } = &mut self;
             tokio::select! {
                 biased;
                 _ = cuts.changed() => link.count_disruption(),
-                () = link.forward(from_client, to_server, Direction::Requests) => {}
-                () = link.forward(from_server, to_client, Direction::Responses) => {}
+                () = frozen.notified() => {
+                    link.count_disruption();
+                    let _ = cuts.changed().await;
+                }
+                () = link.forward(&mut from_client, &mut to_server, Direction::Requests) => {}
+                () = link.forward(&mut from_server, &mut to_client, Direction::Responses) => {}
             }
         }
     }
@@ -206,7 +223,10 @@ impl Admission {
 
 impl Drop for Admission {
     fn drop(&mut self) {
-        self.link.open.fetch_sub(1, Relaxed);
+        self.link
+            .open
+            .lock()
+            .retain(|frozen| !Arc::ptr_eq(frozen, &self.frozen));
     }
 }
 
@@ -220,8 +240,8 @@ impl Faults {
     /// Forwards data in one direction until the connection ends.
     async fn forward(
         &self,
-        mut from: ReadHalf<Box<dyn Stream>>,
-        mut to: WriteHalf<Box<dyn Stream>>,
+        from: &mut ReadHalf<Box<dyn Stream>>,
+        to: &mut WriteHalf<Box<dyn Stream>>,
         direction: Direction,
     ) {
         let drops = match direction {
@@ -233,7 +253,7 @@ impl Faults {
         let mut under_way = VecDeque::new();
         loop {
             let next = match under_way.pop_front() {
-                None => self.read(&mut from, &mut buffer).await,
+                None => self.read(from, &mut buffer).await,
                 next => next,
             };
             let Some((sent, piece)) = next else { return };
@@ -245,7 +265,7 @@ impl Faults {
             let read_on = async {
                 while matches!(self.mode(), Mode::Slow(_))
                     && under_way.len() < MAX_UNDER_WAY
-                    && let Some(later) = self.read(&mut from, &mut buffer).await
+                    && let Some(later) = self.read(from, &mut buffer).await
                 {
                     under_way.push_back(later);
                 }

@@ -170,8 +170,15 @@ impl Memory {
 
     /// Returns how many bytes of entries may be on their way to a follower's disk. With the smallest
     /// budget, that fills a gigabit link with a round trip of 100 ms.
-    pub(crate) fn replication_window_bytes(&self) -> u64 {
-        3 * self.unit_bytes as u64
+    pub fn replication_window_bytes(&self) -> usize {
+        3 * self.unit_bytes
+    }
+
+    /// Returns how many bytes of committed entries may wait for the applier, before a member stops
+    /// reading those of others. It is generous, since a follower that falls behind the leader's log
+    /// needs a whole snapshot.
+    pub(crate) fn backlog_bytes(&self) -> usize {
+        (self.buffer_bytes / 3).max(3 * self.replication_window_bytes())
     }
 }
 

@@ -25,7 +25,7 @@ mod wire;
 
 pub use error::{Refused, ReplicaError};
 pub use membership::{Change, Membership};
-pub use message::Message;
+pub use message::{Lane, Message};
 pub use payload::Payload;
 pub use replica::{
     Committed, Fetched, Follower, LogRead, LogWrite, Options, Outputs, RaftStatus, Replica, Role,

@@ -13,7 +13,30 @@ use crate::storage;
 #[derive(Clone, Debug)]
 pub struct Message(pub(crate) eraftpb::Message);
 
+/// The two classes of messages. Each should have a connection of its own, so that control messages
+/// never queue behind entries.
+///
+/// Raft is safe in any order of delivery, but it repeats work unless each lane keeps its order.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Lane {
+    /// Heartbeats, votes, acknowledgements and read indexes. They are all small.
+    Control,
+    /// Appends, forwarded proposals, and the messages that shouldn't overtake them.
+    Entries,
+}
+
 impl Message {
+    /// Returns the lane on which the message should travel.
+    pub fn lane(&self) -> Lane {
+        match self.0.msg_type {
+            // That includes empty appends. One that overtook entries would report them as lost.
+            MessageType::MsgAppend | MessageType::MsgPropose => Lane::Entries,
+            // The successor of a leader needs its last entries to win the election.
+            MessageType::MsgTimeoutNow => Lane::Entries,
+            _ => Lane::Control,
+        }
+    }
+
     /// Id of the receiver.
     pub fn to(&self) -> u64 {
         self.0.to

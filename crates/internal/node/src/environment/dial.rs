@@ -25,7 +25,7 @@ const HEAD_START: Duration = Duration::from_millis(250);
 /// Idle time after which a connection is pinged.
 pub(crate) const KEEPALIVE: Duration = Duration::from_secs(1);
 
-/// Minimum keepalive timeout for store transfers, where pings queue behind up to a megabyte of data.
+/// Minimum keepalive timeout for store transfers, where pings queue behind all data in the socket's buffer.
 const BULK_KEEPALIVE: Duration = Duration::from_secs(20);
 
 /// Byte stream to another member.

@@ -288,6 +288,7 @@ impl Replica {
             return;
         }
         self.undo_stale_acknowledgement(&message.0);
+        self.finish_probing(&message.0);
         if message.0.msg_type == MessageType::MsgHeartbeat {
             // Below the floor, a heartbeat may commit entries that this member has lost. Its log may have older entries
             // at those indexes, which must not be committed instead.

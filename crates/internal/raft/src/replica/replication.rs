@@ -4,6 +4,9 @@
 //! new entries by itself, to followers that have been sent all others. For older ones the storage
 //! gives it nothing, except what this module has chosen. It then sends an empty append, which
 //! carries the commit index and finds out whether messages were lost.
+//!
+//! Probes are empty too. The library repeats them after each heartbeat, and heartbeats overtake
+//! entries, so copies of the same entries would pile up on a slow link.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::ops::Range;
@@ -28,8 +31,6 @@ struct Window {
     /// The last index and the size of each append.
     appends: VecDeque<(u64, u64)>,
     bytes: u64,
-    /// Index at which the last append of this tick has started.
-    last_sent_from: Option<u64>,
     /// True while a [`LogRead`] for the follower is under way.
     is_reading: bool,
 }
@@ -98,10 +99,7 @@ impl Window {
 
     /// Returns whether the follower may be sent the next entries that it lacks.
     fn is_open(&self, progress: &Progress) -> bool {
-        // The library repeats a probe after each heartbeat, and thus after each round of reads.
-        let is_repetition = progress.state == ProgressState::Probe
-            && self.last_sent_from == Some(progress.next_idx);
-        !progress.is_paused() && !self.is_reading && !is_repetition
+        progress.state == ProgressState::Replicate && !progress.is_paused() && !self.is_reading
     }
 }
 
@@ -168,6 +166,7 @@ impl Replica {
     /// another one for the same follower, since the library sends one for every proposal.
     pub(super) fn track_appends(&mut self, messages: &mut Vec<Message>) {
         for append in messages.iter().filter(|message| is_append(message)) {
+            self.pause_probing(append.to);
             let Some(last) = append.entries.last() else {
                 continue;
             };
@@ -179,7 +178,6 @@ impl Replica {
             let window = self.window(append.to);
             window.appends.push_back((last.index, bytes));
             window.bytes += bytes;
-            window.last_sent_from = Some(append.index + 1);
         }
 
         let mut receivers = Vec::new();
@@ -197,12 +195,39 @@ impl Replica {
         messages.reverse();
     }
 
+    /// Sends no further probe until the follower has responded. The library pauses only after entries.
+    fn pause_probing(&mut self, follower: u64) {
+        if let Some(progress) = self.node.raft.mut_prs().get_mut(follower)
+            && progress.state == ProgressState::Probe
+        {
+            progress.pause();
+        }
+    }
+
+    /// Ends the probing of a follower if `response` confirms where its log ends. The library does so
+    /// only if the follower has more than it knew, which an empty probe can't bring about.
+    pub(super) fn finish_probing(&mut self, response: &Message) {
+        let is_acknowledgement = response.msg_type == MessageType::MsgAppendResponse
+            && !response.reject
+            && response.term == self.term();
+        if !is_acknowledgement || !self.is_leader() {
+            return;
+        }
+
+        if let Some(progress) = self.node.raft.mut_prs().get_mut(response.from)
+            && progress.state == ProgressState::Probe
+            && response.index == progress.matched
+            && response.index + 1 == progress.next_idx
+        {
+            progress.become_replicate();
+        }
+    }
+
     /// Sends an empty append to each follower whose window is full. If the window's appends or their
     /// acknowledgements were lost, nothing else would open it again.
     pub(super) fn tick_windows(&mut self) {
         let mut full = Vec::new();
-        for (&follower, window) in &mut self.windows.by_follower {
-            window.last_sent_from = None;
+        for (&follower, window) in &self.windows.by_follower {
             if window.bytes >= self.windows.max_bytes {
                 full.push(follower);
             }

@@ -1,6 +1,7 @@
 //! A follower that catches up.
 
 use super::*;
+use crate::Lane;
 
 const ENTRY_BYTES: usize = 100;
 const WINDOW_BYTES: usize = 5 * ENTRY_BYTES;
@@ -50,10 +51,22 @@ fn a_follower_that_has_lost_a_full_window_catches_up_one_window_at_a_time() {
 
 #[test]
 fn a_leader_commits_while_it_reads_entries_for_a_follower() {
-    let (mut cluster, _) = with_a_backlog();
+    let (mut cluster, mut third) = with_a_backlog();
+    cluster[1].replica.log().evict(u64::MAX);
+    cluster[1].replica.unreachable(3);
+    cluster[1].propose(1);
+    for probe in cluster[1]
+        .take_sent()
+        .into_iter()
+        .filter(|sent| sent.to() == 3)
+    {
+        third.replica.step(probe, 0).unwrap();
+    }
+
     let Member { replica, outputs } = &mut cluster[1];
-    replica.log().evict(u64::MAX);
-    replica.unreachable(3);
+    for response in third.take_sent() {
+        replica.step(response, 0).unwrap();
+    }
     replica.advance(outputs).unwrap();
     let read = replica.next_read().unwrap();
 
@@ -64,4 +77,27 @@ fn a_leader_commits_while_it_reads_entries_for_a_follower() {
 
     leader.replica.finish_read(read.run()).unwrap();
     assert!(leader.take_sent().iter().any(Message::has_entries));
+}
+
+#[test]
+fn heartbeats_that_overtake_a_probe_do_not_multiply_entries() {
+    let (mut cluster, third) = with_a_backlog();
+    cluster.insert(3, third);
+    cluster[1].replica.unreachable(3);
+
+    let mut delayed = Vec::new();
+    for _ in 0..20 {
+        cluster[1].replica.tick();
+        let mut sent = cluster[1].take_sent();
+        delayed.extend(sent.extract_if(.., |message| message.lane() == Lane::Entries));
+        cluster.deliver(sent);
+        let responses = cluster[3].take_sent();
+        cluster.deliver(responses);
+    }
+    assert!(delayed.len() > 1);
+    assert!(!delayed.iter().any(Message::has_entries));
+
+    cluster.deliver(delayed);
+    cluster.deliver_all();
+    assert_eq!(cluster[3].replica.last(), cluster[1].replica.last());
 }

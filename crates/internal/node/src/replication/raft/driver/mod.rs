@@ -4,6 +4,7 @@
 //!
 //! - `start.rs`: creates the driver, and elects a member that is the only voter.
 //! - `disk.rs`: runs the replica's writes and reads.
+//! - `room.rs`: decides whether there is room for more entries.
 //! - `outputs.rs`: handles what the replica wants sent, applied or installed.
 //! - `purge.rs`: deletes log entries that nobody needs any more.
 //! - `data_loss.rs`: detects that a member has lost data, and lets it take part again.
@@ -12,6 +13,7 @@ mod data_loss;
 mod disk;
 mod outputs;
 mod purge;
+mod room;
 mod start;
 
 use std::collections::BTreeMap;
@@ -42,7 +44,7 @@ use crate::environment::yield_to_ready_tasks;
 use crate::error::Halt;
 use crate::integrity::{Evidence, Integrity, Promises};
 use crate::local::{LocalState, Part, Retry};
-use crate::propose::{MAX_PENDING, Proposal};
+use crate::propose::Proposal;
 use crate::read_barrier::Waiter;
 use crate::replication::Feed;
 use crate::storage::ReceivedStore;
@@ -51,24 +53,11 @@ use crate::wait::until_instant;
 /// Size in bytes at which a group of proposals is closed.
 const MAX_GROUP_BYTES: usize = 1 << 20;
 
-/// Maximum number of entries that wait to be applied. Beyond it, no proposals are accepted.
-const MAX_UNAPPLIED: u64 = MAX_PENDING as u64;
-
-/// Maximum number of bytes of committed entries that wait for the applier. Beyond it, no proposals are accepted.
-const MAX_UNAPPLIED_BYTES: usize = 64 << 20;
-
-/// Like [`MAX_UNAPPLIED_BYTES`], for dropping the entries that other members send. It is much higher, since a follower
-/// that falls behind the leader's log needs a whole snapshot.
-const MAX_WAITING_BYTES: usize = 512 << 20;
-
 /// Number of ticks after which a read index request counts as lost, and is repeated.
 const READ_ROUND_TIMEOUT_TICKS: u32 = 5;
 
 /// Maximum number of messages accepted before the replica processes them, so that they share a sync.
 const MAX_EVENTS: usize = 256;
-
-/// Size in bytes at which no more messages are accepted, since their entries are written together.
-const MAX_EVENT_BYTES: usize = 64 << 20;
 
 /// The task that owns the replica.
 struct Driver {
@@ -78,8 +67,10 @@ struct Driver {
     feed: Feed,
     /// Index of the last installed snapshot, which contains all earlier membership changes.
     installed: u64,
-    /// Messages of other members and events about them.
+    /// Control messages of other members, and events about them.
     events: mpsc::Receiver<Event>,
+    /// Appends and proposals of other members.
+    entries: mpsc::Receiver<Vec<Message>>,
     peers: Arc<Peers>,
     /// Received store that the replica has yet to see.
     offered: Option<Offer>,
@@ -119,6 +110,7 @@ struct Offer {
 /// Next event of the driver.
 enum Input {
     Event(Event),
+    Entries(Vec<Message>),
     Stop,
     /// The tick that was due at this time.
     Tick(Instant),
@@ -218,6 +210,7 @@ impl Driver {
                 },
                 Some(read) = self.feed.reads.queue.recv() => Input::Read(read),
                 Some(event) = self.events.recv() => Input::Event(event),
+                Some(messages) = self.entries.recv(), if self.takes_entries() => Input::Entries(messages),
                 // Stop at once if the accepted proposals can't be logged or applied any more.
                 () = std::future::ready(()), if stop_deadline.is_some_and(|at| !self.can_finish(at)) => return Ok(()),
             };
@@ -233,6 +226,7 @@ impl Driver {
                 Input::Disk(completion) => self.complete(completion)?,
                 Input::Applied | Input::Retry => {}
                 Input::Event(event) => self.handle(event)?,
+                Input::Entries(messages) => self.step_entries(messages),
                 Input::Changed(index, change) => self.apply_change(index, change),
                 Input::Propose(proposal) => {
                     if self.is_busy || self.disk.is_slow() {
@@ -246,17 +240,7 @@ impl Driver {
             }
 
             self.feed.reads.gather();
-            // Take the queued messages too, so that they share this sync and aren't starved by proposals.
-            let mut count = 0;
-            let mut bytes = 0;
-            while count < MAX_EVENTS && bytes < MAX_EVENT_BYTES {
-                let Ok(event) = self.events.try_recv() else {
-                    break;
-                };
-                count += 1;
-                bytes += event.bytes();
-                self.handle(event)?;
-            }
+            self.take_queued_messages()?;
             if let Some(offer) = self.offered.take() {
                 self.offer_store(offer).await?;
             }
@@ -268,6 +252,37 @@ impl Driver {
             }
             self.start_disk_tasks();
             self.prepare_log().await;
+        }
+    }
+
+    /// Takes what other members have sent, so that it shares the next sync and isn't starved by proposals.
+    fn take_queued_messages(&mut self) -> Result<(), Halt> {
+        for _ in 0..MAX_EVENTS {
+            let Ok(event) = self.events.try_recv() else {
+                break;
+            };
+            self.handle(event)?;
+        }
+
+        // Only those that wait now are taken, since their size counts only once the replica has advanced.
+        for _ in 0..self.entries.len() {
+            if self.takes_entries()
+                && let Ok(messages) = self.entries.try_recv()
+            {
+                self.step_entries(messages);
+            }
+        }
+        Ok(())
+    }
+
+    fn step_entries(&mut self, messages: Vec<Message>) {
+        for message in messages {
+            // A member that can't write must not become the leader, since it would have to hand over at once.
+            let is_declined = message.is_timeout_now()
+                && (self.declines_leadership || self.local.health.blocker().is_some());
+            if !is_declined {
+                self.step(message);
+            }
         }
     }
 
@@ -303,15 +318,6 @@ impl Driver {
 
     fn handle(&mut self, event: Event) -> Result<(), Halt> {
         match event {
-            // Drop entries while the applier is far behind, to bound memory. The leader sends its entries again.
-            // Proposals of followers are lost, as if the connection had failed.
-            Event::Message(message)
-                if (message.has_entries() || message.is_proposal())
-                    && self.local.progress.waiting_bytes() >= MAX_WAITING_BYTES => {}
-            // A member that can't write must not become the leader, since it would have to hand over at once.
-            Event::Message(message)
-                if message.is_timeout_now()
-                    && (self.declines_leadership || self.local.health.blocker().is_some()) => {}
             Event::Message(message) => self.step(message),
             Event::Validate(message, reply) => {
                 let valid = self.replica.validate(&message, self.local.clock.unix_ms());
@@ -487,37 +493,7 @@ impl Driver {
     }
 
     fn is_idle(&self) -> bool {
-        self.feed.proposals.is_empty() && self.events.is_empty()
-    }
-
-    /// Returns whether proposals are accepted now. They wait while there is no leader, while this member transfers
-    /// leadership, and while the log or the applier lags.
-    fn takes_proposals(&self) -> bool {
-        self.retry.is_none()
-            && self.has_leader()
-            && !self.replica.is_transferring_leadership()
-            && self.is_log_keeping_up()
-            && self.is_applier_keeping_up()
-    }
-
-    fn is_log_keeping_up(&self) -> bool {
-        if self.is_alone() {
-            // There is nobody to send entries to, so they would only wait for the next write.
-            return !self.disk.is_writing();
-        }
-        // Forwarded proposals may keep the window full, so one group in each tick passes anyway.
-        !self.has_proposed_in_tick
-            || self.replica.pending_bytes() < self.local.settings.memory.replication_window_bytes()
-    }
-
-    fn is_applier_keeping_up(&self) -> bool {
-        self.local.progress.waiting_bytes() < MAX_UNAPPLIED_BYTES
-            && self
-                .replica
-                .last()
-                .index
-                .saturating_sub(self.local.progress.applied())
-                < MAX_UNAPPLIED
+        self.feed.proposals.is_empty() && self.events.is_empty() && self.entries.is_empty()
     }
 
     /// Returns true if accepted proposals can still be logged and applied.
@@ -619,16 +595,10 @@ impl Driver {
             self.feed.reads.alone.store(is_alone, Ordering::SeqCst);
         }
         // The applier wakes the driver when it reaches the first entry that anything waits for.
-        let lag = (!self.is_applier_keeping_up()).then(|| {
-            let last = self.replica.last().index;
-            (last + 1)
-                .saturating_sub(MAX_UNAPPLIED)
-                .max(self.local.progress.applied() + 1)
-        });
         self.local.progress.set_awaited(
             [
                 before_alone,
-                lag,
+                self.awaited_for_room(),
                 self.feed.reads.rounds.awaited(),
                 self.replica.blocking_change(),
             ]

@@ -20,7 +20,10 @@ use crate::node::Node;
 use crate::replication::raft::peers::{Peers, durable_indexes_in_log};
 use crate::replication::{self, Parts, Replication};
 
-/// Maximum number of queued messages from other members. Beyond it, the senders wait.
+/// Maximum number of queued batches of entries from other members, each of about a megabyte at most.
+const MAX_QUEUED_BATCHES: usize = 4;
+
+/// Maximum number of queued control messages from other members. Beyond it, the senders wait.
 const MAX_QUEUED_EVENTS: usize = 4_096;
 
 /// Prepares replication with Raft. If this member is the only voter, it has applied its whole log and has a lineage
@@ -33,12 +36,14 @@ pub(crate) fn join(parts: Parts, log: Log) -> Result<Replication, Halt> {
     let stop = parts.stop.clone();
     let view = local.view();
     let (event_queue, events) = mpsc::channel(MAX_QUEUED_EVENTS);
+    let (entry_queue, entries) = mpsc::channel(MAX_QUEUED_BATCHES);
     let durable_indexes = durable_indexes_in_log(&log, view.applied().index)
         .map_err(|e| Arc::new(ReplicaError::Read(e)))?;
     let peers = Arc::new(Peers::new(
         local.clone(),
         parts.integrity.clone(),
         event_queue,
+        entry_queue,
         durable_indexes,
     ));
     peers.update_members();
@@ -63,6 +68,7 @@ pub(crate) fn join(parts: Parts, log: Log) -> Result<Replication, Halt> {
         feed,
         installed: 0,
         events,
+        entries,
         peers: peers.clone(),
         received: None,
         catching_up: CatchingUp::default(),
@@ -120,7 +126,9 @@ fn options(local: &LocalState) -> Options {
             cluster::floor(&local.identity)
         },
         election_ticks: settings.election_ticks(),
-        max_inflight_bytes: settings.memory.replication_window_bytes(),
+        max_inflight_bytes: settings.memory.replication_window_bytes() as u64,
+        // The driver lets proposals wait instead: see `room.rs`.
+        max_uncommitted_bytes: u64::MAX,
         ..Options::new(local.id(), applied, membership)
     }
 }

@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use stentor_proto::EtcdError;
 use stentor_proto::peerpb::Sender;
+use stentor_raft::{Lane, Message};
 use tokio::sync::{mpsc, oneshot, watch};
 use tokio::time::timeout;
 use tonic::transport::Channel;
@@ -32,6 +33,8 @@ pub(crate) struct LinkContext {
     pub(super) integrity: Arc<Integrity>,
     /// Queue of the driver.
     pub(crate) events: mpsc::Sender<Event>,
+    /// The driver's queue for messages of [`Lane::Entries`], which it reads only while it has room for them.
+    pub(super) entries: mpsc::Sender<Vec<Message>>,
     pub(super) refusals: Refusals,
     /// Number of consecutive failed snapshot transfers, by receiver.
     pub(super) failed_transfers: parking_lot::Mutex<BTreeMap<u64, u32>>,
@@ -75,6 +78,21 @@ impl LinkContext {
     pub(crate) async fn send(&self, event: Event) -> Result<(), EtcdError> {
         self.events
             .send(event)
+            .await
+            .map_err(|_| EtcdError::Stopped)
+    }
+
+    /// Passes received messages to the driver. While entries wait here, flow control holds up their connection.
+    pub(crate) async fn deliver(&self, mut messages: Vec<Message>) -> Result<(), EtcdError> {
+        for message in messages.extract_if(.., |message| message.lane() == Lane::Control) {
+            self.send(Event::Message(message)).await?;
+        }
+
+        if messages.is_empty() {
+            return Ok(());
+        }
+        self.entries
+            .send(messages)
             .await
             .map_err(|_| EtcdError::Stopped)
     }

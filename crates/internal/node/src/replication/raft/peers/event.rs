@@ -9,7 +9,7 @@ use crate::storage::ReceivedStore;
 
 /// An input of the driver. A `u64` is the id of the other member.
 pub(crate) enum Event {
-    /// Raft message.
+    /// A control message of Raft.
     Message(Message),
     /// Asks whether the replica would accept this message now.
     Validate(Message, oneshot::Sender<Result<(), InvalidMessage>>),
@@ -50,14 +50,4 @@ pub(crate) enum Event {
     },
     /// The leader has committed a floor for this member.
     Floor(LogPosition),
-}
-
-impl Event {
-    /// Returns an upper bound of the bytes added to the next log write.
-    pub(crate) fn bytes(&self) -> usize {
-        match self {
-            Event::Message(message) => message.entry_bytes(),
-            _ => 0,
-        }
-    }
 }

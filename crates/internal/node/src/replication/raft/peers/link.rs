@@ -1,38 +1,32 @@
 //! The task that sends messages to one member.
+//!
+//! A link has a connection for each [`Lane`], and they open and close together. If heartbeats went on
+//! without a connection for entries, a leader that can't commit anything would stay in office.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use parking_lot::Mutex;
+use stentor_proto::peerpb::MessagesResponse;
 use stentor_proto::peerpb::peer_client::PeerClient;
-use stentor_proto::peerpb::{MessagesRequest, RaftMessage};
-use tokio::sync::mpsc;
-use tokio::time::{sleep, timeout};
-use tokio_stream::wrappers::ReceiverStream;
+use stentor_raft::Lane;
+use tokio::time::{Instant, sleep, timeout};
 use tokio_util::task::AbortOnDropHandle;
 use tonic::transport::Channel;
-use tonic::{Code, Status};
+use tonic::{Code, Status, Streaming};
 use tracing::{info, warn};
 
 use super::context::{LinkContext, REMOVED};
 use super::event::Event;
+use super::lane::{self, LaneReceiver, LaneSender, LaneStream};
 use crate::environment::KEEPALIVE;
-use crate::integrity::Mark;
-use crate::metrics::Outgoing;
-
-/// Maximum number of messages that wait for a link. Further ones are dropped.
-const MAX_WAITING_MESSAGES: usize = 4_096;
-
-/// Maximum number of requests that wait for the connection.
-const MAX_WAITING_REQUESTS: usize = 4;
-
-/// Size in bytes at which a request takes no further messages.
-const REQUEST_BYTES: usize = 1 << 20;
+use crate::settings::Settings;
 
 /// A link to one member; its task ends when this is dropped.
 pub(super) struct Link {
     remote: Arc<Remote>,
-    queue: mpsc::Sender<RaftMessage>,
+    control: LaneSender,
+    entries: LaneSender,
     _task: AbortOnDropHandle<()>,
 }
 
@@ -41,15 +35,65 @@ struct Remote {
     /// Locked before `unary`.
     urls: Mutex<Vec<String>>,
     is_open: AtomicBool,
-    /// True if the stream is open, but the member has stopped sending keepalives. It may only be cut off for a moment.
-    is_silent: AtomicBool,
+    /// For each lane, true if its stream is open but the keepalives have stopped. The member may only be cut off for a
+    /// moment.
+    silent_lanes: [AtomicBool; 2],
     /// What the member has said in its last keepalive.
     is_log_stalled: AtomicBool,
     unary: Mutex<UnaryChannel>,
-    metrics: Outgoing,
 }
 
-/// Channel for calls outside of the stream, to the address of the last connection.
+impl Remote {
+    fn has_silent_lane(&self) -> bool {
+        self.silent_lanes
+            .iter()
+            .any(|is_silent| is_silent.load(Ordering::Relaxed))
+    }
+
+    /// Reads the keepalives of one lane until its stream ends.
+    ///
+    /// # Errors
+    /// Also fails if they go on while the other lane is silent. The member is reachable then, so a new connection is
+    /// likely to work, and there is no reason to wait for the old one's ping to time out.
+    async fn read_keepalives(
+        &self,
+        lane: Lane,
+        mut keepalives: Streaming<MessagesResponse>,
+        settings: &Settings,
+    ) -> Result<(), Status> {
+        let silence_timeout = KEEPALIVE + settings.response_timeout();
+        let mut alone_since = None;
+        loop {
+            let keepalive = timeout(silence_timeout, keepalives.message()).await;
+            self.silent_lanes[lane as usize].store(keepalive.is_err(), Ordering::Relaxed);
+            let Ok(response) = keepalive else {
+                alone_since = None;
+                continue;
+            };
+            let Some(response) = response? else {
+                return Ok(());
+            };
+            if lane == Lane::Control {
+                self.is_log_stalled
+                    .store(response.is_log_stalled, Ordering::Relaxed);
+            }
+
+            // After a blackout, one connection recovers first, so the other gets some time.
+            if !self.has_silent_lane() {
+                alone_since = None;
+            } else if alone_since.get_or_insert_with(Instant::now).elapsed()
+                >= settings.response_timeout()
+            {
+                return Err(Status::unavailable(
+                    "one of the two connections has fallen silent",
+                ));
+            }
+        }
+    }
+}
+
+/// Channel for calls such as renewals, to the address of the last connection. While the link is open, it is the
+/// connection for control messages.
 struct UnaryChannel {
     url: String,
     channel: Result<Channel, Status>,
@@ -66,27 +110,31 @@ impl UnaryChannel {
 
 impl Link {
     pub(super) fn open(context: Arc<LinkContext>, to: u64, urls: Vec<String>) -> Link {
-        let (queue, messages) = mpsc::channel(MAX_WAITING_MESSAGES);
+        let metrics = &context.local.metrics.network;
+        let (control, control_queue) = lane::queue(metrics.outgoing(to));
+        let (entries, entries_queue) = lane::queue(metrics.outgoing(to));
+
         let url = urls.first().cloned().unwrap_or_default();
         let unary = Mutex::new(UnaryChannel::new(&context, &url));
-        let metrics = context.local.metrics.network.outgoing(to);
         let remote = Arc::new(Remote {
             urls: Mutex::new(urls),
             is_open: false.into(),
-            is_silent: false.into(),
+            silent_lanes: Default::default(),
             is_log_stalled: false.into(),
             unary,
-            metrics,
         });
+
         let task = LinkTask {
             remote: remote.clone(),
             context,
             to,
-            messages,
+            control: control_queue,
+            entries: entries_queue,
         };
         Link {
             remote,
-            queue,
+            control,
+            entries,
             _task: AbortOnDropHandle::new(tokio::spawn(task.run())),
         }
     }
@@ -100,10 +148,10 @@ impl Link {
         *self.remote.urls.lock() = urls;
     }
 
-    pub(super) fn send(&self, message: RaftMessage) {
-        // Messages beyond the capacity of the queue are dropped, as the network may do.
-        if self.queue.try_send(message).is_err() {
-            self.remote.metrics.failures.inc();
+    pub(super) fn lane(&self, lane: Lane) -> &LaneSender {
+        match lane {
+            Lane::Control => &self.control,
+            Lane::Entries => &self.entries,
         }
     }
 
@@ -112,8 +160,7 @@ impl Link {
     }
 
     pub(super) fn is_active(&self) -> bool {
-        self.remote.is_open.load(Ordering::Relaxed)
-            && !self.remote.is_silent.load(Ordering::Relaxed)
+        self.remote.is_open.load(Ordering::Relaxed) && !self.remote.has_silent_lane()
     }
 
     pub(super) fn is_log_stalled(&self) -> bool {
@@ -125,7 +172,8 @@ struct LinkTask {
     remote: Arc<Remote>,
     context: Arc<LinkContext>,
     to: u64,
-    messages: mpsc::Receiver<RaftMessage>,
+    control: LaneReceiver,
+    entries: LaneReceiver,
 }
 
 impl LinkTask {
@@ -139,6 +187,7 @@ impl LinkTask {
                 .err()
                 .unwrap_or_else(|| Status::unavailable("closed by the other member"));
             if self.remote.is_open.swap(false, Ordering::Relaxed) {
+                *self.remote.unary.lock() = UnaryChannel::new(&self.context, &url);
                 warn!(
                     url,
                     error = error.message(),
@@ -186,17 +235,17 @@ impl LinkTask {
     async fn pause(&mut self) {
         sleep(self.context.pause()).await;
         // Drop the queued messages. They are stale, and Raft sends what is still needed again.
-        while self.messages.try_recv().is_ok() {
-            self.remote.metrics.failures.inc();
-        }
+        self.control.clear();
+        self.entries.clear();
     }
 
-    /// Compares the logs until nothing blocks the link. Then sends messages until a later comparison blocks it, or the
+    /// Compares the logs until nothing blocks the link. Then sends messages until a later comparison blocks it, or a
     /// connection breaks.
     async fn connect(&mut self, url: &str) -> Result<(), Status> {
         let context = self.context.clone();
         let to = self.to;
-        let mut client = PeerClient::new(context.channel(url)?);
+        let control = context.channel(url)?;
+        let mut client = PeerClient::new(control.clone());
         let mut compare_again = context.compare_again.subscribe();
         let mut logged = None;
         while let Some(blocker) = context.compare_logs(to, &mut client).await? {
@@ -205,11 +254,11 @@ impl LinkTask {
             }
             self.pause().await;
         }
-        let forwarding = self.forward(url, client.clone());
+
+        let forwarding = self.forward(url, control);
         let comparing = async {
             while compare_again.changed().await.is_ok() {
-                // Ignore failures: the call may just be queued behind entries, and the stream notices a broken
-                // connection.
+                // Ignore failures, since the streams notice a broken connection.
                 if let Ok(Some(blocker)) = context.compare_logs(to, &mut client).await {
                     return Err(Status::unavailable(blocker.to_string()));
                 }
@@ -225,99 +274,37 @@ impl LinkTask {
         }
     }
 
-    async fn forward(&mut self, url: &str, mut client: PeerClient<Channel>) -> Result<(), Status> {
-        let (requests, outgoing) = mpsc::channel(MAX_WAITING_REQUESTS);
-        let mut announced = self.context.sender(self.to);
-        let gone = || Status::unavailable("the connection was closed");
-        requests
-            .try_send(MessagesRequest {
-                sender: Some(announced),
-                ..MessagesRequest::default()
-            })
-            .map_err(|_| gone())?;
-        let mut ended = self
-            .context
-            .first_response(client.messages(ReceiverStream::new(outgoing)))
-            .await?;
-        self.remote.is_silent.store(false, Ordering::Relaxed);
-        self.remote.is_open.store(true, Ordering::Relaxed);
-        if self.remote.unary.lock().url != url {
-            *self.remote.unary.lock() = UnaryChannel::new(&self.context, url);
+    /// Opens both lanes, and sends their messages until one of them ends.
+    async fn forward(&mut self, url: &str, channel: Channel) -> Result<(), Status> {
+        let context = &*self.context;
+        let ((control, control_keepalives), (entries, entries_keepalives)) = tokio::try_join!(
+            LaneStream::open(context, self.to, channel.clone()),
+            LaneStream::open(context, self.to, context.channel(url)?),
+        )?;
+
+        let remote = &*self.remote;
+        for is_silent in &remote.silent_lanes {
+            is_silent.store(false, Ordering::Relaxed);
         }
+        *remote.unary.lock() = UnaryChannel {
+            url: url.to_owned(),
+            channel: Ok(channel),
+        };
+        remote.is_open.store(true, Ordering::Relaxed);
         // This is etcd's wording, which scripts wait for.
         info!(
-            peer = self.context.local.name_of(self.to),
+            peer = context.local.name_of(self.to),
             url, "established TCP streaming connection with remote peer"
         );
-        let remote = self.remote.clone();
-        let silence_timeout = KEEPALIVE + self.context.local.settings.response_timeout();
-        let closing = async {
-            loop {
-                let keepalive = timeout(silence_timeout, ended.message()).await;
-                remote
-                    .is_silent
-                    .store(keepalive.is_err(), Ordering::Relaxed);
-                let Ok(response) = keepalive else { continue };
-                let Some(response) = response? else {
-                    return Ok(());
-                };
-                remote
-                    .is_log_stalled
-                    .store(response.is_log_stalled, Ordering::Relaxed);
-            }
-        };
-        let sending = async {
-            loop {
-                // Reserve a slot first, so that all messages that arrive meanwhile share a request.
-                let permit = requests.reserve().await.map_err(|_| gone())?;
-                let Some(first) = self.messages.recv().await else {
-                    return Ok(());
-                };
-                // Send the identity again if it has changed, as it does when a lineage begins.
-                let now = self.context.sender(self.to);
-                let sender = (std::mem::replace(&mut announced, now) != now).then_some(now);
-                permit.send(MessagesRequest {
-                    sender,
-                    ..self.gather(first)
-                });
-            }
-        };
+
+        // The keepalives come first, since their error has the other member's reason.
+        let settings = &context.local.settings;
         tokio::select! {
             biased;
-            result = closing => result,
-            result = sending => result,
-        }
-    }
-
-    /// Combines all queued messages into one request.
-    fn gather(&mut self, first: RaftMessage) -> MessagesRequest {
-        let mut bytes = 0;
-        let mut messages = Vec::new();
-        let mut next = Some(first);
-        while let Some(message) = next {
-            bytes += prost::Message::encoded_len(&message);
-            messages.push(message);
-            next = if bytes < REQUEST_BYTES {
-                self.messages.try_recv().ok()
-            } else {
-                None
-            };
-        }
-        self.remote.metrics.bytes.inc_by(bytes as u64);
-        let Mark {
-            index: applied,
-            checksum,
-        } = self
-            .context
-            .integrity
-            .checksums
-            .newest()
-            .unwrap_or_default();
-        MessagesRequest {
-            sender: None,
-            messages,
-            applied,
-            checksum,
+            ended = remote.read_keepalives(Lane::Control, control_keepalives, settings) => ended,
+            ended = remote.read_keepalives(Lane::Entries, entries_keepalives, settings) => ended,
+            ended = control.send_all(&mut self.control) => ended,
+            ended = entries.send_all(&mut self.entries) => ended,
         }
     }
 }

@@ -1,6 +1,7 @@
 //! The outgoing links to the other members. `../service/` is the receiving side.
 //!
 //! - `link.rs`: sends Raft messages to one member.
+//! - `lane.rs`: one of the two connections of a link.
 //! - `context.rs`: the state that all links share.
 //! - `event.rs`: what links and the service tell the driver.
 //! - `backend.rs`: calls to other members, and the rest of Raft's [`Backend`](crate::backend::Backend).
@@ -15,6 +16,7 @@ mod compare_logs;
 mod context;
 mod event;
 mod fetch_store;
+mod lane;
 pub(super) mod lineage;
 mod link;
 mod rejections;
@@ -28,7 +30,7 @@ use futures::stream::FuturesUnordered;
 use parking_lot::Mutex;
 use stentor_proto::peerpb::MembersResponse;
 use stentor_proto::storagepb::MemberRecord;
-use stentor_raft::Message;
+use stentor_raft::{Lane, Message};
 use stentor_state::Store;
 use tokio::sync::{mpsc, watch};
 use tokio::time::{Instant, timeout};
@@ -68,6 +70,7 @@ impl Peers {
         local: Arc<LocalState>,
         integrity: Arc<Integrity>,
         events: mpsc::Sender<Event>,
+        entries: mpsc::Sender<Vec<Message>>,
         durable_indexes_in_log: BTreeMap<u64, u64>,
     ) -> Peers {
         Peers {
@@ -76,6 +79,7 @@ impl Peers {
                 local: local.clone(),
                 integrity,
                 events,
+                entries,
                 refusals: Refusals::default(),
                 compare_again: watch::Sender::default(),
                 failed_transfers: Mutex::default(),
@@ -222,10 +226,18 @@ impl Peers {
                 continue;
             };
             match message.to_wire() {
-                Ok(wire) => link.send(wire),
+                Ok(wire) => link.lane(message.lane()).send(wire),
                 Err(error) => warn!(%error, "can't encode a message to another member"),
             }
         }
+    }
+
+    /// Returns the size in bytes of the entries and proposals that wait for the link to a member.
+    pub(crate) fn waiting_bytes(&self, to: u64) -> usize {
+        let links = self.links.lock();
+        links
+            .get(&to)
+            .map_or(0, |link| link.lane(Lane::Entries).waiting_bytes())
     }
 
     /// Sends the store to a member that has asked for it.

@@ -235,11 +235,12 @@ impl PeerService {
                 checksum: request.checksum,
             };
             self.node.integrity.checksums.compare(mark, &mut waiting);
-            for wire in request.messages {
-                if let Some(message) = self.checked(from, wire) {
-                    self.peers.context.send(Event::Message(message)).await?;
-                }
-            }
+
+            let messages = request.messages.into_iter();
+            let valid = messages
+                .filter_map(|wire| self.checked(from, wire))
+                .collect();
+            self.peers.context.deliver(valid).await?;
         }
         Ok(())
     }

@@ -1,0 +1,82 @@
+//! Decides whether the driver has room for more entries. Without room they wait, and none is dropped.
+//!
+//! The entries that aren't written and committed yet are limited in units of the replication window:
+//!
+//! | windows | what is taken up to that size |
+//! |---|---|
+//! | 1 | this member's proposals |
+//! | 2 | proposals of other members, which the former could otherwise starve |
+//! | 3 | one group of this member's proposals in each tick, so that they aren't starved in turn |
+
+use stentor_raft::Role;
+
+use super::Driver;
+use crate::propose::MAX_PENDING;
+
+/// Maximum number of entries that wait to be applied. Beyond it, no proposals are accepted.
+const MAX_UNAPPLIED: u64 = MAX_PENDING as u64;
+
+impl Driver {
+    /// Returns whether this member's proposals are accepted now. They wait while there is no leader, while this member
+    /// transfers leadership, and while the link to the leader, the log or the applier lags.
+    pub(super) fn takes_proposals(&self) -> bool {
+        self.retry.is_none()
+            && self.can_send_to_leader()
+            && !self.replica.is_transferring_leadership()
+            && self.is_log_keeping_up()
+            && self.is_applier_keeping_up()
+    }
+
+    /// Returns whether appends and proposals of other members are accepted now.
+    pub(super) fn takes_entries(&self) -> bool {
+        if self.local.progress.waiting_bytes() >= self.local.settings.memory.backlog_bytes() {
+            return false;
+        }
+
+        // The leader's window limits what a follower holds. A limit here could keep out the very
+        // entries that commit or replace it.
+        self.replica.status().role != Role::Leader || self.pending_windows() < 2
+    }
+
+    /// Returns the entry at which the applier may have made room, if that is lacking.
+    pub(super) fn awaited_for_room(&self) -> Option<u64> {
+        if self.is_applier_keeping_up() {
+            return None;
+        }
+        let by_count = (self.replica.last().index + 1).saturating_sub(MAX_UNAPPLIED);
+        Some(by_count.max(self.local.progress.applied() + 1))
+    }
+
+    fn can_send_to_leader(&self) -> bool {
+        match self.replica.status().leader {
+            Some(leader) if leader == self.replica.id() => true,
+            Some(leader) => self.peers.waiting_bytes(leader) < self.window_bytes(),
+            None => false,
+        }
+    }
+
+    fn is_log_keeping_up(&self) -> bool {
+        if self.is_alone() {
+            // There is nobody to send entries to, so they would only wait for the next write.
+            return !self.disk.is_writing();
+        }
+
+        let max_windows = if self.has_proposed_in_tick { 1 } else { 3 };
+        self.replica.status().role != Role::Leader || self.pending_windows() < max_windows
+    }
+
+    fn is_applier_keeping_up(&self) -> bool {
+        let progress = &self.local.progress;
+        let unapplied = self.replica.last().index.saturating_sub(progress.applied());
+        progress.waiting_bytes() < 2 * self.window_bytes() && unapplied < MAX_UNAPPLIED
+    }
+
+    /// Returns how many whole windows of entries wait to be written or committed.
+    fn pending_windows(&self) -> u64 {
+        self.replica.pending_bytes() / self.window_bytes() as u64
+    }
+
+    fn window_bytes(&self) -> usize {
+        self.local.settings.memory.replication_window_bytes()
+    }
+}
