@@ -25,9 +25,6 @@ pub struct ListBuilder {
     at: Revision,
 }
 
-/// Default maximum number of pairs per request.
-const PAGE_ENTRIES: usize = 1000;
-
 impl Client {
     /// Lists all pairs of a range at one revision. Large lists are read in pages.
     ///
@@ -54,7 +51,7 @@ impl Client {
         let options = ListOptions {
             client: self.clone(),
             range,
-            page_entries: PAGE_ENTRIES,
+            page_entries: None,
             limit: usize::MAX,
             after: None,
             request: RangeRequest::default(),
@@ -80,9 +77,10 @@ impl ListBuilder {
     }
 
     /// Sets the maximum number of pairs per request; 1,000 by default. The first page has up to 100 pairs, and later
-    /// ones about 1 MiB. Pages shrink if that exceeds the message size limit.
+    /// ones about 1 MiB. Pages shrink if that exceeds the message size limit. If the server is far away, that size and the
+    /// default grow up to eightfold.
     pub fn page_entries(mut self, entries: usize) -> Self {
-        self.options.page_entries = entries.max(1);
+        self.options.page_entries = Some(entries.max(1));
         self
     }
 

@@ -13,6 +13,7 @@ mod calls;
 mod conditional;
 mod count;
 mod list;
+mod page_size;
 mod pages;
 mod put_all;
 mod read_point;

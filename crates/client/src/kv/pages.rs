@@ -5,15 +5,18 @@ use std::pin::Pin;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, Ordering};
 use std::task::{Context, Poll};
+use std::time::Duration;
 
 use bytes::Bytes;
 use futures_core::{FusedStream, Stream};
 use futures_util::StreamExt;
 use stentor_proto::etcdserverpb::{RangeRequest, RangeResponse};
 use stentor_proto::{KeyInterval, debug_fields};
+use tokio::time::Instant;
 use tokio_util::task::AbortOnDropHandle;
 use tracing::Instrument as _;
 
+use crate::kv::page_size::PageSize;
 use crate::kv::read_point::ReadPoint;
 use crate::transport::{Completed, Plan, Purpose, Retry, grpc, runtime};
 use crate::{Client, Error, ErrorKind, KeyRange, KeyValue, Listing, Result, Revision};
@@ -28,8 +31,7 @@ pub struct Pages {
     rest: VecDeque<KeyInterval>,
     /// Revision and cluster of all pages.
     pub(super) point: ReadPoint,
-    /// Average size of a pair on the last page; `None` before the first page.
-    pair_bytes: Option<usize>,
+    size: PageSize,
     /// True if the limit has left out pairs.
     has_more: bool,
     /// Task that reads a page. It makes progress even if the program polls something else meanwhile.
@@ -41,8 +43,8 @@ pub struct Pages {
 pub(super) struct ListOptions {
     pub(super) client: Client,
     pub(super) range: KeyRange,
-    /// Maximum number of pairs per page.
-    pub(super) page_entries: usize,
+    /// Maximum number of pairs per page, unless it is the default.
+    pub(super) page_entries: Option<usize>,
     /// Maximum number of pairs in total.
     pub(super) limit: usize,
     /// Key after which the list begins.
@@ -86,13 +88,8 @@ struct PageRequest {
     entries: usize,
 }
 
-type PageResult = Result<Completed<RangeResponse>>;
-
-/// Size of the first page, before the size of the pairs is known.
-const FIRST_PAGE_ENTRIES: usize = 100;
-
-/// Target size of later pages.
-const PAGE_BYTES: usize = 1 << 20;
+/// A response, and the time that it has taken.
+type PageResult = Result<(Completed<RangeResponse>, Duration)>;
 
 /// Factor by which the page shrinks with each retry, in case the previous one was too large for the server.
 const FEWER: usize = 10;
@@ -104,7 +101,7 @@ impl Pages {
             options,
             rest,
             point,
-            pair_bytes: None,
+            size: PageSize::new(),
             has_more: false,
             pending: None,
         }
@@ -165,22 +162,22 @@ impl Pages {
 
     /// Returns the number of pairs to request next.
     fn next_entries(&self) -> usize {
-        let fitting = self
-            .pair_bytes
-            .map_or(FIRST_PAGE_ENTRIES, |bytes| PAGE_BYTES / bytes.max(1));
-        fitting
-            .min(self.options.limit)
-            .clamp(1, self.options.page_entries)
+        let fitting = self.size.entries(self.options.page_entries);
+        fitting.min(self.options.limit).max(1)
     }
 
     /// Processes a response and returns its page, or `None` if the request must be repeated.
-    fn accept(&mut self, completed: PageResult) -> Option<Result<Vec<KeyValue>>> {
+    fn accept(&mut self, result: PageResult) -> Option<Result<Vec<KeyValue>>> {
         let client = &self.options.client;
         let entries = self.next_entries();
+        let (completed, took) = match result {
+            Ok((completed, took)) => (Ok(completed), took),
+            Err(error) => (Err(error), Duration::ZERO),
+        };
         let response = match self.point.check(client, completed) {
             // Some servers and proxies have a limit for the size of responses.
             Err(error) if error.kind() == ErrorKind::TooLarge && entries > 1 => {
-                self.options.page_entries = entries / 2;
+                self.options.page_entries = Some(entries / 2);
                 return None;
             }
             Err(error) => {
@@ -194,7 +191,8 @@ impl Pages {
             .iter()
             .map(|kv| kv.key.len() + kv.value.len())
             .sum();
-        self.pair_bytes = bytes.checked_div(response.kvs.len()).or(self.pair_bytes);
+        self.size.record(response.kvs.len(), bytes, took);
+
         let mut pairs = client.namespace.pairs(response.kvs);
         let part = self.rest.pop_front();
         if response.more {
@@ -242,12 +240,16 @@ impl PageRequest {
         let core = &self.client.core;
         let _turn = core.turn(Purpose::Bulk, core.call_timeout).await?;
         let timeouts = core.timeouts().for_page();
-        core.call_with(
-            Plan::new::<RangeRequest>(Purpose::Bulk, Retry::Always, timeouts),
-            send,
-            |page| page.header,
-        )
-        .await
+
+        let begun = Instant::now();
+        let completed = core
+            .call_with(
+                Plan::new::<RangeRequest>(Purpose::Bulk, Retry::Always, timeouts),
+                send,
+                |page| page.header,
+            )
+            .await?;
+        Ok((completed, begun.elapsed()))
     }
 }
 

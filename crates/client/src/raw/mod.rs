@@ -44,7 +44,7 @@ use crate::{ClientBuilder, Endpoint};
 pub use crate::endpoint::InvalidEndpoint;
 pub use crate::fault::Fault as Error;
 pub use crate::reason::Reason;
-pub use crate::transport::{CONNECTION_WINDOW_BYTES, Purpose, STREAM_WINDOW_BYTES, Unary};
+pub use crate::transport::{CONNECTION_WINDOW_BYTES, Purpose, Unary};
 pub use pooled::PooledChannel;
 pub use stentor_proto as proto;
 pub use streams::Responses;
@@ -198,7 +198,7 @@ impl Client {
             let open = |endpoint: Endpoint| async move {
                 let history = Arc::<DialHistory>::default();
                 let opened = dial
-                    .open(&endpoint, &history)
+                    .open(&endpoint, Purpose::Bulk, &history)
                     .instrument(spans::dial(&endpoint))
                     .await?;
                 Ok(Client {

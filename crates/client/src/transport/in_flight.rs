@@ -62,7 +62,7 @@ impl Core {
         runtime::current()?;
         let queue = match purpose {
             Purpose::Call | Purpose::Waiting => &self.in_flight.calls,
-            Purpose::Bulk => &self.in_flight.lists,
+            Purpose::Bulk | Purpose::Relayed => &self.in_flight.lists,
             Purpose::Lease => &self.in_flight.leases,
             Purpose::Watch => &self.in_flight.watches,
         };

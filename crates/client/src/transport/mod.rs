@@ -45,6 +45,8 @@ pub(crate) use auth::{Auth, Source};
 pub use backoff::Backoff;
 pub(crate) use backoff::Pauses;
 pub(crate) use call::{Completed, Core, Limit, Plan, Retry, Timeouts};
+#[cfg(feature = "raw")]
+pub use connection::CONNECTION_WINDOW_BYTES;
 pub use connection::Purpose;
 #[cfg(feature = "tls")]
 pub use connection::Tls;
@@ -53,8 +55,6 @@ pub(crate) use connection::TlsConnector;
 pub(crate) use connection::{
     Activity, Connection, Dial, DialOptions, KeepAlive, WriteCount, user_agent,
 };
-#[cfg(feature = "raw")]
-pub use connection::{CONNECTION_WINDOW_BYTES, STREAM_WINDOW_BYTES};
 #[cfg(feature = "raw")]
 pub(crate) use connection::{DialHistory, Dialed};
 pub use credentials::Secret;

@@ -276,6 +276,11 @@ impl MemoryAccount {
         &self.0.budget.uploads
     }
 
+    /// Returns the size up to which an upload never waits for its turn, since thousands of them fit.
+    pub(crate) fn small_upload_bytes(&self) -> usize {
+        (self.0.budget.bytes / 2048).max(BLOCK_BYTES)
+    }
+
     /// Waits for the memory by which a request grows when it is decoded. Cancel safe.
     ///
     /// # Errors
@@ -440,6 +445,12 @@ impl Charge {
         } else {
             Ok(())
         }
+    }
+
+    /// Returns whether these bytes count as buffers, and connections will soon be closed for those.
+    pub(crate) fn endangers_connection(&self) -> bool {
+        let budget = &self.account.0.budget;
+        self.purpose.part() == BUFFERS && budget.used.load(Relaxed) > budget.bytes / 8 * 7
     }
 
     /// Charges bytes that wait for the server. They were admitted before, so if their part has filled up since, they count

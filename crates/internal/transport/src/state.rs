@@ -3,6 +3,8 @@
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering::Relaxed};
 
+use tokio::sync::Notify;
+
 use crate::budget::MemoryAccount;
 use crate::wire::unread::UnreadFrames;
 
@@ -17,6 +19,8 @@ pub(crate) struct ConnectionState {
     /// Wrapping count of the polls of the HTTP library.
     pub(crate) polls: AtomicUsize,
     pub(crate) unread: UnreadFrames,
+    /// Notified when there is no memory for what the waiting uploads have sent.
+    pub(crate) refuse_uploads: Notify,
     pub(crate) account: MemoryAccount,
 }
 
@@ -29,6 +33,7 @@ impl ConnectionState {
             stalled: AtomicUsize::new(0),
             polls: AtomicUsize::new(0),
             unread: UnreadFrames::default(),
+            refuse_uploads: Notify::new(),
             account,
         }
     }

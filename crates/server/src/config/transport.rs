@@ -35,8 +35,8 @@ const URGENT: &[&str] = &[
     "/v3lockpb.Lock/Unlock",
 ];
 
-/// Maximum flow control window of a stream in bytes. A request of the default maximum size nearly fits.
-const MAX_WINDOW_BYTES: usize = 1 << 20;
+/// Maximum flow control window of a stream in bytes. It fills a link of 5 Gbit/s with a round trip of 100 ms.
+const MAX_WINDOW_BYTES: usize = 64 << 20;
 
 impl Config {
     /// Returns the URLs of all sockets that use the certificates for clients.
@@ -72,9 +72,8 @@ impl Config {
             slow_call: self.warning_unary_request_duration,
             waiting_calls: &WAITING,
             urgent_calls: URGENT,
-            // Lets about 900 uploads wait, each of which may fill its window.
-            stream_window_bytes: (self.node.memory.buffer_bytes / 2048)
-                .clamp(64 << 10, MAX_WINDOW_BYTES) as u32,
+            // A whole request arrives in one round trip.
+            stream_window_bytes: self.max_message_bytes().min(self.link_window_bytes()) as u32,
         }
     }
 
@@ -91,10 +90,18 @@ impl Config {
             max_message_bytes: self.node.max_message_bytes(),
             waiting_calls: &[],
             urgent_calls: &[],
-            stream_window_bytes: MAX_WINDOW_BYTES as u32,
+            stream_window_bytes: self.link_window_bytes() as u32,
             // The budget has the same size, but is separate, so that clients can't cause members to be disconnected.
             ..self.client_transport()
         }
+    }
+
+    /// Returns a flow control window that fills a distant link.
+    fn link_window_bytes(&self) -> usize {
+        self.node
+            .memory
+            .replication_window_bytes()
+            .min(MAX_WINDOW_BYTES)
     }
 }
 

@@ -2,12 +2,13 @@
 
 use std::time::Duration;
 
+use futures::future::try_join_all;
 use stentor_harness::cluster::Cluster as _;
 use stentor_harness::in_process::TestCluster;
 use stentor_harness::network::Mode;
 use stentor_proto::EtcdError;
 use stentor_proto::etcdserverpb::{LeaseGrantRequest, MemberRemoveRequest, MemberUpdateRequest};
-use tokio::time::sleep;
+use tokio::time::{Instant, sleep, timeout};
 
 use super::leases::{keep_alive, leases};
 use crate::harness::refused;
@@ -130,4 +131,82 @@ async fn a_silent_member_does_not_count_as_running_while_its_link_is_open() {
         cluster.membership(leader).member_remove(removal).await,
         EtcdError::Unhealthy,
     );
+}
+
+#[tokio::test(start_paused = true)]
+async fn reads_renewals_and_heartbeats_do_not_queue_behind_entries() {
+    let cluster = TestCluster::start(3, &[]).await;
+    let leader = cluster.until_leader(&[1, 2, 3]).await;
+    let term = cluster.member(leader).node.leadership.term();
+    leases(&cluster, leader)
+        .lease_grant(LeaseGrantRequest { id: 7, ttl: 60 })
+        .await
+        .unwrap();
+    cluster
+        .network
+        .set_all(&[1, 2, 3], Mode::Throttled(200_000));
+
+    // The put takes two seconds to reach the leader, and two more to reach the followers.
+    let mut put = cluster.put(leader % 3 + 1, "k", &"v".repeat(400_000));
+    for wait in [1, 2].map(Duration::from_secs) {
+        assert!(timeout(wait, &mut put).await.is_err());
+
+        let begun = Instant::now();
+        for member in [1, 2, 3] {
+            assert_eq!(cluster.get(member, "k").await.unwrap(), None);
+            assert_eq!(keep_alive(&cluster, member, 7).await, 60);
+        }
+        assert!(
+            begun.elapsed() < Duration::from_millis(100),
+            "{:?}",
+            begun.elapsed()
+        );
+    }
+
+    put.await.unwrap();
+    assert_eq!(cluster.member(leader).node.leadership.term(), term);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_link_is_opened_again_if_one_of_its_connections_falls_silent() {
+    for connection in 0..2 {
+        let cluster = TestCluster::start(3, &["--election-timeout=1000"]).await;
+        let leader = cluster.until_leader(&[1, 2, 3]).await;
+        let follower = leader % 3 + 1;
+        cluster.put(follower, "k", "old").await.unwrap();
+        sleep(Duration::from_secs(10)).await;
+
+        let link = cluster.network.link(leader, follower);
+        assert_eq!(link.connections(), 2);
+        link.freeze(connection);
+
+        // The put needs the connection for entries, and the get that for control messages.
+        let begun = Instant::now();
+        cluster.put(follower, "k", "new").await.unwrap();
+        assert_eq!(cluster.get(follower, "k").await.unwrap().unwrap(), "new");
+        assert!(
+            (2..=4).contains(&begun.elapsed().as_secs()),
+            "{:?}",
+            begun.elapsed()
+        );
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn megabytes_reach_distant_members_in_one_round_trip() {
+    const ROUND_TRIP: Duration = Duration::from_millis(100);
+    let cluster =
+        TestCluster::start(3, &["--memory-bytes=256MiB", "--election-timeout=1000"]).await;
+    let leader = cluster.until_leader(&[1, 2, 3]).await;
+    cluster.put(leader, "k", "v").await.unwrap();
+    cluster
+        .network
+        .set_all(&[1, 2, 3], Mode::Slow(ROUND_TRIP / 2));
+
+    let value = "v".repeat(1_000_000);
+    let begun = Instant::now();
+    try_join_all((0..10).map(|_| cluster.put(leader, "k", &value)))
+        .await
+        .unwrap();
+    assert_eq!(begun.elapsed(), ROUND_TRIP);
 }

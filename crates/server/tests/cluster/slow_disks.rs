@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use futures::future::try_join_all;
 use stentor_harness::cluster::Cluster as _;
 use stentor_harness::in_process::{TestCluster, until};
 use stentor_proto::etcdserverpb::LeaseGrantRequest;
@@ -159,4 +160,28 @@ async fn a_follower_whose_disk_hangs_does_not_keep_a_leader_in_office() {
 
     cluster.put(leader, "k", "v").await.unwrap_err();
     assert_eq!(cluster.member(leader).node.leadership.leader(), None);
+}
+
+#[tokio::test(start_paused = true)]
+async fn forwarded_writes_wait_while_the_leader_has_no_room_for_them() {
+    const SYNC: Duration = Duration::from_millis(200);
+    let cluster = TestCluster::start(3, &["--memory-bytes=1GiB"]).await;
+    let leader = cluster.until_leader(&ALL).await;
+    let followers = cluster.others(leader);
+    for follower in &followers {
+        cluster.put(*follower, "k", "v").await.unwrap();
+    }
+    for follower in &followers {
+        cluster.set_sync_time(*follower, SYNC);
+    }
+
+    let value = "v".repeat(1_000_000);
+    let mut puts = try_join_all((0..60).map(|n| cluster.put(followers[n % 2], "k", &value)));
+    assert!(timeout(SYNC / 2, &mut puts).await.is_err());
+    let written = cluster
+        .metric(leader, "etcd_disk_wal_write_bytes_total")
+        .unwrap();
+    assert!((24e6..36e6).contains(&written), "{written}");
+
+    puts.await.unwrap();
 }

@@ -128,8 +128,15 @@ async fn a_store_is_sent_even_if_the_leader_keeps_its_log() {
 async fn store_transfers_use_bounded_memory() {
     const VALUES: u64 = 200;
     const VALUE_BYTES: u64 = 256 << 10;
-    let mut cluster =
-        TestCluster::start(1, &["--snapshot-count=5", "--snapshot-catchup-entries=5"]).await;
+    let mut cluster = TestCluster::start(
+        1,
+        &[
+            "--snapshot-count=5",
+            "--snapshot-catchup-entries=5",
+            "--memory-bytes=256MiB",
+        ],
+    )
+    .await;
     for n in 0..VALUES {
         cluster
             .put(1, &format!("k{n}"), &"v".repeat(VALUE_BYTES as usize))
@@ -150,8 +157,15 @@ async fn store_transfers_use_bounded_memory() {
     assert!(cluster.hash(learner) == cluster.hash(1));
     let most = backlog.most();
     let all = VALUES * VALUE_BYTES;
+    let window = cluster
+        .member(learner)
+        .node
+        .local
+        .settings
+        .memory
+        .replication_window_bytes() as u64;
     assert!(
-        (1..all / 10).contains(&most),
+        (1..window + all / 10).contains(&most),
         "{most} bytes of {all} at once"
     );
 }

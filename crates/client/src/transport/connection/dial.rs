@@ -18,7 +18,7 @@ use crate::transport::connection::preface::Unusable;
 use crate::transport::connection::socket;
 #[cfg(feature = "tls")]
 use crate::transport::connection::tls::Connector;
-use crate::transport::connection::{ChannelState, DialHistory, resolver};
+use crate::transport::connection::{ChannelState, DialHistory, Purpose, resolver};
 use crate::transport::{KeepAlive, Observer, caught};
 use crate::{Endpoint, fault};
 
@@ -92,9 +92,6 @@ pub(crate) fn user_agent(program: &str) -> Result<HeaderValue, Fault> {
     }
 }
 
-/// Flow-control window of a stream: the server may send this much before the stream is read.
-pub const STREAM_WINDOW_BYTES: u32 = 2 << 20;
-
 /// Flow-control window of a connection. A stream that isn't read keeps its own window, which must not block the others.
 pub const CONNECTION_WINDOW_BYTES: u32 = 256 << 20;
 
@@ -143,6 +140,7 @@ impl DialOptions {
     pub(crate) async fn open(
         &self,
         endpoint: &Endpoint,
+        purpose: Purpose,
         history: &Arc<DialHistory>,
     ) -> Result<Dialed, Fault> {
         let unreachable = |reason: Reason| Fault::Unreachable {
@@ -154,7 +152,7 @@ impl DialOptions {
             .http2_keep_alive_interval(keep_alive.interval)
             .keep_alive_timeout(keep_alive.timeout)
             .keep_alive_while_idle(false)
-            .initial_stream_window_size(STREAM_WINDOW_BYTES)
+            .initial_stream_window_size(purpose.stream_window_bytes())
             .initial_connection_window_size(CONNECTION_WINDOW_BYTES);
         if self.has_tls() {
             transport = transport.origin(endpoint.origin_of_tls());

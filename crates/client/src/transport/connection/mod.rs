@@ -35,7 +35,7 @@ use crate::transport::{Unary, grpc};
 
 pub(crate) use activity::{Activity, Tracked};
 #[cfg(feature = "raw")]
-pub use dial::{CONNECTION_WINDOW_BYTES, STREAM_WINDOW_BYTES};
+pub use dial::CONNECTION_WINDOW_BYTES;
 pub(crate) use dial::{Dial, DialOptions, Dialed, user_agent};
 pub(crate) use io::{ChannelState, DialHistory, WriteCount};
 pub(crate) use keepalive::KeepAlive;
@@ -58,6 +58,21 @@ pub enum Purpose {
     /// Calls that wait for other clients, and may therefore use up the streams of a connection.
     #[cfg_attr(not(feature = "raw"), allow(dead_code))]
     Waiting,
+    /// Large calls on behalf of other clients, many of which may read their responses slowly.
+    #[cfg_attr(not(feature = "raw"), allow(dead_code))]
+    Relayed,
+}
+
+impl Purpose {
+    /// Returns the flow-control window of a stream: the server may send this much before the stream is read.
+    pub fn stream_window_bytes(self) -> u32 {
+        match self {
+            // Fills a gigabit link with a round trip of 100 ms. Go's client grows its windows to the same size.
+            Purpose::Bulk | Purpose::Watch => 16 << 20,
+            // Holds the largest value that a server accepts by default.
+            Purpose::Call | Purpose::Lease | Purpose::Waiting | Purpose::Relayed => 2 << 20,
+        }
+    }
 }
 
 /// An open connection to an endpoint.

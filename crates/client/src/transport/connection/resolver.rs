@@ -253,7 +253,11 @@ mod tests {
 
     async fn open(options: &DialOptions, line: &Arc<DialHistory>) -> Result<Dialed, Fault> {
         options
-            .open(&Endpoint::parse("db.example:2379").unwrap(), line)
+            .open(
+                &Endpoint::parse("db.example:2379").unwrap(),
+                crate::transport::Purpose::Call,
+                line,
+            )
             .await
     }
 

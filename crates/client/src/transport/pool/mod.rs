@@ -487,7 +487,7 @@ impl PoolState {
         let span = spans::dial(&endpoint);
         let dialling = async move {
             let dialed = staggered(attempts, dial.connect_timeout / 4, || {
-                dial.open(&endpoint, &history)
+                dial.open(&endpoint, purpose, &history)
             })
             .await;
             let pool = Pool(pool.upgrade().ok_or(Fault::Closed)?);

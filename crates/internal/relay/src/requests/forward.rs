@@ -16,7 +16,7 @@ use http::header::{CONTENT_LENGTH, CONTENT_TYPE, HOST};
 use http::{HeaderValue, Method, Request, Response, Uri};
 use http_body::Frame;
 use http_body_util::{BodyExt as _, BodyStream};
-use stentor_client::raw::{PooledChannel, Purpose, STREAM_WINDOW_BYTES};
+use stentor_client::raw::{PooledChannel, Purpose};
 use stentor_proto::EtcdError;
 use stentor_proto::grpc::framing::Prefix;
 use stentor_proto::grpc::methods;
@@ -43,6 +43,9 @@ const COPIED_BYTES: usize = 4 << 10;
 
 /// A method that costs the source nothing and needs no user. Unlike `Check`, it waits for memory like any other call.
 const PROBE: &str = "/grpc.health.v1.Health/List";
+
+/// The method for backups. Since few run at a time, each can have a large window.
+pub(super) const SNAPSHOT: &str = "/etcdserverpb.Maintenance/Snapshot";
 
 /// Maximum number of snapshots at a time. The source buffers megabytes for each, and makes all calls of a connection
 /// wait while it holds too much.
@@ -79,6 +82,7 @@ impl Requests {
             .copied()
             .unwrap_or_default();
         let method = methods::find(request.uri().path());
+        let is_snapshot = request.uri().path() == SNAPSHOT;
         let is_stream = method.is_some_and(|method| method.kind.server_streams());
         let holder = Arc::new(Holder::default());
         let stream_share = self.stream_share(&connection, purpose, client, &holder);
@@ -112,7 +116,6 @@ impl Requests {
         }
         connection.succeeded();
         // The share is taken after the source has accepted the call, so an unauthorized caller can't displace a backup.
-        let is_snapshot = method.is_some_and(|method| method.name == "Snapshot");
         let snapshot_share =
             is_snapshot.then(|| self.snapshots.one_of(MAX_SNAPSHOTS, client, holder.clone()));
         let resources = CallResources {
@@ -120,7 +123,7 @@ impl Requests {
             _end_requests: end_requests,
         };
         let mut frames = frames(body, resources);
-        let mut unread_bytes = STREAM_WINDOW_BYTES as usize;
+        let mut unread_bytes = purpose.stream_window_bytes() as usize;
         if !is_stream {
             let (start, end) = receive_start(&mut frames).await;
             unread_bytes = unread_bytes.min(Prefix::read(&start).map_or(0, Prefix::framed_length));
@@ -177,7 +180,7 @@ impl Requests {
         let streams = match purpose {
             Purpose::Waiting => &self.waiting_streams,
             Purpose::Lease => &self.renewal_streams,
-            Purpose::Call | Purpose::Bulk | Purpose::Watch => return None,
+            Purpose::Call | Purpose::Bulk | Purpose::Relayed | Purpose::Watch => return None,
         };
         Some(streams.one_of(connection.max_streams()? as usize, client, holder.clone()))
     }

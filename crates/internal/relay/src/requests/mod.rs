@@ -193,7 +193,10 @@ impl Requests {
             Handling::Alarm => self.alarm(call).await,
             Handling::MemberList => Ok(self.member_list()),
             Handling::Hash => self.hash(call.request()).await,
-            Handling::ForwardLarge => Ok(forward(Purpose::Bulk).await),
+            Handling::ForwardLarge if call.received.uri().path() == forward::SNAPSHOT => {
+                Ok(forward(Purpose::Bulk).await)
+            }
+            Handling::ForwardLarge => Ok(forward(Purpose::Relayed).await),
             Handling::ForwardStream => Ok(forward(Purpose::Waiting).await),
             Handling::Local | Handling::Watch | Handling::ForwardRenewals => {
                 unreachable!("`route` has served {handling:?}")

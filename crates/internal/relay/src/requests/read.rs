@@ -82,7 +82,7 @@ impl Requests {
                 return Ok(response);
             }
         }
-        let mut response = self.forward(call.request(), Purpose::Bulk).await;
+        let mut response = self.forward(call.request(), Purpose::Relayed).await;
         if !self.relay.verification.is_verified() {
             response
                 .headers_mut()

@@ -14,8 +14,8 @@ use futures::{FutureExt as _, SinkExt as _, TryStreamExt as _};
 use crate::budget::Charge;
 use crate::state::ConnectionState;
 
-/// Number of bytes after which reading ahead stops, so that flow control slows the client down. The stream is then
-/// charged for the whole window that the client may still fill.
+/// Number of bytes after which reading ahead stops, so that flow control slows the client down. The connection
+/// is charged for what still arrives.
 const AHEAD_BYTES: usize = 32 << 10;
 
 type Sender = mpsc::Sender<Result<(Vec<u8>, Charge), axum::Error>>;
@@ -24,10 +24,9 @@ type Sender = mpsc::Sender<Result<(Vec<u8>, Charge), axum::Error>>;
 pub(crate) fn read_ahead(
     body: Body,
     connection: Arc<ConnectionState>,
-    window: usize,
 ) -> (Body, impl Future + Send) {
     let (sender, receiver) = mpsc::channel(0);
-    let (reading, cancel_on_drop) = forward(body, sender, connection, window).remote_handle();
+    let (reading, cancel_on_drop) = forward(body, sender, connection).remote_handle();
     let data = receiver.map_ok(move |(bytes, _charge)| {
         let _owned_by_the_body = &cancel_on_drop;
         bytes
@@ -40,16 +39,15 @@ async fn forward(
     body: Body,
     mut service: Sender,
     connection: Arc<ConnectionState>,
-    window: usize,
 ) -> Result<(), mpsc::SendError> {
     let mut body = body.into_data_stream();
     let mut bytes = Vec::new();
     let mut end = None;
     while end.is_none() || !bytes.is_empty() {
         let is_full = bytes.len() >= AHEAD_BYTES;
-        let _parked = is_full.then(|| connection.unread.park());
+        let _parked = is_full.then(|| connection.unread.park_stream());
         let mut charge = connection.account.for_request();
-        charge.set(bytes.capacity() + if is_full { window } else { 0 });
+        charge.set(bytes.capacity());
         tokio::select! {
             biased;
             data = body.try_next(), if !is_full && end.is_none() => match data {

@@ -217,20 +217,15 @@ impl<'a> Intake<'a> {
             }
             // From here on, it is the client that waits.
             self.wait = Wait::None;
-            let pool = self.connection.account.uploads();
-            let upload = match pool.reserve(bytes).now_or_never() {
+            let account = &self.connection.account;
+            let upload = match account.uploads().reserve(bytes).now_or_never() {
                 Some(upload) => upload,
-                // Waiting would save no memory.
-                None if bytes <= present + window => return self.admit(bytes),
-                None => {
-                    self.admit_as(Purpose::Parked, present + window)?;
-                    self.announced.set(window);
-                    self.charge
-                        .set_waiting(Purpose::Parked, self.head_bytes + present);
-                    let _parked = self.connection.unread.park();
-                    pool.reserve(bytes).await
+                None if bytes <= present + account.small_upload_bytes() => {
+                    return self.admit(bytes);
                 }
+                None => self.wait_for_turn(bytes, present, window).await?,
             };
+
             self.announced.set(0);
             self.charge
                 .set_for(Purpose::Upload, self.head_bytes + bytes);
@@ -238,6 +233,31 @@ impl<'a> Intake<'a> {
             self.upload = Some(Box::new(upload));
             Ok(())
         })
+    }
+
+    /// Waits for the reservation of an upload, whose client meanwhile fills the stream's window.
+    ///
+    /// # Errors
+    /// Refuses the call if there is no memory for that. The connection and its other calls go on.
+    async fn wait_for_turn(
+        &mut self,
+        bytes: usize,
+        present: usize,
+        window: usize,
+    ) -> Result<Reservation, Status> {
+        let expected = window.min(bytes - present);
+        self.admit_as(Purpose::Parked, present + expected)?;
+        self.announced.set(expected);
+        self.charge
+            .set_waiting(Purpose::Parked, self.head_bytes + present);
+
+        let connection = self.connection;
+        let _parked = connection.unread.park_upload();
+        tokio::select! {
+            biased;
+            upload = connection.account.uploads().reserve(bytes) => Ok(upload),
+            () = connection.refuse_uploads.notified() => Err(too_many_requests()),
+        }
     }
 
     /// Records that the request has arrived, and now waits for the server.

@@ -273,8 +273,7 @@ where
                     Body::from(single.clone())
                 }
                 Origin::Connection(executor) => {
-                    let (body, reading) =
-                        read_ahead(Body::new(body), client.connection.clone(), window);
+                    let (body, reading) = read_ahead(Body::new(body), client.connection.clone());
                     executor.execute(reading);
                     Body::new(RequestBody::new(body, received, messages, charge))
                 }

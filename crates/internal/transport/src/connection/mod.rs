@@ -12,12 +12,13 @@ use hyper::service::service_fn;
 use hyper_util::rt::{TokioIo, TokioTimer};
 use hyper_util::server::conn::auto;
 
-use crate::budget::Purpose;
+use crate::budget::{Charge, Purpose};
 use crate::call::service::Client;
 use crate::connection::busy::BusyHandle;
 use crate::connection::requests::{RequestExecutor, Requests};
 use crate::listener::ByteStream;
 use crate::settings::Settings;
+use crate::state::ConnectionState;
 use crate::wire::io::ServerIo;
 use crate::wire::pings::PingRule;
 
@@ -87,8 +88,7 @@ pub(crate) async fn run(stream: Box<dyn ByteStream>, client: Arc<Client>, busy: 
     let mut requests = Requests::new(executor.clone(), busy);
     let mut stopping = false;
     let mut handshake = Some(Box::pin(tokio::time::sleep(HANDSHAKE_TIME)));
-    let mut unread = state.account.for_request();
-    let mut uploaded = state.account.for_request();
+    let mut unread = UnreadCharges::new(state, &server.settings);
     loop {
         let mut metered = poll_fn(|cx| {
             // The calls were polled before the connection, so frames that are still counted were discarded, unless a
@@ -96,15 +96,7 @@ pub(crate) async fn run(stream: Box<dyn ByteStream>, client: Arc<Client>, busy: 
             state.unread.settle();
             state.polls.fetch_add(1, Relaxed);
             let polled = connection.as_mut().poll(cx);
-            unread.set(state.unread.bytes());
-            // Waiting uploads can't have sent more than they have announced.
-            uploaded.set_waiting(
-                Purpose::Parked,
-                state
-                    .unread
-                    .payload_bytes()
-                    .min(state.account.announced().load(Relaxed)),
-            );
+            unread.update();
             polled
         });
         tokio::select! {
@@ -128,6 +120,46 @@ pub(crate) async fn run(stream: Box<dyn ByteStream>, client: Arc<Client>, busy: 
                     return;
                 }
             }
+        }
+    }
+}
+
+/// Charges a connection for the data that waits in the HTTP/2 library.
+struct UnreadCharges<'a> {
+    state: &'a ConnectionState,
+    stream_window_bytes: usize,
+    /// The data of uploads that wait for their turn.
+    uploads: Charge,
+    /// The data of streams whose services take no requests, and the overhead of all frames.
+    others: Charge,
+}
+
+impl<'a> UnreadCharges<'a> {
+    fn new(state: &'a ConnectionState, settings: &Settings) -> Self {
+        UnreadCharges {
+            state,
+            stream_window_bytes: settings.stream_window_bytes as usize,
+            uploads: state.account.for_request(),
+            others: state.account.for_request(),
+        }
+    }
+
+    fn update(&mut self) {
+        let ConnectionState {
+            account, unread, ..
+        } = self.state;
+
+        // The payload includes frames that the library has discarded. But uploads can't hold more than
+        // they have announced, and no other stream more than its window.
+        let payload_bytes = unread.payload_bytes();
+        let upload_bytes = payload_bytes.min(account.announced().load(Relaxed));
+        let max_other_bytes = unread.parked_streams() * self.stream_window_bytes;
+        let other_bytes = (payload_bytes - upload_bytes).min(max_other_bytes);
+
+        self.uploads.set_waiting(Purpose::Parked, upload_bytes);
+        self.others.set(unread.bytes() + other_bytes);
+        if self.uploads.endangers_connection() {
+            self.state.refuse_uploads.notify_waiters();
         }
     }
 }

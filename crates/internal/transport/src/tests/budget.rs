@@ -308,15 +308,44 @@ async fn unfinished_http_bodies_leave_room_for_others() {
     harness.serves_another_client().await;
 }
 
+/// Lets a whole message arrive without being read.
+const LARGE_WINDOW: Settings = Settings {
+    stream_window_bytes: 2 << 20,
+    ..SETTINGS
+};
+
 #[tokio::test(start_paused = true)]
-async fn requests_that_a_service_does_not_take_are_charged() {
-    let harness = Harness::with(
-        streaming(usize::MAX),
-        Settings {
-            stream_window_bytes: 1 << 20,
-            ..SETTINGS
-        },
-    );
+async fn uploads_that_overrun_the_memory_are_refused_and_their_connections_stay_open() {
+    let harness = Harness::with(slow(Duration::from_secs(1)), LARGE_WINDOW);
+    let large = Bytes::from(framed(0, &vec![0; MIB]));
+    let mut calls = Vec::new();
+    for _ in 0..60 {
+        let (response, mut body) = harness.h2().await.0.send_request(grpc(PUT), false).unwrap();
+        body.send_data(large.slice(..20_000), false).unwrap();
+        calls.push((response, body));
+    }
+    settle().await;
+
+    // All were admitted, since little had arrived.
+    for (_, body) in &mut calls {
+        body.send_data(large.slice(20_000..), true).unwrap();
+        settle().await;
+    }
+    assert_eq!(harness.closed(), 0.0);
+
+    let mut served = 0;
+    for (response, _body) in calls {
+        match finish(response).await.unwrap().0["grpc-status"].as_str() {
+            "0" => served += 1,
+            refusal => assert_eq!(refusal, "8"),
+        }
+    }
+    assert!((20..32).contains(&served), "{served}");
+}
+
+#[tokio::test(start_paused = true)]
+async fn requests_that_a_service_does_not_take_are_charged_as_they_arrive() {
+    let harness = Harness::with(streaming(usize::MAX), LARGE_WINDOW);
     let mut clients = Vec::new();
     for _ in 0..40 {
         let (response, mut body) = harness
@@ -327,6 +356,13 @@ async fn requests_that_a_service_does_not_take_are_charged() {
             .unwrap();
         body.send_data(vec![0; 100_000].into(), false).unwrap();
         clients.push((response, body));
+        settle().await;
+    }
+    assert_eq!(harness.closed(), 0.0);
+
+    for (_, body) in &mut clients {
+        // The connection may have been closed by now.
+        let _ = body.send_data(vec![0; MIB].into(), false);
         settle().await;
     }
     assert!(

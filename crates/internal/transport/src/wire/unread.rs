@@ -17,12 +17,20 @@ const FREE_FRAMES: usize = 128;
 pub(crate) struct UnreadFrames {
     count: AtomicUsize,
     payload_bytes: AtomicUsize,
-    parked: Parked,
+    parked_uploads: Parked,
+    parked_streams: Parked,
 }
 
 /// Marks a stream as not being read, until it is dropped.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Parked(Arc<()>);
+
+impl Parked {
+    /// Returns the number of other clones.
+    fn count(&self) -> usize {
+        Arc::strong_count(&self.0) - 1
+    }
+}
 
 impl UnreadFrames {
     pub(crate) fn arrived(&self, payload_bytes: usize) {
@@ -43,13 +51,24 @@ impl UnreadFrames {
             .store(self.payload_bytes().saturating_sub(payload.len()), Relaxed);
     }
 
-    pub(crate) fn park(&self) -> Parked {
-        self.parked.clone()
+    /// Marks an upload that waits for its turn.
+    pub(crate) fn park_upload(&self) -> Parked {
+        self.parked_uploads.clone()
+    }
+
+    /// Marks a stream of requests whose service takes none.
+    pub(crate) fn park_stream(&self) -> Parked {
+        self.parked_streams.clone()
+    }
+
+    /// Returns the number of marks from [`UnreadFrames::park_stream`].
+    pub(crate) fn parked_streams(&self) -> usize {
+        self.parked_streams.count()
     }
 
     /// Forgets the frames that the library has discarded, if possible. Call it when all calls have been polled.
     pub(crate) fn settle(&self) {
-        if Arc::strong_count(&self.parked.0) == 1 {
+        if self.parked_uploads.count() + self.parked_streams.count() == 0 {
             self.count.store(0, Relaxed);
             self.payload_bytes.store(0, Relaxed);
         }

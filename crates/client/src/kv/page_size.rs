@@ -1,0 +1,92 @@
+//! Chooses the size of a list's pages.
+
+use std::time::Duration;
+
+/// Number of pairs on the first page, before their size is known.
+const FIRST_PAGE_ENTRIES: usize = 100;
+
+/// Maximum number of pairs on a page from a nearby server.
+const PAGE_ENTRIES: usize = 1000;
+
+/// Target size of such a page.
+const PAGE_BYTES: usize = 1 << 20;
+
+/// Time in which a gigabit link carries [`PAGE_BYTES`].
+const PAGE_TIME: Duration = Duration::from_millis(8);
+
+/// Maximum factor by which pages from a distant server are larger.
+const MAX_SCALE: u32 = 8;
+
+/// Each page costs a round trip, so pages grow for as long as that makes up most of their time.
+#[derive(Debug)]
+pub(super) struct PageSize {
+    /// Average size of a pair on the last page; `None` before the first page.
+    pair_bytes: Option<usize>,
+    /// Time of the fastest page, which is an upper bound of the round trip.
+    fastest: Duration,
+    scale: u32,
+}
+
+impl PageSize {
+    pub(super) fn new() -> PageSize {
+        PageSize {
+            pair_bytes: None,
+            fastest: Duration::MAX,
+            scale: 1,
+        }
+    }
+
+    /// Returns the number of pairs to request next, given the caller's maximum.
+    pub(super) fn entries(&self, max_entries: Option<usize>) -> usize {
+        let scale = self.scale as usize;
+        let fitting = match self.pair_bytes {
+            Some(bytes) => scale * PAGE_BYTES / bytes.max(1),
+            None => FIRST_PAGE_ENTRIES,
+        };
+        fitting.min(max_entries.unwrap_or(scale * PAGE_ENTRIES))
+    }
+
+    /// Records that a page has arrived.
+    pub(super) fn record(&mut self, pairs: usize, bytes: usize, took: Duration) {
+        let is_first = self.pair_bytes.is_none();
+        self.pair_bytes = bytes.checked_div(pairs).or(self.pair_bytes);
+        self.fastest = self.fastest.min(took);
+        if is_first {
+            // A single page doesn't tell a long link from a narrow one.
+            return;
+        }
+
+        let link_has_room = self.fastest >= 2 * self.scale * PAGE_TIME;
+        if took < self.fastest * 3 / 2 && link_has_room {
+            self.scale = (2 * self.scale).min(MAX_SCALE);
+        } else if took > self.fastest * 4 {
+            self.scale = self.scale.div_ceil(2);
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Reads ten pages with pairs of a kilobyte, and returns the size of the next one.
+    fn settle(size: &mut PageSize, round_trip_ms: u64, pairs_per_ms: u64) -> usize {
+        for _ in 0..10 {
+            let pairs = size.entries(None);
+            let took = Duration::from_millis(round_trip_ms + pairs as u64 / pairs_per_ms);
+            size.record(pairs, pairs * 1000, took);
+        }
+        size.entries(None)
+    }
+
+    #[test]
+    fn pages_grow_only_on_a_link_that_is_long_and_wide() {
+        assert_eq!(settle(&mut PageSize::new(), 1, 10_000), 1000);
+        assert_eq!(settle(&mut PageSize::new(), 100, 1), 1000);
+
+        let mut size = PageSize::new();
+        assert_eq!(settle(&mut size, 100, 125), 8000);
+        assert_eq!(size.entries(Some(500)), 500);
+        assert_eq!(settle(&mut size, 100, 1), 1000);
+    }
+}
