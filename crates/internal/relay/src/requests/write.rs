@@ -16,9 +16,18 @@ use super::{Call, CallResult, Requests};
 /// apply a committed write in time.
 const MAX_DELAY: Duration = Duration::from_secs(7);
 
+/// Size in bytes above which a write avoids the connection for small calls, so that the checks before linearizable reads
+/// don't queue behind it. This is one HTTP/2 frame.
+const SMALL_WRITE_BYTES: usize = 16 << 10;
+
 impl Requests {
     /// Forwards a write.
     pub(super) async fn write(&self, call: &Call, purpose: Purpose) -> CallResult {
+        let purpose = match purpose {
+            Purpose::Call if call.received.body().len() > SMALL_WRITE_BYTES => Purpose::Relayed,
+            purpose => purpose,
+        };
+
         let mut response = self.forward(call.request(), purpose).await;
         self.wait_for_revision(&mut response).await?;
         Ok(response)
