@@ -7,7 +7,7 @@ use anyhow::{Context, Result, bail};
 use crate::args::Args;
 use crate::{cargo, dist, machine, peers, postgresql};
 
-pub(crate) const USAGE: &str = "quick|headline|kwok|postgres|full [--server PATH] [--peer PATH | --alone] [ROW...]
+pub(crate) const USAGE: &str = "quick|headline|kwok|delays|postgres|full [--server PATH] [--peer PATH | --alone] [ROW...]
        cargo xtask bench sweep [--server PATH] [--peer PATH | --alone] [CELL...]
        cargo xtask bench large [--server PATH] [--keys 1M,4M,10M] [--value-bytes N] [STEP...]
        cargo xtask bench list|render
@@ -15,8 +15,10 @@ pub(crate) const USAGE: &str = "quick|headline|kwok|postgres|full [--server PATH
   quick     Measure the rows at small sizes, within three minutes
   headline  Measure the rows of docs/reference/benchmarks.md: 40 minutes
   kwok      Measure that page's row with a real control plane of Kubernetes: 30 minutes. Needs micromamba
+  delays    Measure that page's rows with slow disks and distant members: 5 minutes. Needs Linux 5.19, cc, ip,
+            unshare, /dev/net/tun, and root or user namespaces
   postgres  Measure the rows on PostgreSQL beside kine: 4 minutes
-  full      Measure the named rows at full size, or all except kwok and those on PostgreSQL, which takes hours
+  full      Measure the named rows at full size, or all that need no other programs or privileges, which takes hours
   sweep     Raise one dimension of each ordinary operation at a time, and print the cells worst first
   large     Measure backup, restore, a new member, restart and deletion as a store grows, and then ten minutes of
             compare-and-swaps. Needs twice the store's size in TMPDIR
@@ -26,7 +28,8 @@ pub(crate) const USAGE: &str = "quick|headline|kwok|postgres|full [--server PATH
   --peer    Server to compare with, instead of etcd 3.7: another etcd, or another build of Stentor
   --alone   Measure only Stentor
 
-Without further arguments, headline and kwok update benchmarks.md and README.md, and large updates docs/guides/sizing.md.
+Without further arguments, headline, kwok and delays update benchmarks.md and README.md, and large updates docs/guides/sizing.md.
+To update the first two with the figures of a --server, add --commit TEXT --docs ROOT.
 Other flags, such as --rounds N or --json FILE, go to stentor-bench: see docs/reference/benchmarks.md.";
 
 pub(crate) fn run(mut args: Args) -> Result<()> {
@@ -35,11 +38,11 @@ pub(crate) fn run(mut args: Args) -> Result<()> {
     let docs = match &*suite {
         "list" => return machine::run(&mut bench("list")?),
         "render" => return machine::run(bench("render")?.arg(root)),
-        "headline" | "kwok" => Some(root),
+        "headline" | "kwok" | "delays" => Some(root),
         "large" => Some(root.join("docs/guides/sizing.md")),
         "quick" | "postgres" | "full" | "sweep" => None,
         _ => bail!(
-            "choose quick, headline, kwok, postgres, full, sweep, large, list or render: see --help"
+            "choose quick, headline, kwok, delays, postgres, full, sweep, large, list or render: see --help"
         ),
     };
     let server = args.path("--server")?;

@@ -8,6 +8,7 @@ use anyhow::{Context, Result};
 use stentor_harness::process::{Postgres, Server, create_journal};
 
 use crate::account;
+use crate::delay::{Disks, Link};
 use crate::target::QUOTA;
 
 /// By default, kine keeps only 20 idle connections, so 100 clients make it open new ones all the time. It also keeps
@@ -21,6 +22,8 @@ const KINE_FLAGS: [&str; 2] = [
 pub(crate) struct Database {
     postgres: Postgres,
     pid: u32,
+    /// The URL at which the servers reach it.
+    url: String,
     binary: PathBuf,
     is_kine: bool,
 }
@@ -30,6 +33,7 @@ impl Database {
         let mut postgres = Postgres::start(&programs()?, &["max_connections = 400"])?;
         let pid = postgres.primary().pid().context("PostgreSQL has ended")?;
         Ok(Database {
+            url: postgres.url(),
             postgres,
             pid,
             binary: binary.to_owned(),
@@ -37,9 +41,23 @@ impl Database {
         })
     }
 
+    /// Restarts the database on a slow disk. Servers will reach it through the link.
+    pub(crate) fn behind(mut self, link: &Link, disks: &Disks) -> Result<Database> {
+        let primary = self.postgres.primary();
+        primary.stop();
+        // Connections come from the address of the link, within a private network namespace.
+        primary.write_file("pg_hba.conf", "host all all all trust")?;
+        primary.wrapper = disks.wrapper();
+        primary.restart()?;
+
+        self.pid = primary.pid().context("PostgreSQL has ended")?;
+        self.url = link.reroute(&self.url);
+        Ok(self)
+    }
+
     /// Starts a member of the cluster with this number.
     pub(crate) fn start_server(&self, cluster: usize) -> Result<Server> {
-        let url = format!("{}?sslmode=disable", self.postgres.url());
+        let url = format!("{}?sslmode=disable", self.url);
         if self.is_kine {
             // The name of kine's table is fixed.
             self.postgres.sql(&format!(

@@ -231,6 +231,10 @@ impl Driver {
                 bytes,
             );
         }
+        if let Some((link, _)) = &target.delays {
+            let micros = link.measure_round_trip()?.as_secs_f64() * 1e6;
+            figures.push("round trip of the link", Unit::Micros, micros);
+        }
         figures.push(STOLEN, Unit::Ratio, steal.share()?);
         Ok(figures)
     }

@@ -6,7 +6,9 @@
 
 mod account;
 mod certificates;
+mod cgroup;
 mod database;
+mod delay;
 mod driver;
 mod figures;
 mod goals;
@@ -18,6 +20,7 @@ mod rows;
 mod size;
 mod target;
 
+use std::os::unix::process::CommandExt as _;
 use std::path::PathBuf;
 
 use anyhow::{Context, Result, bail, ensure};
@@ -56,7 +59,7 @@ struct Cli {
     /// Also write the results to this JSON file, after each row
     #[arg(long, value_name = "FILE")]
     json: Option<PathBuf>,
-    /// Save the figures of `headline` or `kwok` in this clone after each row, and update its documents at the end
+    /// Save the figures of `headline`, `kwok` or `delays` in this clone after each row, and update its documents at the end
     #[arg(long, value_name = "ROOT", requires_all = ["peer", "commit"], conflicts_with_all = ["rows", "rounds", "json"])]
     docs: Option<PathBuf>,
     /// Size of the loads, instead of that of the suite
@@ -78,13 +81,15 @@ enum Command {
 enum Suite {
     /// Most goals of a single member, at small sizes
     Quick,
-    /// The rows of docs/reference/benchmarks.md except `kwok`, at full size
+    /// The rows of docs/reference/benchmarks.md except those of `kwok` and `delays`, at full size
     Headline,
     /// A real control plane of Kubernetes with simulated nodes, at full size
     Kwok,
+    /// The rows of that page with slow disks, distant members and a returning follower, at full size
+    Delays,
     /// The rows on PostgreSQL, at full size
     Postgres,
-    /// All rows except `kwok` and those on PostgreSQL, at full size
+    /// All rows that need no other programs or privileges, at full size
     Full,
     /// Search for loads under which the server fails, or is slower than the peer
     Sweep,
@@ -96,6 +101,7 @@ impl Suite {
             Suite::Quick => row.is_quick,
             Suite::Headline => page::figures_of(row).next().is_some() && !row.needs_programs(),
             Suite::Kwok => row.setup == Setup::Kwok,
+            Suite::Delays => page::figures_of(row).next().is_some() && row.is_constrained(),
             Suite::Postgres => row.setup == Setup::Postgres,
             Suite::Full => !row.needs_programs(),
             Suite::Sweep => false,
@@ -169,6 +175,14 @@ async fn run(cli: Cli) -> Result<()> {
         None => {}
     }
     let (suite, rows) = cli.select()?;
+    let has_links = rows
+        .iter()
+        .any(|row| matches!(row.setup, Setup::Delayed(_)));
+    if has_links && cli.subject.endpoint.is_none() && !delay::is_isolated() {
+        let error = delay::isolated()?.args(std::env::args_os().skip(1)).exec();
+        return Err(error).context("cannot enter a network namespace");
+    }
+
     let size = cli.size.unwrap_or(if suite == Suite::Quick {
         Size::Quick
     } else {

@@ -15,7 +15,7 @@ use crate::figures::{Unit, median};
 pub(crate) struct Origin {
     /// Date in UTC.
     pub(crate) date: String,
-    /// Processors, memory, kernel and file system.
+    /// Processors, memory, kernel, congestion control and file system.
     pub(crate) machine: String,
     /// Median time to append 512 bytes to a file and call `fdatasync`, in microseconds.
     pub(crate) sync_micros: f64,
@@ -44,12 +44,13 @@ impl Origin {
             );
         }
         let machine = format!(
-            "{} CPUs ({}, {}), {:.0} GiB of memory, Linux {}, data on {file_system}",
+            "{} CPUs ({}, {}), {:.0} GiB of memory, Linux {} with TCP {}, data on {file_system}",
             std::thread::available_parallelism()?,
             field(&processors, "model name").unwrap_or("unnamed"),
             std::env::consts::ARCH,
             kilobytes / f64::from(1 << 20),
             read("/proc/sys/kernel/osrelease")?.trim(),
+            read("/proc/sys/net/ipv4/tcp_congestion_control")?.trim(),
         );
         let date = jiff::Timestamp::now().strftime("%F").to_string();
         Ok(Origin {

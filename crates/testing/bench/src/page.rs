@@ -1,20 +1,20 @@
-//! Generates the results in docs/reference/benchmarks.md and README.md from the saved figures of two runs.
+//! Generates the results in docs/reference/benchmarks.md and README.md from the saved figures of several runs.
 
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context, Result, ensure};
 
-use self::Kind::{Cpu, Mean, Median, Memory, P99, Rate};
+use self::Kind::{Cpu, Failures, Mean, Median, Memory, P99, Pause, Rate, Time};
 use crate::Suite;
 use crate::account::STOLEN;
-use crate::driver::Run;
+use crate::driver::{Outcome, Run};
 use crate::figures::{Figure, Unit};
 use crate::report::{Table, read, with_generated_part, write};
 use crate::rows::{ROWS, Row};
 
 const PAGE: &str = "docs/reference/benchmarks.md";
-/// The suites that the documents show, with their commands and files. Either can be measured without the other.
-const SUITES: [(Suite, &str, &str); 2] = [
+/// The suites that the documents show, with their commands and files. Each can be measured without the others.
+const SUITES: [(Suite, &str, &str); 3] = [
     (
         Suite::Kwok,
         "cargo xtask bench kwok",
@@ -24,6 +24,11 @@ const SUITES: [(Suite, &str, &str); 2] = [
         Suite::Headline,
         "cargo xtask bench headline",
         "docs/reference/benchmarks.json",
+    ),
+    (
+        Suite::Delays,
+        "cargo xtask bench delays",
+        "docs/reference/benchmarks-delays.json",
     ),
 ];
 
@@ -38,10 +43,15 @@ enum Kind {
     Mean,
     P99,
     Rate,
+    Time,
+    Pause,
+    /// A count that should be zero, and therefore has no ratio.
+    Failures,
 }
 
 impl Kind {
-    fn name(self) -> &'static str {
+    /// Returns what the documents call a figure of this kind.
+    fn name(self, figure: &'static str) -> &'static str {
         match self {
             Cpu => "CPU",
             Memory => "memory",
@@ -49,6 +59,8 @@ impl Kind {
             Mean => "mean latency",
             P99 => "p99 latency",
             Rate => "rate",
+            Time => "time",
+            Pause | Failures => figure,
         }
     }
 }
@@ -103,6 +115,20 @@ const CONTENTS: &[(&str, &str, Shown, &[Kind])] = &[
         &[(Cpu, "server CPU per event from disk"), (Memory, "server RSS, from disk")], &[Cpu]),
     ("resume", "500 quiet watchers resume", &[(Cpu, "server CPU, 500 agents from spread revisions")], &[Cpu]),
     ("resume", "Event, 1,000 busy watchers resume", &[(Cpu, "server CPU per event, 1,000 busy agents")], &[]),
+    ("cloud", "Put on a cloud disk", &[(Median, "put p50")], &[]),
+    ("cloud", "Event on a cloud disk (10 ms)", &[(Median, "event p50")], &[Median]),
+    ("cloud", "Get on a cloud disk", &[(Median, "get p50")], &[]),
+    ("cloud", "Renewal on a cloud disk", &[(Median, "renewal p50")], &[]),
+    ("stall-500", "Syncs of 500 ms", &[(Failures, "sessions lost")], &[]),
+    ("stall-800", "Syncs of 800 ms", &[(Failures, "sessions lost")], &[]),
+    ("far-flood", "Get beside a flood, members 80 ms apart", &[(Median, "get p50")], &[]),
+    ("far-flood", "Flood, members 80 ms apart",
+        &[(Rate, "puts per second"), (Failures, "sessions lost"), (Failures, "failed puts"), (Failures, "failed gets")], &[]),
+    ("far-puts", "Put, members 80 ms apart", &[(Rate, "puts per second")], &[]),
+    ("far-snapshot", "Snapshot of 100 MB, 80 ms away", &[(Time, "time to catch up")], &[]),
+    ("far-client", "Put of 1 MB, 80 ms away", &[(Median, "large put p50")], &[]),
+    ("backlog", "Leader of a returning follower",
+        &[(Pause, "longest pause of writes"), (Memory, "leader RSS, peak"), (Failures, "elections")], &[]),
 ];
 
 /// Returns the names of the figures of a row that the page shows.
@@ -116,7 +142,7 @@ pub(crate) fn figures_of(row: &Row) -> impl Iterator<Item = &'static str> {
 
 /// A figure of both servers.
 struct Line<'a> {
-    label: &'static str,
+    label: String,
     kind: Kind,
     is_in_readme: bool,
     figures: [Option<&'a Figure>; 2],
@@ -135,17 +161,21 @@ impl Line<'_> {
     }
 }
 
+fn find_outcome<'a>(runs: &'a Runs, row: &str) -> Option<&'a Outcome> {
+    let mut outcomes = runs.iter().flat_map(|(_, run)| &run.outcomes);
+    outcomes.find(|outcome| outcome.row == row)
+}
+
 fn lines(runs: &Runs) -> Vec<Line<'_>> {
     let mut lines = Vec::new();
     for (row, label, shown, in_readme) in CONTENTS {
-        let mut outcomes = runs.iter().flat_map(|(_, run)| &run.outcomes);
-        let Some(outcome) = outcomes.find(|outcome| outcome.row == *row) else {
+        let Some(outcome) = find_outcome(runs, row) else {
             continue;
         };
         for &(kind, name) in *shown {
             let figures = [outcome.server.find(name), outcome.peer.find(name)];
             lines.push(Line {
-                label,
+                label: format!("{label}: {}", kind.name(name)),
                 kind,
                 is_in_readme: in_readme.contains(&kind),
                 figures,
@@ -176,12 +206,18 @@ fn table<'a>(lines: impl IntoIterator<Item = &'a Line<'a>>, with_spread: bool) -
             .ratio()
             .map(|ratio| Unit::Ratio.round(ratio, None))
             .unwrap_or_default();
-        table.0.push(vec![
-            format!("{}: {}", line.label, line.kind.name()),
-            ours,
-            theirs,
-            ratio,
-        ]);
+        table.0.push(vec![line.label.clone(), ours, theirs, ratio]);
+    }
+    table.markdown()
+}
+
+fn table_of_failures(lines: &[Line<'_>]) -> String {
+    let mut table = Table::new(&["Load", "Stentor", "etcd"]);
+    for line in lines {
+        let [ours, theirs] = line
+            .figures
+            .map(|figure| figure.map_or("no result".into(), Figure::to_string));
+        table.0.push(vec![line.label.clone(), ours, theirs]);
     }
     table.markdown()
 }
@@ -216,7 +252,9 @@ fn describe(command: &str, run: &Run) -> String {
 
 /// Returns the generated parts of the page and of the README.
 fn parts(runs: &Runs) -> [String; 2] {
-    let lines = lines(runs);
+    let (failures, lines): (Vec<_>, Vec<_>) = lines(runs)
+        .into_iter()
+        .partition(|line| line.kind == Failures);
     let mut ranked: Vec<_> = lines.iter().collect();
     ranked.sort_by(|a, b| {
         b.ratio()
@@ -239,12 +277,21 @@ fn parts(runs: &Runs) -> [String; 2] {
     for (title, kinds) in [
         ("Server CPU", &[Cpu][..]),
         ("Memory", &[Memory]),
-        ("Latency and throughput", &[Median, Mean, P99, Rate]),
+        (
+            "Latency and throughput",
+            &[Median, Mean, P99, Rate, Time, Pause],
+        ),
     ] {
         let lines = lines
             .iter()
             .filter(|line| kinds.contains(&line.kind) && line.ratio().is_some() && !is_lost(line));
         page += &format!("\n### {title}\n\n{}", table(lines, true));
+    }
+    if !failures.is_empty() {
+        page += &format!(
+            "\n## Failures under stress\n\n{}",
+            table_of_failures(&failures)
+        );
     }
     if lines.iter().any(|line| line.ratio().is_none()) {
         page += &format!(
@@ -253,7 +300,9 @@ fn parts(runs: &Runs) -> [String; 2] {
         );
     }
     page += "\n## The loads\n\n";
-    let rows = ROWS.iter().filter(|row| figures_of(row).next().is_some());
+    let rows = ROWS
+        .iter()
+        .filter(|row| figures_of(row).next().is_some() && find_outcome(runs, row.name).is_some());
     page.extend(rows.map(|row| format!("- `{}`: {}.\n", row.name, row.load)));
 
     let chosen = lines
@@ -270,7 +319,7 @@ fn parts(runs: &Runs) -> [String; 2] {
     let readme = format!(
         "{}\nA ratio below 1 favours Stentor. The last row is the worst of [these runs]({PAGE}).\nMeasured with {}.\n",
         table(chosen.chain([worst]), false),
-        sources.collect::<Vec<_>>().join(" and "),
+        sources.collect::<Vec<_>>().join(", "),
     );
     [page, readme]
 }
@@ -280,7 +329,7 @@ pub(crate) fn saved(root: &Path, suite: Suite) -> Result<PathBuf> {
     let shown = SUITES.iter().find(|(shown, ..)| *shown == suite);
     Ok(root.join(
         shown
-            .context("the documents show only the suites `headline` and `kwok`")?
+            .context("the documents show only the suites `headline`, `kwok` and `delays`")?
             .2,
     ))
 }
@@ -319,7 +368,6 @@ pub(crate) fn render(root: &Path) -> Result<()> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::driver::Outcome;
     use crate::figures::Figures;
     use crate::origin::Origin;
     use crate::size::Size;
@@ -341,6 +389,31 @@ mod tests {
                 "{file} must come from a whole run of `{command}`"
             );
         }
+    }
+
+    #[test]
+    fn counts_of_failures_are_shown_without_a_ratio() {
+        let [server, peer] = [1.0, 0.0].map(|lost| {
+            let mut figures = Figures::default();
+            figures.push("sessions lost", Unit::Count, lost);
+            figures.push("get p50", Unit::Micros, 5.0);
+            figures
+        });
+        let outcomes = vec![Outcome {
+            row: "far-flood".into(),
+            server,
+            peer,
+            ..Outcome::default()
+        }];
+        let run = Run {
+            origin: Origin::default(),
+            size: Size::Full,
+            outcomes,
+        };
+
+        let [page, readme] = parts(&[("measure", run)]);
+        assert!(page.contains(": sessions lost | 1 | 0 |\n"), "{page}");
+        assert!(readme.contains("| 5.0 µs | 5.0 µs | 1.0 |"), "{readme}");
     }
 
     #[test]

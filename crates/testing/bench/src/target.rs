@@ -12,14 +12,17 @@ use stentor_harness::network::Mode;
 use stentor_harness::process::{Processes, Server, disk};
 use stentor_harness::programs::Version;
 use stentor_proto::etcdserverpb::{
-    MemberAddRequest, MemberRemoveRequest, StatusRequest, StatusResponse,
+    MemberAddRequest, MemberRemoveRequest, MoveLeaderRequest, StatusRequest, StatusResponse,
 };
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::TcpStream;
 
 use crate::account::{self, Cpu};
 use crate::certificates::Certificates;
+use crate::cgroup::Cgroup;
 use crate::database::Database;
+use crate::delay::servers::Delays;
+use crate::delay::{Disks, Link};
 use crate::figures::Figures;
 use crate::load::TIMEOUT;
 use crate::load::connection::{Call, Endpoint};
@@ -29,6 +32,8 @@ use crate::load::users::Administrator;
 pub(crate) const QUOTA: &str = "--quota-backend-bytes=8589934592";
 /// A quota that no large store reaches.
 pub(crate) const LARGE_QUOTA: &str = "--quota-backend-bytes=1099511627776";
+/// Memory of the leader in [`Setup::SmallLeader`].
+pub(crate) const LEADER_BYTES: u64 = 256 << 20;
 /// The setting that kubeadm gives its etcd.
 const KUBEADM: &str = "--watch-progress-notify-interval=5s";
 /// Environment variable that limits the number of log entries before both servers flush them into the store.
@@ -48,6 +53,10 @@ pub(crate) enum Setup {
     Cluster,
     /// Three members with this round-trip time between them. The leader comes first.
     Apart(Duration),
+    /// Servers whose packets and syncs are delayed.
+    Delayed(Delays),
+    /// Three members. The leader comes first, and has only [`LEADER_BYTES`] of memory if it is Stentor.
+    SmallLeader,
     /// A single member on PostgreSQL, to which a row can add others.
     Postgres,
     /// A single member with [`LARGE_QUOTA`].
@@ -75,6 +84,10 @@ pub(crate) struct Target {
     pub(crate) certificates: Option<Certificates>,
     /// Keeps the slow links between the servers open.
     _links: Option<Processes>,
+    /// The link and the disks of [`Setup::Delayed`].
+    pub(crate) delays: Option<(Link, Disks)>,
+    /// The group of a small leader, if this machine can provide one. Dropped after the servers.
+    pub(crate) cgroup: Option<Cgroup>,
 }
 
 impl Target {
@@ -93,6 +106,8 @@ impl Target {
 
     /// Starts servers of `binary` with empty data directories. Their relays will be those of `stentor`.
     pub(crate) async fn start(binary: &Path, setup: Setup, stentor: &Path) -> Result<Target> {
+        let is_stentor = Version::of(binary)?.stentor;
+        let relay_binary = Some(stentor.to_owned());
         let certificates = matches!(setup, Setup::Tls | Setup::Kwok)
             .then(Certificates::new)
             .transpose()?;
@@ -121,6 +136,15 @@ impl Target {
             Setup::Large => vec![Server::start(binary, &[LARGE_QUOTA])?],
             Setup::LargeCluster => Server::start_cluster(binary, 3, &[LARGE_QUOTA])?,
             Setup::Apart(distance) => return Target::apart(binary, distance).await,
+            Setup::Delayed(delays) => {
+                let target = delays.start(binary, is_stentor).await?;
+                return Ok(Target {
+                    relay_binary,
+                    is_stentor,
+                    ..target
+                });
+            }
+            Setup::SmallLeader => return Target::with_small_leader(binary, is_stentor).await,
             Setup::Postgres => return Target::on_database(binary, false),
         })?;
         target.endpoints[0].tls = certificates.as_ref().map(Certificates::client);
@@ -132,8 +156,6 @@ impl Target {
             administrator.add_user("app", "app").await?;
             target.endpoints[0].token = Some(administrator.enable("app").await?);
         }
-        let relay_binary = Some(stentor.to_owned());
-        let is_stentor = Version::of(binary)?.stentor;
         Ok(Target {
             relay_binary,
             is_stentor,
@@ -157,10 +179,48 @@ impl Target {
         })
     }
 
+    async fn with_small_leader(binary: &Path, is_stentor: bool) -> Result<Target> {
+        let mut target = Target::of_servers(Server::new_cluster(binary, 3, &[QUOTA])?)?;
+        target.is_stentor = is_stentor;
+        if is_stentor {
+            let leader = &mut target.servers[0];
+            leader.flags.push(format!("--memory-bytes={LEADER_BYTES}"));
+            match Cgroup::create(LEADER_BYTES) {
+                Ok(cgroup) => leader.wrapper = target.cgroup.insert(cgroup).wrapper(),
+                Err(error) => eprintln!("warning: the leader runs without a cgroup: {error:#}"),
+            }
+        }
+        Server::start_all(&mut target.servers)?;
+
+        let target_id = target
+            .status(0)
+            .await?
+            .header
+            .context("no header")?
+            .member_id;
+        let leader = &target.endpoints[target.find_leader().await?];
+        let call = Call::connect(leader, "Maintenance/MoveLeader").await?;
+        call.send::<()>(&MoveLeaderRequest { target_id }).await?;
+        Ok(target)
+    }
+
+    /// Makes clients and relays reach the servers through a link.
+    pub(crate) fn behind(mut self, link: &Link) -> Target {
+        for endpoint in &mut self.endpoints {
+            endpoint.address = link.address(endpoint.address.port());
+        }
+        self
+    }
+
     /// Starts PostgreSQL, and one server of cluster 0 on it: Stentor or kine.
     pub(crate) fn on_database(binary: &Path, is_kine: bool) -> Result<Target> {
+        Target::of_database(Database::start(binary, is_kine)?)
+    }
+
+    /// Starts one server of cluster 0 on the database.
+    pub(crate) fn of_database(database: Database) -> Result<Target> {
         let mut target = Target {
-            database: Some(Database::start(binary, is_kine)?),
+            database: Some(database),
             ..Target::default()
         };
         target.add_to_database(0)?;
@@ -235,16 +295,29 @@ impl Target {
 
     /// Moves the leader of a cluster to the front.
     pub(crate) async fn lead_first(&mut self) -> Result<()> {
+        let leader = self.find_leader().await?;
+        self.move_to_front(leader);
+        Ok(())
+    }
+
+    pub(crate) fn move_to_front(&mut self, member: usize) {
+        self.endpoints.swap(0, member);
+        self.servers.swap(0, member);
+    }
+
+    pub(crate) async fn status(&self, member: usize) -> Result<StatusResponse> {
+        let call = Call::connect(&self.endpoints[member], "Maintenance/Status").await?;
+        call.send(&StatusRequest::default()).await
+    }
+
+    async fn find_leader(&self) -> Result<usize> {
         for member in 0..self.endpoints.len() {
-            let call = Call::connect(&self.endpoints[member], "Maintenance/Status").await?;
-            let status: StatusResponse = call.send(&StatusRequest::default()).await?;
+            let status = self.status(member).await?;
             if status
                 .header
                 .is_some_and(|header| header.member_id == status.leader)
             {
-                self.endpoints.swap(0, member);
-                self.servers.swap(0, member);
-                return Ok(());
+                return Ok(member);
             }
         }
         bail!("the cluster has no leader")
@@ -275,9 +348,7 @@ impl Target {
             server.restart()?;
         }
         self.lead_first().await?;
-        let status = Call::connect(&self.endpoints[1], "Maintenance/Status").await?;
-        let status: StatusResponse = status.send(&StatusRequest::default()).await?;
-        let id = status.header.context("no header")?.member_id;
+        let id = self.status(1).await?.header.context("no header")?.member_id;
         self.change_members::<()>("Cluster/MemberRemove", MemberRemoveRequest { id })
             .await?;
         let server = &mut self.servers[1];
@@ -322,8 +393,12 @@ impl Target {
     }
 
     pub(crate) fn first(&mut self) -> Result<&mut Server> {
+        self.member(0)
+    }
+
+    pub(crate) fn member(&mut self, member: usize) -> Result<&mut Server> {
         self.servers
-            .first_mut()
+            .get_mut(member)
             .context("this row restarts the server, and needs --server")
     }
 
@@ -365,7 +440,7 @@ impl Target {
         self.pid.is_some() || !self.servers.is_empty()
     }
 
-    fn pids(&self) -> Result<Vec<u32>> {
+    pub(crate) fn pids(&self) -> Result<Vec<u32>> {
         let started = self
             .servers
             .iter()

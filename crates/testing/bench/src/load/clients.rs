@@ -76,6 +76,8 @@ pub(crate) struct Done {
     pub(crate) latency: Latency,
     /// Delay between a call's due time and sending it in an open loop: the generator's share of the latency.
     pub(crate) late: Latency,
+    /// Longest time in which no turn was completed.
+    pub(crate) longest_pause: Duration,
     /// Highest revision in a response.
     pub(crate) revision: i64,
 }
@@ -245,6 +247,8 @@ struct Run {
     load: Load,
     start: u64,
     next: Cell<u64>,
+    /// Time at which the latest turn was completed.
+    last_end: Cell<u64>,
     done: RefCell<Done>,
 }
 
@@ -258,6 +262,7 @@ impl Run {
             load,
             start: now(),
             next: Cell::new(0),
+            last_end: Cell::new(now()),
             done: RefCell::default(),
         });
         let mut tasks = JoinSet::new();
@@ -281,6 +286,7 @@ impl Run {
             result = run.stalled() => result,
         };
         result.context(run.load.work.method)?;
+        run.end_pause(now());
         Ok(Done {
             elapsed: Duration::from_nanos(now() - run.start),
             ..run.done.take()
@@ -360,6 +366,7 @@ impl Run {
             let end = now();
             let check = check(turn, &response);
             if check != Check::Conflict || attempt == ATTEMPTS {
+                self.end_pause(end);
                 let mut done = self.done.borrow_mut();
                 done.latency.record(turn.start, end);
                 done.calls += 1;
@@ -370,6 +377,12 @@ impl Run {
             }
         }
         Ok(())
+    }
+
+    fn end_pause(&self, end: u64) {
+        let pause = Duration::from_nanos(end - self.last_end.replace(end));
+        let mut done = self.done.borrow_mut();
+        done.longest_pause = done.longest_pause.max(pause);
     }
 
     /// Fails if there is no response for a long time, and never returns otherwise.

@@ -8,6 +8,7 @@ pub(crate) mod connection;
 pub(crate) mod keys;
 pub(crate) mod latency;
 pub(crate) mod scan;
+pub(crate) mod session;
 pub(crate) mod users;
 pub(crate) mod watchers;
 pub(crate) mod work;

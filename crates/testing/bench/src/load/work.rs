@@ -125,6 +125,25 @@ impl Work {
         })
     }
 
+    /// Like [`Work::puts`], with values that keep their size on disks and links.
+    pub(crate) fn incompressible_puts(keys: &Keys, value_size: usize) -> Work {
+        let keys = keys.clone();
+        let words = 0..value_size as u64;
+        let noise: Vec<u8> = words
+            .flat_map(|word| pseudo_random(word).to_le_bytes())
+            .collect();
+        Work::new("KV/Put", move |turn| PutRequest {
+            key: keys.get(turn.number),
+            value: value(
+                &noise,
+                value_size,
+                pseudo_random(turn.number) as usize,
+                turn.start,
+            ),
+            ..Default::default()
+        })
+    }
+
     fn puts_in_order(
         keys: Keys,
         value_size: usize,

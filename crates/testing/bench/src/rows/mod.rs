@@ -6,6 +6,7 @@ mod calls;
 mod capacity;
 mod cluster;
 mod compacted;
+mod delays;
 mod disturbance;
 mod events;
 mod kubernetes;
@@ -13,6 +14,7 @@ mod kwok;
 pub(crate) mod large;
 mod memory;
 mod postgres;
+mod rejoin;
 mod relay;
 mod replay;
 mod resume;
@@ -64,9 +66,14 @@ impl Row {
             .with_context(|| format!("there is no row {name}"))
     }
 
-    /// Returns whether it needs programs other than the servers, and therefore has a suite of its own.
+    /// Returns whether it needs privileges or programs other than the servers, and therefore has a suite of its own.
     pub(crate) fn needs_programs(&self) -> bool {
-        matches!(self.setup, Setup::Postgres | Setup::Kwok)
+        matches!(self.setup, Setup::Postgres | Setup::Kwok) || self.is_constrained()
+    }
+
+    /// Returns whether its servers get slow links and disks, or little memory.
+    pub(crate) fn is_constrained(&self) -> bool {
+        matches!(self.setup, Setup::Delayed(_) | Setup::SmallLeader)
     }
 
     /// Returns the name of the program that the goals refer to.

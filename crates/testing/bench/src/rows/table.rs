@@ -1,13 +1,17 @@
 //! All rows with their loads and goals.
 
+use std::time::Duration;
+
+use super::delays::At;
 use super::{
-    Measure, Row, auth, calls, capacity, cluster, compacted, disturbance, events, kubernetes, kwok,
-    memory, postgres, relay, replay, resume, sweep,
+    Measure, Row, auth, calls, capacity, cluster, compacted, delays, disturbance, events,
+    kubernetes, kwok, memory, postgres, rejoin, relay, replay, resume, sweep,
 };
+use crate::delay::servers::{Delays, Layout};
 use crate::goals::Goal;
 use crate::goals::Limit::{AtLeast, AtMost, AtMostOr, TimesAtLeast, TimesAtMost};
 use crate::load::watchers::Distinct;
-use crate::target::Setup;
+use crate::target::{LEADER_BYTES, Setup};
 
 const PER_PUT: &str = "server CPU per put";
 const PER_GET: &str = "server CPU per get";
@@ -29,6 +33,37 @@ const FLEET: &[Goal] = &[
     Goal(resume::LAST_EVENT, AtMost(3.0)),
     Goal(resume::SLOWEST_PUT, AtMost(100_000.0)),
 ];
+const SESSION_KEPT: Goal = Goal(delays::LOST, AtMost(0.0));
+/// A get may take three round trips.
+const FLOOD: &[Goal] = &[
+    Goal("get p50", AtMost(240_000.0)),
+    SESSION_KEPT,
+    Goal(delays::FAILED, AtMost(0.0)),
+];
+
+/// Returns a cluster in neighbouring zones, whose syncs take this long.
+const fn slow_disks(sync_millis: u64) -> Setup {
+    Setup::Delayed(Delays {
+        layout: Layout::Cluster,
+        round_trip: Duration::from_millis(1),
+        sync: Duration::from_millis(sync_millis),
+    })
+}
+
+/// Returns servers with a link between regions, and fast cloud disks.
+const fn far(layout: Layout) -> Setup {
+    Setup::Delayed(Delays {
+        layout,
+        round_trip: Duration::from_millis(80),
+        sync: Duration::from_millis(2),
+    })
+}
+
+const CLOUD_DATABASE: Setup = Setup::Delayed(Delays {
+    layout: Layout::Postgres,
+    round_trip: Duration::from_millis(2),
+    sync: Duration::from_millis(10),
+});
 
 /// Creates a row of the suite `quick`.
 const fn quick(
@@ -260,6 +295,48 @@ pub(crate) static ROWS: &[Row] = &[
         |t, s| Box::pin(sweep::row(t, s, &["burst/leases"])), &[]).on(Setup::Apart(sweep::ROUND_TRIP)).closed_loop(),
     row("failover", "kill -9 of the leader, until a write succeeds",
         |t, s| Box::pin(cluster::failover(t, s)), &[Goal(cluster::FAILOVER, TimesAtMost(1.0))]).on(Setup::Cluster),
+
+    row("cloud", "150 puts/s with a watcher, gets and renewals; syncs take 10 ms",
+        |t, s| Box::pin(delays::latencies(t, s, At::Leader)), &[
+        Goal("put p50", TimesAtMost(0.6)),
+        Goal("event p50", TimesAtMost(0.6)),
+        Goal("get p50", TimesAtMost(0.25)),
+        // Two round trips.
+        Goal("renewal p50", AtMost(2_000.0)),
+    ]).on(slow_disks(10)),
+    row("cloud-follower", "Like cloud, at a follower",
+        |t, s| Box::pin(delays::latencies(t, s, At::Follower)), &[
+        Goal("put p50", TimesAtMost(1.0)),
+        Goal("event p50", TimesAtMost(1.0)),
+        Goal("get p50", TimesAtMost(1.0)),
+        // Two round trips, and one to the leader.
+        Goal("renewal p50", AtMost(3_000.0)),
+    ]).on(slow_disks(10)),
+    row("cloud-postgres", "Like cloud, at one member whose PostgreSQL is 2 ms away",
+        |t, s| Box::pin(delays::latencies(t, s, At::Leader)), &[]).on(CLOUD_DATABASE).without_peer(),
+    row("stall-500", "A session of 5 s beside 10 puts/s; syncs take 500 ms",
+        |t, s| Box::pin(delays::trickle(t, s)), &[SESSION_KEPT]).on(slow_disks(500)),
+    row("stall-800", "Like stall-500, with 800 ms",
+        |t, s| Box::pin(delays::trickle(t, s)), &[SESSION_KEPT]).on(slow_disks(800)),
+    row("far-flood", "Gets and a session beside 200 writers of 100 kB; members are 80 ms apart",
+        |t, s| Box::pin(delays::flood(t, s, At::Leader)), FLOOD).on(far(Layout::Cluster)),
+    row("far-flood-follower", "Like far-flood, at a follower",
+        |t, s| Box::pin(delays::flood(t, s, At::Follower)), FLOOD).on(far(Layout::Cluster)),
+    row("far-puts", "200 clients put values of 256 B; members are 80 ms apart",
+        |t, s| Box::pin(delays::small_puts(t, s)), &[Goal("puts per second", TimesAtLeast(1.5))])
+        .on(far(Layout::Cluster)),
+    row("far-snapshot", "A follower 80 ms away starts, and needs a snapshot of 100 MB",
+        |t, s| Box::pin(rejoin::by_snapshot(t, s)), &[Goal(rejoin::TIME, TimesAtMost(1.0))]).on(far(Layout::ShortLog)),
+    row("far-client", "A client 80 ms away puts values of 1 MB on one member; Stentor has 512 MiB",
+        |t, s| Box::pin(delays::large_puts(t, s)), &[Goal("large put p50", TimesAtMost(1.2))]).on(far(Layout::Small)),
+    row("far-relay", "A relay 80 ms from its source copies 100 MB, and then gets the loads of far-client and far-flood",
+        |t, s| Box::pin(delays::relay(t, s)), FLOOD).on(far(Layout::Single)),
+    row("backlog", "A follower returns after 400 puts of 500 kB, without delays; Stentor's leader has 256 MiB",
+        |t, s| Box::pin(rejoin::by_log(t, s)), &[
+        Goal(rejoin::PAUSE, TimesAtMost(1.0)),
+        Goal(rejoin::PEAK, AtMost(LEADER_BYTES as f64)),
+        Goal("elections", AtMost(0.0)),
+    ]).on(Setup::SmallLeader),
 
     row("postgres-swap", "100 clients compare and swap objects of 1 KiB on one member",
         |t, s| Box::pin(postgres::swap(t, s, 1)), &[

@@ -10,7 +10,7 @@ use super::*;
 use crate::driver::{Driver, Peer, Subject};
 use crate::load::block_on;
 use crate::load::connection::Endpoint;
-use crate::page;
+use crate::{delay, page};
 
 fn stentor() -> std::path::PathBuf {
     programs::stentor().to_owned()
@@ -60,6 +60,39 @@ fn every_row_runs() {
             .for_each(|row| assert_eq!(faults(row, &stentor()), [""; 0], "{}", row.name))
     };
     std::thread::scope(|scope| (0..8).for_each(|_| drop(scope.spawn(run))));
+}
+
+/// Starts the current test again in a network namespace, and runs `test` there.
+fn in_network_namespace(test: impl FnOnce()) {
+    if delay::is_isolated() {
+        return test();
+    }
+
+    let command = delay::Program::compile()
+        .and_then(delay::Disks::new)
+        .and_then(|_| delay::isolated());
+    let mut command = match command {
+        Ok(command) => command,
+        Err(error) => return stentor_harness::skip(&format!("{error:#}")),
+    };
+    let output = command
+        .args(["--exact", std::thread::current().name().unwrap()])
+        .output()
+        .unwrap();
+    let text = String::from_utf8_lossy(&output.stdout);
+    assert!(text.contains("ok. 1 passed"), "{text}");
+}
+
+/// Covers both places of a link, and the cgroup. The other rows would take several seconds each.
+#[test]
+fn rows_run_with_delays() {
+    in_network_namespace(|| {
+        std::thread::scope(|scope| {
+            for name in ["cloud", "far-client", "backlog"] {
+                scope.spawn(|| assert_eq!(faults(Row::named(name).unwrap(), &stentor()), [""; 0]));
+            }
+        });
+    });
 }
 
 #[test]

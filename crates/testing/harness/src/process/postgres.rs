@@ -168,6 +168,8 @@ impl Postgres {
 
 /// One server of [`Postgres`]. Dropping it ends its processes and deletes its files.
 pub struct PostgresServer {
+    /// A command that executes the server's command line in later starts. Its program needs an absolute path.
+    pub wrapper: Vec<String>,
     programs: PathBuf,
     port: u16,
     directory: TempDir,
@@ -179,6 +181,7 @@ impl PostgresServer {
         let directory = tempfile::tempdir().context("cannot create a directory")?;
         give_away(directory.path())?;
         Ok(PostgresServer {
+            wrapper: Vec::new(),
             programs: programs.to_owned(),
             port: free_port(),
             directory,
@@ -225,7 +228,14 @@ impl PostgresServer {
             .create(true)
             .append(true)
             .open(self.log_file())?;
-        let mut command = self.command("postgres");
+        let mut command = match self.wrapper.split_first() {
+            None => self.command("postgres"),
+            Some((program, arguments)) => {
+                let mut command = self.command(program);
+                command.args(arguments).arg(self.programs.join("postgres"));
+                command
+            }
+        };
         command
             .arg("-D")
             .arg(self.data_dir())
