@@ -165,8 +165,8 @@ async fn a_follower_whose_disk_hangs_does_not_keep_a_leader_in_office() {
 #[tokio::test(start_paused = true)]
 async fn forwarded_writes_wait_while_the_leader_has_no_room_for_them() {
     const SYNC: Duration = Duration::from_millis(200);
-    let cluster = TestCluster::start(3, &["--memory-bytes=1GiB"]).await;
-    let leader = cluster.until_leader(&ALL).await;
+    let cluster = TestCluster::start(5, &["--memory-bytes=1GiB"]).await;
+    let leader = cluster.until_leader(&[1, 2, 3, 4, 5]).await;
     let followers = cluster.others(leader);
     for follower in &followers {
         cluster.put(*follower, "k", "v").await.unwrap();
@@ -175,13 +175,18 @@ async fn forwarded_writes_wait_while_the_leader_has_no_room_for_them() {
         cluster.set_sync_time(*follower, SYNC);
     }
 
-    let value = "v".repeat(1_000_000);
-    let mut puts = try_join_all((0..60).map(|n| cluster.put(followers[n % 2], "k", &value)));
+    let value = "v".repeat(100_000);
+    let mut puts = try_join_all((0..480).map(|n| cluster.put(followers[n % 4], "k", &value)));
     assert!(timeout(SYNC / 2, &mut puts).await.is_err());
-    let written = cluster
-        .metric(leader, "etcd_disk_wal_write_bytes_total")
-        .unwrap();
-    assert!((24e6..36e6).contains(&written), "{written}");
+
+    // The leader has read two windows of 12 MiB, and what fits into its queue.
+    let counters = &cluster.metrics(leader).node.network.peer_received_bytes;
+    let mut received = 0;
+    for follower in followers {
+        let label = [("From", format!("{:x}", cluster.id(follower)))];
+        received += counters.get_or_create(&label).get();
+    }
+    assert!((24_000_000..44_000_000).contains(&received), "{received}");
 
     puts.await.unwrap();
 }
