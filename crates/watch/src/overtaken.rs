@@ -9,6 +9,7 @@ use stentor_mvcc::history::Archived;
 use stentor_proto::Revision;
 
 use crate::history::origin::Origin;
+use crate::read::Survey;
 use crate::watcher::Options;
 
 /// What is known about a watcher and its *gap*: the compacted revisions that it has yet to pass.
@@ -84,6 +85,69 @@ pub(crate) fn decide(facts: &Facts) -> Outcome {
         (true, false) => Outcome::AskSource(Ask::AsRequested),
         (false, true) => Outcome::NetChanges,
         (false, false) => Outcome::Compacted,
+    }
+}
+
+/// What the earlier turns of a watcher have found out.
+#[derive(Default)]
+pub(crate) struct Findings {
+    pub(crate) survey: Option<Survey>,
+    /// The cursor at which the source had no events either.
+    pub(crate) refused_at: Option<Revision>,
+    failures: Failures,
+}
+
+/// Reads that found their events gone, while neither the cursor nor the compacted revision has moved.
+#[derive(Default)]
+struct Failures {
+    from: Revision,
+    compacted: Revision,
+    count: u8,
+}
+
+impl Findings {
+    /// Records that a read has found the events at `from` gone.
+    pub(crate) fn read_failed(&mut self, from: Revision, compacted: Revision) {
+        if (self.failures.from, self.failures.compacted) != (from, compacted) {
+            self.failures = Failures {
+                from,
+                compacted,
+                count: 0,
+            };
+        }
+        self.failures.count = self.failures.count.saturating_add(1);
+        self.survey = None;
+    }
+
+    /// Adds the findings that still hold.
+    pub(crate) fn complete(&self, facts: &mut Facts) {
+        facts.has_source &= self.refused_at != Some(facts.from);
+
+        if let Some(Survey::Finished { missed, from, end }) = self.survey
+            && facts.missed.is_none()
+            && facts.from < end
+        {
+            let surveyed = Facts {
+                missed: Some(missed),
+                end,
+                ..facts.clone()
+            };
+            // A watcher that has moved on may have left the lost changes behind. It gets less than its events only after
+            // another survey.
+            if from == facts.from || matches!(decide(&surveyed), Outcome::Events(_)) {
+                *facts = surveyed;
+            }
+        }
+
+        // The first failure may be a race. Further ones rule out one way after the other, so that the attempts end.
+        if self.failures.from == facts.from {
+            if self.failures.count >= 2 {
+                facts.archived = Archived::Nothing;
+            }
+            if self.failures.count >= 3 {
+                facts.missed = Some(Missed::Unknown);
+            }
+        }
     }
 }
 
@@ -211,5 +275,87 @@ mod tests {
             facts.has_source = true;
             assert_eq!(decide(&facts), expected, "{:?}", facts.missed);
         }
+    }
+
+    fn decide_with(findings: &Findings, mut facts: Facts) -> Outcome {
+        findings.complete(&mut facts);
+        decide(&facts)
+    }
+
+    #[test]
+    fn a_survey_holds_until_its_end_but_a_loss_only_at_its_start() {
+        let kept = Outcome::Events(Origin::Kept { end: revision(15) });
+        for (missed, cursor, glanced, expected) in [
+            (Missed::Puts, 10, None, kept),
+            (Missed::Puts, 14, None, kept),
+            (Missed::Puts, 15, None, Outcome::Survey),
+            (Missed::Puts, 14, Some(Missed::Nothing), Outcome::Skip),
+            (Missed::LastChanges, 10, None, Outcome::Compacted),
+            (Missed::LastChanges, 11, None, Outcome::Survey),
+        ] {
+            let survey = Some(Survey::Finished {
+                missed,
+                from: revision(10),
+                end: revision(15),
+            });
+            let findings = Findings {
+                survey,
+                ..Findings::default()
+            };
+            let facts = Facts {
+                from: revision(cursor),
+                missed: glanced,
+                ..having(missed)
+            };
+            assert_eq!(
+                decide_with(&findings, facts),
+                expected,
+                "{missed:?} at {cursor}"
+            );
+        }
+    }
+
+    #[test]
+    fn a_source_is_asked_once_for_each_gap() {
+        let facts = Facts {
+            has_source: true,
+            ..asking(Missed::LastChanges)
+        };
+        for (refused, expected) in [
+            (10, Outcome::NetChanges),
+            (5, Outcome::AskSource(Ask::EventsOnly)),
+        ] {
+            let findings = Findings {
+                refused_at: Some(revision(refused)),
+                ..Findings::default()
+            };
+            assert_eq!(decide_with(&findings, facts.clone()), expected);
+        }
+    }
+
+    #[test]
+    fn reads_that_keep_failing_rule_out_one_way_after_another() {
+        let facts = Facts {
+            archived: archived(2, 20),
+            ..asking(Missed::LastChanges)
+        };
+        let events = Outcome::Events(Origin::Archive { end: revision(20) });
+        let mut findings = Findings::default();
+
+        for (compacted, expected) in [
+            (19, events),
+            (20, events),
+            (20, Outcome::NetChanges),
+            (20, Outcome::Compacted),
+        ] {
+            findings.read_failed(facts.from, revision(compacted));
+            assert_eq!(decide_with(&findings, facts.clone()), expected);
+        }
+
+        let later = Facts {
+            from: revision(11),
+            ..facts
+        };
+        assert_eq!(decide_with(&findings, later), events);
     }
 }

@@ -15,7 +15,7 @@ use crate::engine::{CompactedStart, HistoryView, Outbox};
 use crate::history::net_changes::Page;
 use crate::history::origin::Origin;
 use crate::integrity::InternalError;
-use crate::overtaken::{Ask, Facts, Outcome, decide};
+use crate::overtaken::{Ask, Facts, Findings, Outcome, decide};
 use crate::read::{Request, Survey};
 use crate::stream::{SharedStream, Stop, remote};
 use crate::watcher::{Options, SyncState, WatcherKey};
@@ -26,56 +26,12 @@ const FEW_KEYS: usize = 256;
 /// How far an unsynced watcher has come in passing compacted revisions.
 #[derive(Default)]
 pub(in crate::stream) struct Overtaken {
-    survey: Option<Survey>,
+    findings: Findings,
     is_counted: bool,
     /// Set from the beginning of a gap to its end.
     pub(super) page: Option<Box<Page>>,
     /// Revisions below this one aren't served merely because they are in memory.
     memory_from: Revision,
-    /// The cursor at which the source had no events either.
-    refused_at: Option<Revision>,
-    failures: Failures,
-}
-
-/// Reads that found their events gone, while neither the cursor nor the compacted revision has moved.
-#[derive(Default)]
-struct Failures {
-    from: Revision,
-    compacted: Revision,
-    count: u8,
-}
-
-impl Overtaken {
-    /// Adds what earlier turns have found out.
-    fn complete(&self, facts: &mut Facts) {
-        facts.has_source &= self.refused_at != Some(facts.from);
-
-        if let Some(Survey::Finished { missed, from, end }) = self.survey
-            && facts.missed.is_none()
-            && facts.from < end
-        {
-            let surveyed = Facts {
-                missed: Some(missed),
-                end,
-                ..facts.clone()
-            };
-            // A watcher that has moved on may have left the lost changes behind. It gets less than its events only after
-            // another survey.
-            if from == facts.from || matches!(decide(&surveyed), Outcome::Events(_)) {
-                *facts = surveyed;
-            }
-        }
-
-        // The first failure may be a race. Further ones rule out one way after the other, so that the attempts end.
-        if self.failures.from == facts.from {
-            if self.failures.count >= 2 {
-                facts.archived = Archived::Nothing;
-            }
-            if self.failures.count >= 3 {
-                facts.missed = Some(Missed::Unknown);
-            }
-        }
-    }
 }
 
 impl Core {
@@ -125,7 +81,7 @@ impl Core {
     /// Records that the source has compacted the revision `from` too.
     pub(super) fn source_refused(&mut self, key: WatcherKey, from: Revision) {
         if let Some(overtaken) = self.unsynced.overtaken_mut(key) {
-            overtaken.refused_at = Some(from);
+            overtaken.findings.refused_at = Some(from);
         }
     }
 
@@ -189,7 +145,7 @@ impl Core {
 
         let overtaken = self.unsynced.overtaken(key);
         if let Some(overtaken) = overtaken {
-            overtaken.complete(&mut facts);
+            overtaken.findings.complete(&mut facts);
         }
         facts.is_in_memory = facts.missed != Some(Missed::Nothing)
             && overtaken.is_none_or(|overtaken| from >= overtaken.memory_from)
@@ -238,11 +194,9 @@ impl Core {
     }
 
     fn read_survey(&mut self, watcher: WatcherKey, range: KeyInterval, from: Revision) -> Stop {
-        let begun = match self.unsynced.overtaken(watcher) {
-            Some(Overtaken {
-                survey: Some(Survey::Unfinished(gap)),
-                ..
-            }) => Some(gap.clone()),
+        let overtaken = self.unsynced.overtaken(watcher);
+        let begun = match overtaken.map(|overtaken| &overtaken.findings.survey) {
+            Some(Some(Survey::Unfinished(gap))) => Some(gap.clone()),
             _ => None,
         };
         self.unsynced.retry_turn(watcher);
@@ -263,7 +217,7 @@ impl Core {
         };
         // The cursor must not move during a survey.
         overtaken.memory_from = survey.end();
-        overtaken.survey = Some(survey);
+        overtaken.findings.survey = Some(survey);
 
         // A way that suited history says nothing about other origins.
         self.unsynced.set_way(key, Way::Undecided);
@@ -299,16 +253,7 @@ impl Core {
             return Ok(());
         }
 
-        let failures = &mut overtaken.failures;
-        if (failures.from, failures.compacted) != (from, compacted) {
-            *failures = Failures {
-                from,
-                compacted,
-                count: 0,
-            };
-        }
-        failures.count = failures.count.saturating_add(1);
-        overtaken.survey = None;
+        overtaken.findings.read_failed(from, compacted);
         overtaken.memory_from = compacted;
         Ok(())
     }
