@@ -186,7 +186,7 @@ fn errors_match_etcdctl() {
         step("put a 1"),
         step("put a 2"),
         step("put a 3"),
-        step("compaction 3"),
+        step("compaction 4"),
         step("put"),
         step("put a"),
         step("put a b --ignore-value"),

@@ -199,7 +199,7 @@ async fn followers_spread_their_lists() {
     let server = TestServer::start().await;
     let client = server.client();
     let saved = server.put("a", "1").await;
-    play(&server, "a=2 a=3 compact").await;
+    play(&server, "a=2 a=2 a=3 compact").await;
     let begun = tokio::time::Instant::now();
     let tenths = (0..100).map(async |_| {
         assert_eq!(

@@ -3,8 +3,14 @@
 use stentor_client::KeyRange;
 use stentor_harness::in_process::Setup;
 
-use super::{MINUTE, RETENTION, next, numbered, play, until_mark};
+use super::{MINUTE, next, numbered, play, until_mark};
 use crate::harness::{TestServer, over};
+
+/// Flags of a server that serves retained history only through its History service.
+const RETENTION: &[&str] = &[
+    "--history-retention=24h",
+    "--watch-survives-compaction=false",
+];
 
 #[tokio::test(start_paused = true)]
 async fn a_revision_that_spans_pages_arrives_whole_despite_an_outage() {

@@ -105,7 +105,7 @@ async fn replay_starts_at_the_compacted_revision() {
         let all = history(&server, 1).await;
         writer.compact(at).await;
         let mut watching = Watching::open(server.channel()).await;
-        let below = watching.watch(from(at - 1, key("a"))).await;
+        let below = watching.watch(from(at - 2, key("a"))).await;
         assert_eq!(watching.until_compacted(below).await, at);
         assert_eq!(
             watching.revisions(below),

@@ -107,6 +107,7 @@ async fn keys_run_at_the_start_and_after_each_change() -> Result {
 
     // The changes during an outage and a compaction arrive too.
     server.unreachable();
+    server.put("/jobs/a", "lost").await?;
     server.put("/jobs/a", "2").await?;
     server.put("/jobs/c", "2").await?;
     server.compact().await?;

@@ -110,6 +110,7 @@ async fn compaction_while_disconnected_ends_a_watch() -> Result {
     server.unreachable();
     server.put("a", "2").await?;
     server.put("a", "3").await?;
+    server.put("a", "4").await?;
     let at = server.compact().await?;
     assert!(matches!(server.compact().await, Err(TestError::Refused(_))));
     server.reachable();

@@ -281,11 +281,11 @@ fn a_gap_is_cancelled_without_its_end_only_if_its_records_vanish() {
 }
 
 fn with_archive() -> Run {
-    let mut run = Run::keeping(
-        Keeps::EVERYTHING,
-        HubOptions::default(),
-        StreamOptions::default(),
-    );
+    let options = HubOptions {
+        recent_bytes: 0,
+        ..HubOptions::default()
+    };
+    let mut run = Run::keeping(Keeps::EVERYTHING, options, StreamOptions::default());
     run.put("k", "first");
     run.put("k", "second");
     run.delete("k");
@@ -301,7 +301,7 @@ fn a_watcher_waits_for_the_archive_without_holding_up_others() {
     run.create(client, key("live"));
     run.put("live", "");
     while run.step(client) {}
-    assert_eq!(run.seen(client, 0).revisions(), [0; 0]);
+    assert!(run.seen(client, 0).events.is_empty());
     assert_eq!(run.seen(client, 1).revisions(), [5]);
 
     let cx = &mut Context::from_waker(Waker::noop());

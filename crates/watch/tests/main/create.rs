@@ -8,12 +8,13 @@ use std::task::{Context, Waker};
 use bytes::Bytes;
 use stentor_checks::ledger::revision_of;
 use stentor_mvcc::Store;
+use stentor_proto::etcdserverpb::watch_response::GapPart;
 use stentor_proto::etcdserverpb::{WatchCreateRequest, WatchResponse};
 use stentor_proto::{EtcdError, KeyInterval};
 use stentor_watch::engine::{Authority, FillOutcome, HubOptions, StreamError, StreamOptions};
 
 use crate::connection::Connection;
-use crate::requests::{from, key, range};
+use crate::requests::{from, key, net, range};
 use crate::run::{Run, header_of};
 
 /// Starts a client on a store at revision 4, with `a` put at 2 and 4, and `b` at 3.
@@ -190,8 +191,9 @@ fn negative_start_revisions_are_refused_as_compacted() {
 #[test]
 fn start_below_the_compacted_revision_creates_and_cancels() {
     let mut run = run();
-    run.compact(3);
-    assert_created(&ask(&mut run, from(2, key("a"))), 0, 4);
+    run.put("b", "2");
+    run.compact(5);
+    assert_created(&ask(&mut run, from(2, key("a"))), 0, 5);
     let canceled = run.response(0).unwrap();
     assert!(canceled.canceled && !canceled.created);
     assert_eq!(
@@ -200,7 +202,7 @@ fn start_below_the_compacted_revision_creates_and_cancels() {
             canceled.compact_revision,
             canceled.cancel_reason.as_str()
         ),
-        (0, 3, "")
+        (0, 5, "")
     );
     assert_eq!(header_of(&canceled), 0);
     // The first request to cancel it is confirmed, as in etcd. The id is not reused.
@@ -214,9 +216,9 @@ fn start_below_the_compacted_revision_creates_and_cancels() {
             confirmation.compact_revision,
             header_of(&confirmation)
         ),
-        (0, true, 0, 4)
+        (0, true, 0, 5)
     );
-    assert_created(&ask(&mut run, key("a")), 1, 4);
+    assert_created(&ask(&mut run, key("a")), 1, 5);
     assert!(run.response(0).is_none());
 }
 
@@ -357,6 +359,20 @@ fn a_watcher_ends_when_its_permission_is_revoked() {
         .map(revision_of)
         .collect();
     assert_eq!(events, [7], "{responses:?}");
+}
+
+#[test]
+fn net_changes_that_were_read_are_not_sent_without_permission() {
+    let permissions = Permissions::of(["a"]);
+    let mut run = run_with(permissions.clone());
+    run.put("b", "2");
+    run.compact(5);
+    assert_created(&ask(&mut run, net(from(2, key("a")))), 0, 5);
+    assert_eq!(run.response(0).unwrap().gap(), GapPart::Begin);
+
+    permissions.set([]);
+    assert_eq!(run.response(0).unwrap().cancel_reason, PERMISSION_DENIED);
+    assert!(run.response(0).is_none());
 }
 
 #[test]

@@ -85,7 +85,7 @@ fn one(seed: u64) -> Run {
 
 fn act(run: &mut Run, random: &mut SmallRng, wild: bool) {
     let client = random.random_range(0..run.clients.len());
-    match random.random_range(0..108) {
+    match random.random_range(0..110) {
         0..25 => {
             let writes = writes(random);
             run.write(&writes);
@@ -146,7 +146,7 @@ fn act(run: &mut Run, random: &mut SmallRng, wild: bool) {
             run.crash();
         }
         102..105 => reclaim(run),
-        105..107 => compact_during_gap(run, client, random),
+        105..109 => compact_during_gap(run, client, random),
         _ => run.drain(client),
     }
 }

@@ -196,6 +196,7 @@ async fn a_copy_on_disk_that_cannot_be_continued_is_replaced() -> Result<()> {
     let direct = connect(&source)?;
     // The first copy is overtaken by a compaction, and the second lacks keys of the next one.
     relay.kill();
+    direct.put("k", "lost").await?;
     direct.put("k", "missed").await?;
     direct.compact(direct.put("k", "newest").await?).await?;
     for prefix in [None, Some("/a/"), None] {

@@ -357,7 +357,7 @@ async fn compaction(side: &mut Side) -> Result<()> {
             physical: true,
         })
         .await?;
-    side.create(range(b"a", b"", 3))?;
+    side.create(range(b"a", b"", 2))?;
     side.record(2).await?;
     // The server sends two responses: one confirms the watcher, the other contains the replay.
     for start in [4, 5, 6] {
