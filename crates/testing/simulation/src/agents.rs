@@ -2,8 +2,10 @@
 
 use std::ops::Range;
 
+use stentor_checks::keys::Keys;
 use stentor_checks::ledger::Ledger;
 use stentor_checks::lineages::Lineages;
+use stentor_checks::log::Log;
 use stentor_checks::random::Random;
 use stentor_checks::workload::WatchOptions;
 use stentor_proto::etcdserverpb::kv_client::KvClient;
@@ -69,45 +71,69 @@ impl Agent {
 
 /// Runs one agent after another until the run closes.
 pub(crate) async fn run(world: World, calls: Calls, hosts: Range<usize>, mut random: Random) {
+    let mut current = None;
     loop {
-        let number = add(&world, &mut random);
-        for _ in 0..random.between(1, 3) {
-            sleep(random.millis(0, 3_000)).await;
-            let host = hosts.start + random.below(hosts.len() as u64) as usize;
-            let Ok(channel) = calls.to(host) else { return };
-            if world.lock().closing {
-                return;
-            }
+        sleep(random.millis(0, 3_000)).await;
+        let host = hosts.start + random.below(hosts.len() as u64) as usize;
+        let Ok(channel) = calls.to(host) else { return };
+        if world.lock().closing {
+            return;
+        }
 
-            let stay = random.millis(500, 6_000);
-            let ended = timeout(stay, visit(&world, number, host, channel, &mut random)).await;
+        let number = match current {
+            Some(number) if random.one_in(2) => number,
+            _ => add(&world, host, &channel, &mut random).await,
+        };
+        current = Some(number);
 
-            let state = &mut *world.lock();
-            if state.agents[number].is_in_gap() {
-                state.reached.gaps_interrupted += 1;
-                let is_compacted =
-                    matches!(ended, Ok(Err(status)) if status.message().contains("compacted"));
-                state.reached.gaps_compacted += u64::from(is_compacted);
-            }
+        let stay = random.millis(500, 8_000);
+        let ended = timeout(stay, visit(&world, number, host, channel, &mut random)).await;
+
+        let state = &mut *world.lock();
+        if state.agents[number].is_in_gap() {
+            state.reached.gaps_interrupted += 1;
+            let is_compacted =
+                matches!(ended, Ok(Err(status)) if status.message().contains("compacted"));
+            state.reached.gaps_compacted += u64::from(is_compacted);
         }
     }
 }
 
-/// Adds an agent, and returns its number.
-fn add(world: &World, random: &mut Random) -> usize {
+/// Adds an agent, and returns its number. If it can, makes its gap end with large values, which take long to send.
+async fn add(world: &World, host: usize, channel: &Channel, random: &mut Random) -> usize {
+    let large = last_large_put(world.lock().log());
+    if let Some(revision) = large {
+        programs::compact(world, host, KvClient::new(channel.clone()), revision + 1).await;
+    }
+
     let mut state = world.lock();
     let log = state.log();
-    let start = (log.compacted() - random.below(MAX_START_OFFSET) as i64).max(log.base + 1);
+    let mut options = WatchOptions::draw(random, log, MAX_START_OFFSET);
+    let mut start = (log.compacted() - random.below(MAX_START_OFFSET) as i64).max(log.base + 1);
+    if let Some(revision) = large {
+        options.selection.keys = Keys::All;
+        options.selection.prev_kv = true;
+        start = revision;
+    }
 
     let mut ledger = Ledger::default();
     ledger.requested(WatchCreateRequest {
         start_revision: start,
         net_changes: true,
         progress_notify: true,
-        ..WatchOptions::draw(random, log, MAX_START_OFFSET).request()
+        ..options.request()
     });
     state.agents.push(Agent { start, ledger });
     state.agents.len() - 1
+}
+
+/// Returns the last revision that a compaction can still pass, and whose value exceeds an agent's window.
+fn last_large_put(log: &Log) -> Option<i64> {
+    let large = log.changes_from(log.compacted()).iter().rfind(|change| {
+        let bytes = change.after.as_ref().map_or(0, |pair| pair.value.len());
+        change.revision < log.revision && bytes > WINDOW_BYTES as usize
+    });
+    large.map(|change| change.revision)
 }
 
 /// Resumes an agent on a host, and reads until it has caught up.
