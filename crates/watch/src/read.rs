@@ -28,7 +28,7 @@ pub struct Read {
     pub(crate) prev_kvs: Arc<PrevKvCache>,
     pub(crate) chunk_bytes: usize,
     pub(crate) origin: Origin,
-    pub(crate) request: Request,
+    pub(crate) request: Box<Request>,
 }
 
 pub(crate) enum Request {
@@ -135,7 +135,7 @@ impl Read {
     /// Returns whether the read takes hardly longer than a get, so that moving it to another thread would cost more than
     /// the read itself.
     pub fn is_quick(&self) -> bool {
-        match &self.request {
+        match &*self.request {
             Request::Survey { begun, .. } => begun.is_none(),
             // Large responses have large pairs, and the archive is locked while it is closed.
             Request::PrevKvs {
@@ -153,7 +153,7 @@ impl Read {
         let hub = &*self.hub;
         let origin = self.origin;
 
-        let found = match self.request {
+        let found = match *self.request {
             Request::Changes { watcher, missed } => Found::Changes {
                 watcher,
                 result: origin.read(hub, |history| {
@@ -561,7 +561,7 @@ mod tests {
             prev_kvs: hub.prev_kvs(),
             chunk_bytes: 1_000,
             origin: Origin::History,
-            request,
+            request: Box::new(request),
         };
         assert!(read.is_quick());
 

@@ -211,7 +211,7 @@ impl Chunks {
             prev_kvs: self.hub.prev_kvs(),
             chunk_bytes: self.hub.chunk_bytes(),
             origin: self.origin,
-            request,
+            request: Box::new(request),
         }
     }
 
