@@ -56,7 +56,7 @@ impl crate::Client {
         requests: Vec<WatchRequest>,
     ) -> Result<Streaming<WatchResponse>, Fault> {
         let token = self.core.auth.token(None).await?;
-        let connection = self.core.pool.connection(Purpose::Watch, None).await;
+        let connection = self.core.pool.connection(Purpose::PacedWatch, None).await;
 
         let mut request = Request::new(tokio_stream::iter(requests));
         token.sign(&mut request);

@@ -64,7 +64,7 @@ impl Core {
             Purpose::Call | Purpose::Waiting => &self.in_flight.calls,
             Purpose::Bulk | Purpose::Relayed => &self.in_flight.lists,
             Purpose::Lease => &self.in_flight.leases,
-            Purpose::Watch => &self.in_flight.watches,
+            Purpose::Watch | Purpose::PacedWatch => &self.in_flight.watches,
         };
         // The semaphores are never closed.
         let closed = |_| Error::closed();

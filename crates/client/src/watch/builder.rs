@@ -154,7 +154,16 @@ impl WatchBuilder {
     /// The watch gets [a stream of its own](Self::own_stream), and holds up to 2 MiB more while it waits. Use it for at
     /// most 100 watches of a client, since many more could use up the connection's window and block other watches.
     pub fn backpressure(mut self) -> Self {
-        self.spec.backpressure = true;
+        self.spec.backpressure = Some(Purpose::PacedWatch);
+        self.own_stream()
+    }
+
+    /// Like [`backpressure`](Self::backpressure), with a window that fills a distant link. Use it for one watch at a
+    /// time: a few that aren't read would block the client's other watches.
+    #[cfg(feature = "raw")]
+    #[doc(hidden)]
+    pub fn backpressure_with_large_window(mut self) -> Self {
+        self.spec.backpressure = Some(Purpose::Watch);
         self.own_stream()
     }
 

@@ -475,7 +475,10 @@ impl Hub {
         let refused = driver.refused;
         let activity = Activity::default();
         let tracked = activity.clone();
-        let backpressure = driver.group.backpressure().cloned();
+        let backpressure = driver
+            .group
+            .backpressure()
+            .map(|(buffer, purpose)| (buffer.clone(), purpose));
         let task = self.tasks.spawn(async move {
             let report = |report| reporter.send((id, epoch, report));
             if let Err(fault) =

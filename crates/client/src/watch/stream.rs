@@ -41,16 +41,19 @@ pub(crate) async fn run<E, Fut: Future<Output = Result<(), E>>>(
     refused: Option<u64>,
     requests: mpsc::UnboundedReceiver<WatchRequest>,
     activity: &Activity,
-    backpressure: Option<Buffer>,
+    backpressure: Option<(Buffer, Purpose)>,
     report: impl Fn(Report) -> Fut,
 ) -> Result<(), Fault> {
     let token = core
         .pool
         .unless_replaced(core.auth.token(refused))
         .await??;
+    let purpose = backpressure
+        .as_ref()
+        .map_or(Purpose::Watch, |(_, purpose)| *purpose);
     let connection = core
         .pool
-        .unless_replaced(core.pool.connection(Purpose::Watch, avoid))
+        .unless_replaced(core.pool.connection(purpose, avoid))
         .await?;
     let called = connection.clone();
     let fault = |status| called.state.fault(&status);
@@ -74,7 +77,7 @@ pub(crate) async fn run<E, Fut: Future<Output = Result<(), E>>>(
         if report(Report::Response(response)).await.is_err() {
             return Ok(());
         }
-        if has_events && let Some(buffer) = &backpressure {
+        if has_events && let Some((buffer, _)) = &backpressure {
             poll_fn(|cx| buffer.poll_room(cx)).await;
         }
     }

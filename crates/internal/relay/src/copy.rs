@@ -184,7 +184,7 @@ pub(crate) async fn watch(relay: &Relay, after: Revision) -> Result<Watch, Error
         .watch(prefix::watched_keys(relay.source()).await)
         .after(seen);
     // This also gives it its own stream. On a shared one, watchers of clients could delay progress notifications.
-    let watch = watch.backpressure();
+    let watch = watch.backpressure_with_large_window();
     // etcd 3.7 took 43 s to split a response with 40,000 deletions, and nothing here limits the size of a response.
     watch
         .fragment(false)

@@ -51,8 +51,10 @@ pub enum Purpose {
     Call,
     /// Lists, which may be large.
     Bulk,
-    /// Watch streams.
+    /// Watch streams that are always read.
     Watch,
+    /// Watch streams that wait for their consumers. Each of them can keep a full window.
+    PacedWatch,
     /// Lease renewals, which must not wait.
     Lease,
     /// Calls that wait for other clients, and may therefore use up the streams of a connection.
@@ -65,12 +67,16 @@ pub enum Purpose {
 
 impl Purpose {
     /// Returns the flow-control window of a stream: the server may send this much before the stream is read.
-    pub fn stream_window_bytes(self) -> u32 {
+    pub const fn stream_window_bytes(self) -> u32 {
         match self {
             // Fills a gigabit link with a round trip of 100 ms. Go's client grows its windows to the same size.
             Purpose::Bulk | Purpose::Watch => 16 << 20,
             // Holds the largest value that a server accepts by default.
-            Purpose::Call | Purpose::Lease | Purpose::Waiting | Purpose::Relayed => 2 << 20,
+            Purpose::Call
+            | Purpose::PacedWatch
+            | Purpose::Lease
+            | Purpose::Waiting
+            | Purpose::Relayed => 2 << 20,
         }
     }
 }

@@ -10,6 +10,7 @@ use stentor_proto::etcdserverpb::{
 use tokio::time::Instant;
 
 use crate::keyspace::revision;
+use crate::transport::Purpose;
 use crate::transport::{Backoff, Pauses, Random, spans};
 use crate::watch::buffer::Buffer;
 use crate::watch::resume::create::{Creates, Refusal, ping, refusal};
@@ -174,8 +175,8 @@ impl WatcherGroup {
         self.watchers.is_empty()
     }
 
-    /// Returns the buffer for which the stream must wait, if its only watcher applies backpressure.
-    pub(crate) fn backpressure(&self) -> Option<&Buffer> {
+    /// Returns the buffer for which the stream must wait and its kind of connection, if its only watcher applies backpressure.
+    pub(crate) fn backpressure(&self) -> Option<(&Buffer, Purpose)> {
         self.watchers.values().next()?.backpressure()
     }
 
@@ -204,7 +205,9 @@ impl WatcherGroup {
             self.advance(now);
         }
         // A stream that isn't read can't be expected to respond.
-        let is_read = !self.backpressure().is_some_and(Buffer::is_full);
+        let is_read = !self
+            .backpressure()
+            .is_some_and(|(buffer, _)| buffer.is_full());
         if !is_read {
             self.data_received(now);
         }

@@ -10,6 +10,7 @@ use tracing::Span;
 
 use crate::fault::OUTDATED_PAUSE;
 use crate::keyspace::{KnownCluster, Namespace, revision};
+use crate::transport::Purpose;
 use crate::transport::spans;
 use crate::watch::buffer::Buffer;
 use crate::watch::resume::progress::Progress;
@@ -30,8 +31,8 @@ pub(crate) struct Spec {
     pub(crate) skip_deletes: bool,
     pub(crate) fragment: bool,
     pub(crate) own_stream: bool,
-    /// True if the stream isn't read while the buffer is full. Requires `own_stream`.
-    pub(crate) backpressure: bool,
+    /// The kind of connection, if the stream isn't read while the buffer is full. Requires `own_stream`.
+    pub(crate) backpressure: Option<Purpose>,
     /// True if the program also wants the server's messages.
     pub(crate) responses: bool,
 }
@@ -49,7 +50,7 @@ impl Spec {
             skip_deletes: false,
             fragment: true,
             own_stream: false,
-            backpressure: false,
+            backpressure: None,
             responses: false,
         }
     }
@@ -205,8 +206,8 @@ impl Watcher {
     }
 
     /// Returns the buffer if the stream must wait for room in it.
-    pub(crate) fn backpressure(&self) -> Option<&Buffer> {
-        self.spec.backpressure.then_some(&self.buffer)
+    pub(crate) fn backpressure(&self) -> Option<(&Buffer, Purpose)> {
+        Some((&self.buffer, self.spec.backpressure?))
     }
 
     /// Returns a key that every user with permission to watch the range can read.
@@ -340,7 +341,9 @@ impl Watcher {
             complete.add(std::mem::take(&mut self.partial));
         }
         // Check for room before `deliver` moves the cursor, so that the dropped events are requested again.
-        if !self.spec.backpressure && !self.buffer.has_room(complete.bytes + self.partial.bytes) {
+        if self.spec.backpressure.is_none()
+            && !self.buffer.has_room(complete.bytes + self.partial.bytes)
+        {
             self.partial = PartialRevision::default();
             return Delivery::Overflow;
         }

@@ -180,7 +180,11 @@ impl Requests {
         let streams = match purpose {
             Purpose::Waiting => &self.waiting_streams,
             Purpose::Lease => &self.renewal_streams,
-            Purpose::Call | Purpose::Bulk | Purpose::Relayed | Purpose::Watch => return None,
+            Purpose::Call
+            | Purpose::Bulk
+            | Purpose::Relayed
+            | Purpose::Watch
+            | Purpose::PacedWatch => return None,
         };
         Some(streams.one_of(connection.max_streams()? as usize, client, holder.clone()))
     }

@@ -16,6 +16,7 @@ use std::sync::Arc;
 use axum::body::Body;
 use axum::middleware::Next;
 use http::{Request, Response};
+use stentor_client::raw::{CONNECTION_WINDOW_BYTES, Purpose};
 use stentor_transport::ClientId;
 use stentor_watch::engine::{Authority, Source};
 
@@ -25,9 +26,10 @@ use self::source::CallerSource;
 use super::Requests;
 use super::credentials::WatchCaller;
 
-/// Maximum number of watches of clients that apply backpressure at the source. Each of them can hold a part of the
-/// connection's window, which the watch of the copy needs too.
-pub(super) const MAX_WITH_BACKPRESSURE: usize = 64;
+/// Maximum number of watches of clients that apply backpressure at the source. If they all stall, they hold half of their
+/// connection's window.
+pub(super) const MAX_WITH_BACKPRESSURE: usize =
+    (CONNECTION_WINDOW_BYTES / 2 / Purpose::PacedWatch.stream_window_bytes()) as usize;
 
 impl Requests {
     /// Serves a watch call.
