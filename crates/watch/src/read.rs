@@ -136,7 +136,14 @@ impl Read {
     /// the read itself.
     pub fn is_quick(&self) -> bool {
         match &*self.request {
-            Request::Survey { begun, .. } => begun.is_none(),
+            Request::Survey {
+                begun: None, from, ..
+            } => {
+                let history = self.hub.history.view();
+                history
+                    .store()
+                    .is_none_or(|view| !view.has_large_tombstones(*from))
+            }
             // Large responses have large pairs, and the archive is locked while it is closed.
             Request::PrevKvs {
                 watcher: Some(_),

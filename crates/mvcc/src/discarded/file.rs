@@ -47,6 +47,8 @@ pub(super) struct TombstoneFile {
     pub(super) weight: usize,
     pub(super) blob: Box<dyn Blob>,
     blocks: Box<[Block]>,
+    /// True if a long key has made a block much larger than usual.
+    pub(super) has_large_block: bool,
     damage_warning: Once,
 }
 
@@ -107,6 +109,7 @@ impl TombstoneFile {
             id,
             weight,
             blob,
+            has_large_block: blocks.iter().any(|block| block.len > 2 * BLOCK_WEIGHT),
             blocks,
             damage_warning: Once::new(),
         })

@@ -149,6 +149,13 @@ impl View {
         (!may_have_changed).then_some(Missed::Nothing)
     }
 
+    /// Returns whether a gap that begins at `from` is searched among the tombstones of very long keys. Each
+    /// [survey](View::survey) may then read megabytes, whatever its limit is.
+    pub fn has_large_tombstones(&self, from: Revision) -> bool {
+        let mut files = self.state().discarded.deletes.files_since(from);
+        files.any(|file| file.has_large_block)
+    }
+
     /// Finds out what a watcher has missed in a gap. Returns `None` after reading about `max_bytes`: call it again, on
     /// this or a later view. The result is [`Missed::Unknown`] wherever [`View::last_changes`] is refused.
     ///

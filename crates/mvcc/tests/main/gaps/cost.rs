@@ -130,6 +130,8 @@ fn huge_keys_are_exact_and_travel_in_pieces() {
 
     let view = replica.view();
     assert!(view.tombstone_memory_bytes() < 3_000);
+    assert!(view.has_large_tombstones(from));
+    assert!(!view.has_large_tombstones(view.revision().next()));
     let mut gap = gap_of(&view, &KeyInterval::prefix("k"), from);
     assert_eq!(next_page(&view, &mut gap, 100_000).unwrap().len(), 1);
 }
