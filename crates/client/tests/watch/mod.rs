@@ -601,3 +601,27 @@ async fn refusals_affect_only_their_own_watcher() {
         panic!("{items:?}")
     };
 }
+
+/// With the windows of other watches, 16 of these would fill their connection's.
+#[tokio::test(start_paused = true)]
+async fn unread_watches_with_backpressure_block_no_other() {
+    let server = TestServer::start().await;
+    let first = server.put("large", "").await;
+    for _ in 0..40 {
+        server.put("large", &"v".repeat(500_000)).await;
+    }
+
+    let client = server.client();
+    let mut unread = Vec::new();
+    for _ in 0..20 {
+        let watch = client.watch(KeyRange::key("large")).from(first);
+        unread.push(watch.buffer_bytes(1).backpressure().await.unwrap());
+    }
+    let other = client.watch(KeyRange::key("k")).backpressure();
+    let mut other = other.await.unwrap();
+    assert!(timeout(QUIET, other.next()).await.is_err());
+
+    server.put("k", "v").await;
+    let item = timeout(QUIET, other.next()).await;
+    assert!(matches!(item, Ok(Some(Ok(_)))));
+}
