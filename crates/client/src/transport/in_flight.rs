@@ -61,7 +61,7 @@ impl Core {
     ) -> Result<SemaphorePermit<'_>> {
         runtime::current()?;
         let queue = match purpose {
-            Purpose::Call | Purpose::Waiting => &self.in_flight.calls,
+            Purpose::Call | Purpose::Waiting | Purpose::Upload => &self.in_flight.calls,
             Purpose::Bulk | Purpose::Relayed => &self.in_flight.lists,
             Purpose::Lease => &self.in_flight.leases,
             Purpose::Watch | Purpose::PacedWatch => &self.in_flight.watches,

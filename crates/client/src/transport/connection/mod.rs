@@ -60,9 +60,12 @@ pub enum Purpose {
     /// Calls that wait for other clients, and may therefore use up the streams of a connection.
     #[cfg_attr(not(feature = "raw"), allow(dead_code))]
     Waiting,
-    /// Large calls on behalf of other clients, many of which may read their responses slowly.
+    /// Large reads on behalf of other clients, many of which may read their responses slowly.
     #[cfg_attr(not(feature = "raw"), allow(dead_code))]
     Relayed,
+    /// Large writes on behalf of other clients. They would delay small calls, and unread responses would delay them.
+    #[cfg_attr(not(feature = "raw"), allow(dead_code))]
+    Upload,
 }
 
 impl Purpose {
@@ -76,7 +79,8 @@ impl Purpose {
             | Purpose::PacedWatch
             | Purpose::Lease
             | Purpose::Waiting
-            | Purpose::Relayed => 2 << 20,
+            | Purpose::Relayed
+            | Purpose::Upload => 2 << 20,
         }
     }
 }

@@ -23,7 +23,7 @@ pub(super) struct Endpoints {
 pub(super) struct PooledEndpoint {
     pub(super) endpoint: Endpoint,
     /// Connections by [`Purpose`].
-    slots: [Slot; 7],
+    slots: [Slot; 8],
     /// The task that checks the endpoint, or did so last.
     pub(super) check: Mutex<Option<AbortOnDropHandle<()>>>,
 }

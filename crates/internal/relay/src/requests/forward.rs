@@ -183,6 +183,7 @@ impl Requests {
             Purpose::Call
             | Purpose::Bulk
             | Purpose::Relayed
+            | Purpose::Upload
             | Purpose::Watch
             | Purpose::PacedWatch => return None,
         };

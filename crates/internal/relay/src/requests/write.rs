@@ -24,7 +24,7 @@ impl Requests {
     /// Forwards a write.
     pub(super) async fn write(&self, call: &Call, purpose: Purpose) -> CallResult {
         let purpose = match purpose {
-            Purpose::Call if call.received.body().len() > SMALL_WRITE_BYTES => Purpose::Relayed,
+            Purpose::Call if call.received.body().len() > SMALL_WRITE_BYTES => Purpose::Upload,
             purpose => purpose,
         };
 
