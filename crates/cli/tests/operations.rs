@@ -195,7 +195,7 @@ fn doctor_examines_all_members_and_health_explains_a_lost_majority() {
     }
     let found = doctor(
         &endpoint,
-        "--command-timeout=1s --skip voters,compaction,quota,certificates,backups",
+        "--command-timeout=1s --skip voters,compaction,watches,quota,certificates,backups",
     );
     assert_found(
         &found,

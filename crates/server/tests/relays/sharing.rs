@@ -139,7 +139,7 @@ async fn unread_responses_stop_only_their_client() {
 /// Starts a relay and a source with 64 MiB of buffers. A snapshot of the source exceeds the flow-control windows.
 async fn with_large_source() -> Pair {
     let source = TestMember::start(&[CLUSTER, "--bcrypt-cost=4", "--memory-bytes=192MiB"]).await;
-    for n in 0..16 {
+    for n in 0..40 {
         source.put(&format!("big/{n}"), vec![n; 640_000]).await;
     }
     Pair::relay(source, |client| client.credentials("root", "root's")).await

@@ -266,7 +266,7 @@ fn a_check_that_misses_a_member_doesnt_pass() {
     let found = findings(&cluster);
     assert_eq!(
         (found[0].as_str(), found.len()),
-        ("problem health c: down", 8),
+        ("problem health c: down", 9),
         "only the voters are known: {found:?}"
     );
     assert!(
@@ -284,7 +284,7 @@ fn a_check_that_misses_a_member_doesnt_pass() {
             .iter()
             .filter(|line| line.starts_with("unknown"))
             .count(),
-        9,
+        10,
         "{unlisted:?}"
     );
 }
