@@ -79,6 +79,7 @@ test("a hidden page stops watching, and later reports what was compacted", async
   await setHidden(page, true);
   await untilNobodyWatches(first);
   await first.put("/hidden/lost", "");
+  await first.put("/hidden/lost", "again");
   const revision = await first.put("/elsewhere", "");
   await first.call("kv/compaction", { revision, physical: true });
   await first.put("/hidden/kept", "");
