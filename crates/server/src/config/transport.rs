@@ -35,8 +35,11 @@ const URGENT: &[&str] = &[
     "/v3lockpb.Lock/Unlock",
 ];
 
-/// Maximum flow control window of a stream in bytes. It fills a link of 5 Gbit/s with a round trip of 100 ms.
-const MAX_WINDOW_BYTES: usize = 64 << 20;
+/// Maximum flow control window of a client's stream in bytes. A request of the default maximum size nearly fits.
+const MAX_CLIENT_WINDOW_BYTES: usize = 1 << 20;
+
+/// Like [`MAX_CLIENT_WINDOW_BYTES`], for members. It fills a link of 5 Gbit/s with a round trip of 100 ms.
+const MAX_PEER_WINDOW_BYTES: usize = 64 << 20;
 
 impl Config {
     /// Returns the URLs of all sockets that use the certificates for clients.
@@ -72,8 +75,10 @@ impl Config {
             slow_call: self.warning_unary_request_duration,
             waiting_calls: &WAITING,
             urgent_calls: URGENT,
-            // A whole request arrives in one round trip.
-            stream_window_bytes: self.max_message_bytes().min(self.link_window_bytes()) as u32,
+            // Lets about 900 uploads wait, each of which may fill its window. With windows for whole requests, a few
+            // dozen stalled uploads would get those of other clients refused.
+            stream_window_bytes: (self.node.memory.buffer_bytes / 2048)
+                .clamp(64 << 10, MAX_CLIENT_WINDOW_BYTES) as u32,
         }
     }
 
@@ -101,7 +106,7 @@ impl Config {
         self.node
             .memory
             .replication_window_bytes()
-            .min(MAX_WINDOW_BYTES)
+            .min(MAX_PEER_WINDOW_BYTES)
     }
 }
 
