@@ -17,7 +17,7 @@ const PAGE_TIME: Duration = Duration::from_millis(8);
 /// Maximum factor by which pages from a distant server are larger.
 const MAX_SCALE: u32 = 8;
 
-/// Each page costs a round trip, so pages grow for as long as that makes up most of their time.
+/// The size of the next page. It grows while the round trip takes longer than the transfer.
 #[derive(Debug)]
 pub(super) struct PageSize {
     /// Average size of a pair on the last page; `None` before the first page.

@@ -602,7 +602,7 @@ async fn refusals_affect_only_their_own_watcher() {
     };
 }
 
-/// With the windows of other watches, 16 of these would fill their connection's.
+/// If these watches had windows of 16 MiB, 16 unread ones would block their connection.
 #[tokio::test(start_paused = true)]
 async fn unread_watches_with_backpressure_block_no_other() {
     let server = TestServer::start().await;

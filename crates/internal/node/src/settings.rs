@@ -175,7 +175,7 @@ impl Memory {
     }
 
     /// Returns how many bytes of committed entries may wait for the applier, before a member stops
-    /// reading those of others. It is generous, since a follower that falls behind the leader's log
+    /// receiving entries. The limit is high, since a follower that falls behind the leader's log
     /// needs a whole snapshot.
     pub(crate) fn backlog_bytes(&self) -> usize {
         (self.buffer_bytes / 3).max(3 * self.replication_window_bytes())

@@ -29,7 +29,7 @@ impl Message {
     /// Returns the lane on which the message should travel.
     pub fn lane(&self) -> Lane {
         match self.0.msg_type {
-            // That includes empty appends. One that overtook entries would report them as lost.
+            // If an empty append overtook entries, the follower would report them as lost.
             MessageType::MsgAppend | MessageType::MsgPropose => Lane::Entries,
             // The successor of a leader needs its last entries to win the election.
             MessageType::MsgTimeoutNow => Lane::Entries,

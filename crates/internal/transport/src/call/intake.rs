@@ -235,10 +235,10 @@ impl<'a> Intake<'a> {
         })
     }
 
-    /// Waits for the reservation of an upload, whose client meanwhile fills the stream's window.
+    /// Waits until memory is reserved for an upload. Meanwhile, the client may send one window of data.
     ///
     /// # Errors
-    /// Refuses the call if there is no memory for that. The connection and its other calls go on.
+    /// Refuses the call if there is no memory for that data. The connection and its other calls go on.
     async fn wait_for_turn(
         &mut self,
         bytes: usize,

@@ -130,7 +130,7 @@ struct UnreadCharges<'a> {
     stream_window_bytes: usize,
     /// The data of uploads that wait for their turn.
     uploads: Charge,
-    /// The data of streams whose services take no requests, and the overhead of all frames.
+    /// Streamed requests that their services haven't read yet, and the overhead of all frames.
     others: Charge,
 }
 

@@ -326,7 +326,7 @@ async fn uploads_that_overrun_the_memory_are_refused_and_their_connections_stay_
     }
     settle().await;
 
-    // All were admitted, since little had arrived.
+    // All uploads were admitted, since each had sent only its first 20 kB.
     for (_, body) in &mut calls {
         body.send_data(large.slice(20_000..), true).unwrap();
         settle().await;

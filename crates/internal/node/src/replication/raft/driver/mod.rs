@@ -264,7 +264,7 @@ impl Driver {
             self.handle(event)?;
         }
 
-        // Only those that wait now are taken, since their size counts only once the replica has advanced.
+        // Take only the batches that are queued now. `takes_entries` doesn't see their size until the replica advances.
         for _ in 0..self.entries.len() {
             if self.takes_entries()
                 && let Ok(messages) = self.entries.try_recv()
