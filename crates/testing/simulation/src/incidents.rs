@@ -527,6 +527,8 @@ impl Incidents {
             u64::from(state.lineages.of(revision).base != state.in_use);
         state.settings.token += u64::from(self.random.one_in(3));
         state.expect_lineage(Origin::At(revision), false);
+        // The restored cluster has the initial members, whatever the old one had become.
+        state.changed_cluster = None;
         self.chosen = Some((backup, names_members));
         Ok(())
     }
