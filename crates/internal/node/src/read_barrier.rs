@@ -22,8 +22,27 @@ use crate::metrics::Metrics;
 /// Maximum number of reads queued for the driver. Beyond it, reads wait before they enter the queue.
 const QUEUE: usize = 4_096;
 
-/// Notified when a read may be served.
-pub(crate) type Waiter = oneshot::Sender<()>;
+/// The acknowledged writes that a read must see.
+#[derive(Debug)]
+pub(crate) enum Scope {
+    All,
+    /// Those that revoke one of these leases. Only for a leader that has applied all earlier terms.
+    RevocationsOf(Vec<i64>),
+}
+
+/// A read that waits at the barrier.
+#[derive(Debug)]
+pub(crate) struct Waiter {
+    pub(crate) scope: Scope,
+    passed: oneshot::Sender<()>,
+}
+
+impl Waiter {
+    /// Returns whether the caller has gone.
+    pub(crate) fn is_closed(&self) -> bool {
+        self.passed.is_closed()
+    }
+}
 
 /// Makes linearizable reads wait until the store is up to date.
 #[derive(Clone)]
@@ -41,10 +60,15 @@ impl Barrier {
     /// # Errors
     /// Returns `Timeout` if there is no leader for too long, and `Stopped` if the member is stopping.
     pub(crate) async fn pass(&self) -> Result<(), EtcdError> {
+        self.pass_for(Scope::All).await
+    }
+
+    /// Like [`Barrier::pass`], but may return before writes outside `scope` are applied.
+    pub(crate) async fn pass_for(&self, scope: Scope) -> Result<(), EtcdError> {
         if self.is_alone() {
             return Ok(());
         }
-        let passed = timeout(self.time_limit, self.pass_eventually())
+        let passed = timeout(self.time_limit, self.wait(scope))
             .await
             .map_err(|_| EtcdError::Timeout)
             .flatten();
@@ -65,7 +89,15 @@ impl Barrier {
         if self.is_alone() {
             return Ok(());
         }
-        let (waiter, passed) = oneshot::channel();
+        self.wait(Scope::All).await
+    }
+
+    async fn wait(&self, scope: Scope) -> Result<(), EtcdError> {
+        let (sender, passed) = oneshot::channel();
+        let waiter = Waiter {
+            scope,
+            passed: sender,
+        };
         self.queue
             .send(waiter)
             .await
@@ -100,7 +132,7 @@ impl Reads {
     pub(crate) fn serve(&mut self, applied: u64) {
         for read in self.rounds.served(applied) {
             // The caller may be gone.
-            let _ = read.send(());
+            let _ = read.passed.send(());
         }
     }
 }
@@ -189,8 +221,16 @@ impl<R> Rounds<R> {
     /// Records the leader's response to a round, whose reads then wait until the entry at `index` is applied. Responses
     /// to abandoned rounds are ignored.
     pub(crate) fn confirm(&mut self, number: u64, index: u64) {
-        if let Some(round) = self.asked.take_if(|round| round.number == number) {
-            self.known.entry(index).or_default().extend(round.reads);
+        self.confirm_each(number, |_| index);
+    }
+
+    /// Like [`Rounds::confirm`], with an index for each read.
+    pub(crate) fn confirm_each(&mut self, number: u64, index_for: impl Fn(&R) -> u64) {
+        let Some(round) = self.asked.take_if(|round| round.number == number) else {
+            return;
+        };
+        for read in round.reads {
+            self.known.entry(index_for(&read)).or_default().push(read);
         }
     }
 

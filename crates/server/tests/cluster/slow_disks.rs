@@ -5,7 +5,7 @@ use std::time::Duration;
 use futures::future::try_join_all;
 use stentor_harness::cluster::Cluster as _;
 use stentor_harness::in_process::{TestCluster, until};
-use stentor_proto::etcdserverpb::LeaseGrantRequest;
+use stentor_proto::etcdserverpb::{LeaseGrantRequest, LeaseRevokeRequest};
 use tokio::time::{Instant, advance, timeout};
 
 use super::leader::ask;
@@ -77,6 +77,33 @@ async fn reads_renewals_and_the_leader_go_on_while_all_disks_stall() {
 
     put.await.unwrap();
     assert_eq!(cluster.member(leader).node.leadership.term(), term);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_renewal_waits_for_the_leaders_disk_only_after_a_change_of_its_lease() {
+    const SYNC: Duration = Duration::from_millis(20);
+    let (cluster, leader) = with_syncs_of(Duration::ZERO).await;
+    let follower = cluster.others(leader)[0];
+    let mut client = leases(&cluster, follower);
+    cluster.set_sync_time(leader, SYNC);
+
+    let grant = LeaseGrantRequest { id: 8, ttl: 30 };
+    client.lease_grant(grant).await.unwrap();
+    assert_eq!(keep_alive(&cluster, leader, 8).await, 30);
+
+    let begun = Instant::now();
+    cluster.put(follower, "k", "v").await.unwrap();
+    client
+        .lease_revoke(LeaseRevokeRequest { id: 8 })
+        .await
+        .unwrap();
+    for member in ALL {
+        assert_eq!(keep_alive(&cluster, member, 7).await, 60);
+    }
+    assert_eq!(begun.elapsed(), Duration::ZERO);
+
+    assert_eq!(keep_alive(&cluster, leader, 8).await, 0);
+    assert!(begun.elapsed() >= SYNC);
 }
 
 #[tokio::test(start_paused = true)]

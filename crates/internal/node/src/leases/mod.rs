@@ -21,7 +21,7 @@ use crate::admission::Growth;
 use crate::backend::{Backend, Handle};
 use crate::error::ProposeError;
 use crate::local::LocalState;
-use crate::read_barrier::Barrier;
+use crate::read_barrier::{Barrier, Scope};
 use crate::writes::Writes;
 
 /// Delay between two attempts to reach the leader.
@@ -205,8 +205,13 @@ impl Leases {
             self.lessor.renew_now(ids);
         }
 
-        // This also waits until all acknowledged grants are applied, so the lessor doesn't report a new lease as gone.
-        self.confirm_leadership().await?;
+        self.confirm_leadership(Scope::RevocationsOf(ids.to_vec()))
+            .await?;
+        if !self.lessor.knows_all(ids) {
+            // A member with a faster disk may have acknowledged the grant.
+            self.confirm_leadership(Scope::All).await?;
+        }
+
         let ttls = self.lessor.renew(ids).await?;
         // Reset the checkpoints after the renewal, or a new one could record the old deadline. Reset them before
         // responding, or the next leader could end the lease earlier than the client was promised.
@@ -237,7 +242,7 @@ impl Leases {
     /// # Errors
     /// Returns the errors of [`Leases::time_left`], and `NotLeader` if this member is not the leader.
     pub(crate) async fn time_left_here(&self, id: i64) -> Result<Option<Duration>, ProposeError> {
-        self.confirm_leadership().await?;
+        self.confirm_leadership(Scope::All).await?;
         Ok(self
             .lessor
             .remaining(id)?
@@ -253,7 +258,7 @@ impl Leases {
         ids: &'a [i64],
     ) -> BoxFuture<'a, Result<Vec<Duration>, ProposeError>> {
         Box::pin(async move {
-            self.confirm_leadership().await?;
+            self.confirm_leadership(Scope::All).await?;
             ids.iter()
                 .map(|id| Ok(self.lessor.remaining(*id)?.unwrap_or_default()))
                 .collect()
@@ -262,9 +267,9 @@ impl Leases {
 
     /// Fails unless a majority confirms that this member still leads. A deposed leader would promise time that its
     /// successor doesn't know of.
-    async fn confirm_leadership(&self) -> Result<(), EtcdError> {
+    async fn confirm_leadership(&self, scope: Scope) -> Result<(), EtcdError> {
         self.ensure_leads()?;
-        self.barrier.pass().await?;
+        self.barrier.pass_for(scope).await?;
         // Followers pass the barrier too.
         self.ensure_leads()
     }

@@ -57,6 +57,9 @@ pub struct Follower {
 pub trait Outputs {
     /// Sends messages to other members. Each may be lost.
     fn send(&mut self, messages: Vec<Message>);
+    /// Reports the index and data of an ordinary entry that this member has appended as the leader,
+    /// before any other member learns of it.
+    fn appended(&mut self, _index: u64, _data: &Bytes) {}
     /// Applies entries in order. Confirm them with [`Replica::applied`](crate::Replica::applied).
     fn commit(&mut self, entries: Vec<Committed>);
     /// Reports that reads of this round are linearizable once the entry with this index was applied.

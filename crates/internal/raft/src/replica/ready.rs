@@ -106,6 +106,9 @@ impl Replica {
         self.check_log()?;
         self.update_status(outputs);
         self.queue_changes(&ready);
+        if self.is_leader() {
+            report_appended(ready.entries(), outputs);
+        }
 
         // The library sorts messages by this member's role, and would hold all of a follower's.
         let mut messages = ready.take_messages();
@@ -362,6 +365,14 @@ impl Replica {
     pub(super) fn is_installing(&self) -> bool {
         let mut held = self.writes.current.iter().chain([&self.writes.next]);
         held.any(|held| held.snapshot.is_some())
+    }
+}
+
+fn report_appended(entries: &[Entry], outputs: &mut impl Outputs) {
+    for entry in entries {
+        if entry.entry_type == EntryType::EntryNormal {
+            outputs.appended(entry.index, &entry.data);
+        }
     }
 }
 

@@ -224,6 +224,12 @@ impl Lessor {
         self.deadlines.lock().term
     }
 
+    /// Returns whether each of these leases has a deadline.
+    pub(super) fn knows_all(&self, ids: &[i64]) -> bool {
+        let deadlines = self.deadlines.lock();
+        ids.iter().all(|id| deadlines.by_id.contains_key(id))
+    }
+
     /// Records that a lease was granted.
     fn granted(&self, id: i64, ttl_seconds: i64) {
         let deadline = Instant::now() + seconds(ttl_seconds);

@@ -7,12 +7,14 @@
 //! - `room.rs`: decides whether there is room for more entries.
 //! - `outputs.rs`: handles what the replica wants sent, applied or installed.
 //! - `purge.rs`: deletes log entries that nobody needs any more.
+//! - `revocations.rs`: finds the entries that renewals of leases must wait for.
 //! - `data_loss.rs`: detects that a member has lost data, and lets it take part again.
 
 mod data_loss;
 mod disk;
 mod outputs;
 mod purge;
+mod revocations;
 mod room;
 mod start;
 
@@ -36,6 +38,7 @@ use tracing::warn;
 
 use self::disk::{Completion, DiskTasks};
 use self::purge::CatchingUp;
+use self::revocations::Revocations;
 pub(crate) use self::start::join;
 use super::peers::{Event, Peers};
 use crate::apply::{Work, halt_member};
@@ -77,6 +80,7 @@ struct Driver {
     /// Received store, set just before its message is passed to the replica.
     received: Option<ReceivedStore>,
     catching_up: CatchingUp,
+    revocations: Revocations,
     /// Index after which the log should be checked for entries to delete.
     purge_after: u64,
     /// Last entry beyond the limit `catch_up_bytes` at the last check. The log is checked again when this changes.
@@ -655,6 +659,7 @@ impl Driver {
                 index: applied,
             });
         }
+        self.revocations.forget_through(applied);
         self.purge_log(applied)
     }
 

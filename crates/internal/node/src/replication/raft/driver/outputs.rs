@@ -3,6 +3,7 @@
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
+use bytes::Bytes;
 use stentor_mvcc::LogPosition;
 use stentor_proto::bug;
 use stentor_raft::{
@@ -11,8 +12,10 @@ use stentor_raft::{
 
 use super::Driver;
 use super::purge::CatchingUp;
+use super::revocations::Revocations;
 use crate::apply::Work;
 use crate::error::Halt;
+use crate::read_barrier::Scope;
 use crate::replication::Feed;
 use crate::replication::raft::peers::Peers;
 use crate::storage::ReceivedStore;
@@ -24,6 +27,7 @@ pub(super) struct Sink<'a> {
     halt: Option<Halt>,
     peers: &'a Peers,
     catching_up: &'a mut CatchingUp,
+    revocations: &'a mut Revocations,
     received: &'a mut Option<ReceivedStore>,
     installed: &'a mut u64,
 }
@@ -39,6 +43,7 @@ impl Driver {
             feed: &mut self.feed,
             peers: &self.peers,
             catching_up: &mut self.catching_up,
+            revocations: &mut self.revocations,
             received: &mut self.received,
             installed: &mut self.installed,
         };
@@ -53,12 +58,20 @@ impl Outputs for Sink<'_> {
         self.peers.send(messages);
     }
 
+    fn appended(&mut self, index: u64, data: &Bytes) {
+        self.revocations.record(index, data);
+    }
+
     fn commit(&mut self, entries: Vec<Committed>) {
         self.feed.send(Work::Apply(entries));
     }
 
     fn may_read(&mut self, round: u64, index: u64) {
-        self.feed.reads.rounds.confirm(round, index);
+        let rounds = &mut self.feed.reads.rounds;
+        rounds.confirm_each(round, |read| match &read.scope {
+            Scope::RevocationsOf(leases) if !self.revocations.contains_any(leases) => 0,
+            _ => index,
+        });
     }
 
     fn status_changed(&mut self, status: RaftStatus) {

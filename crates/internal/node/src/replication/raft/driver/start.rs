@@ -81,6 +81,7 @@ pub(crate) fn join(parts: Parts, log: Log) -> Result<Replication, Halt> {
         promises: None,
         declines_leadership: false,
         broken_lineage: None,
+        revocations: Default::default(),
         floors: BTreeMap::new(),
     };
     driver.elect_alone(&mut applier)?;
