@@ -4,6 +4,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 use std::time::Duration;
 
+use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
@@ -30,6 +31,7 @@ pub struct Server(Arc<ServerState>);
 pub(crate) struct ServerState {
     pub(crate) settings: Settings,
     budget: Arc<Budget>,
+    wide_windows: Arc<Semaphore>,
     pub(crate) metrics: Arc<Metrics>,
     /// Number of connections that all listeners have accepted.
     accepted: AtomicU64,
@@ -47,6 +49,7 @@ impl Server {
         Server(Arc::new(ServerState {
             settings,
             budget: Budget::new(settings.budget_bytes(), metrics.budget.clone()),
+            wide_windows: Arc::new(Semaphore::new(settings.max_wide_windows())),
             metrics,
             accepted: AtomicU64::new(0),
             stop,
@@ -137,6 +140,11 @@ impl ServerState {
             is_encrypted,
         };
         self.spawn(id, connection::run(stream, Arc::new(client), busy.handle()));
+    }
+
+    /// Returns a permit for a wide window, unless too many connections have one.
+    pub(crate) fn wide_window_permit(&self) -> Option<OwnedSemaphorePermit> {
+        self.wide_windows.clone().try_acquire_owned().ok()
     }
 
     /// Runs a task that works for a client, and counts as a connection.

@@ -15,7 +15,8 @@ pub struct Settings {
     /// Memory budget in bytes for the requests and responses of all connections. It is raised to 16 messages of the
     /// maximum size.
     pub max_buffer_bytes: usize,
-    /// Flow control window of a stream in bytes: what a client can send in a round trip, and while its upload waits.
+    /// Flow control window of a stream in bytes: what a client can send while its upload waits. The window widens to a
+    /// whole message while the uploads of its connection needn't wait.
     pub stream_window_bytes: u32,
     /// Duration above which a unary call is logged as slow. Zero disables this.
     pub slow_call: Duration,
@@ -30,6 +31,26 @@ impl Settings {
     pub(crate) fn budget_bytes(&self) -> usize {
         self.max_buffer_bytes
             .max(self.max_message_bytes.saturating_mul(16))
+    }
+
+    /// Returns the flow control window of a whole connection.
+    ///
+    /// Waiting uploads take less than half of the budget, so they can't fill this window and block other calls. h2 also
+    /// derives from it how many small unread frames it accepts: 16 MiB allow over 30,000.
+    pub(crate) fn connection_window_bytes(&self) -> u32 {
+        (self.budget_bytes() / 2).clamp(16 << 20, i32::MAX as usize) as u32
+    }
+
+    /// Returns the window of a stream that lets a whole message through.
+    pub(crate) fn wide_window_bytes(&self) -> u32 {
+        let message_bytes = self.max_message_bytes.min(i32::MAX as usize) as u32;
+        message_bytes.max(self.stream_window_bytes)
+    }
+
+    /// Returns how many connections may have a wide window. If each sends a message that has to wait,
+    /// those take a quarter of the budget.
+    pub(crate) fn max_wide_windows(&self) -> usize {
+        self.budget_bytes() / 4 / self.wide_window_bytes() as usize
     }
 }
 

@@ -13,6 +13,8 @@ use crate::wire::unread::UnreadFrames;
 pub(crate) struct ConnectionState {
     established: AtomicBool,
     used: AtomicBool,
+    has_read: AtomicBool,
+    wants_wide_window: AtomicBool,
     open: AtomicUsize,
     /// Number of the open requests whose bodies have stalled.
     stalled: AtomicUsize,
@@ -29,6 +31,8 @@ impl ConnectionState {
         ConnectionState {
             established: AtomicBool::new(false),
             used: AtomicBool::new(false),
+            has_read: AtomicBool::new(false),
+            wants_wide_window: AtomicBool::new(false),
             open: AtomicUsize::new(0),
             stalled: AtomicUsize::new(0),
             polls: AtomicUsize::new(0),
@@ -44,6 +48,25 @@ impl ConnectionState {
 
     pub(crate) fn is_established(&self) -> bool {
         self.established.load(Relaxed)
+    }
+
+    pub(crate) fn set_has_read(&self) {
+        self.has_read.store(true, Relaxed);
+    }
+
+    /// Returns whether bytes have arrived since the last call.
+    pub(crate) fn take_has_read(&self) -> bool {
+        self.has_read.swap(false, Relaxed)
+    }
+
+    /// Records that an upload which exceeds the narrow window has found memory at once.
+    pub(crate) fn request_wide_window(&self) {
+        self.wants_wide_window.store(true, Relaxed);
+    }
+
+    /// Returns whether a wide window was requested since the last call.
+    pub(crate) fn take_wide_window_request(&self) -> bool {
+        self.wants_wide_window.swap(false, Relaxed)
     }
 
     /// Returns whether the connection has had a request.

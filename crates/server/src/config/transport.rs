@@ -35,7 +35,7 @@ const URGENT: &[&str] = &[
     "/v3lockpb.Lock/Unlock",
 ];
 
-/// Maximum flow control window of a client's stream in bytes. A request of the default maximum size nearly fits.
+/// Maximum flow control window of a client's stream in bytes, before it widens for an upload.
 const MAX_CLIENT_WINDOW_BYTES: usize = 1 << 20;
 
 /// Like [`MAX_CLIENT_WINDOW_BYTES`], for members. It fills a link of 5 Gbit/s with a round trip of 100 ms.
@@ -75,8 +75,7 @@ impl Config {
             slow_call: self.warning_unary_request_duration,
             waiting_calls: &WAITING,
             urgent_calls: URGENT,
-            // Lets about 900 uploads wait, each of which may fill its window. With windows for whole requests, a few
-            // dozen stalled uploads would get those of other clients refused.
+            // Lets about 900 uploads wait, each of which may fill its window.
             stream_window_bytes: (self.node.memory.buffer_bytes / 2048)
                 .clamp(64 << 10, MAX_CLIENT_WINDOW_BYTES) as u32,
         }

@@ -13,6 +13,7 @@ use futures::{FutureExt as _, SinkExt as _, TryStreamExt as _};
 
 use crate::budget::Charge;
 use crate::state::ConnectionState;
+use crate::wire::unread::Parked;
 
 /// Number of bytes after which reading ahead stops, so that flow control slows the client down. The connection
 /// is charged for what still arrives.
@@ -26,7 +27,9 @@ pub(crate) fn read_ahead(
     connection: Arc<ConnectionState>,
 ) -> (Body, impl Future + Send) {
     let (sender, receiver) = mpsc::channel(0);
-    let (reading, cancel_on_drop) = forward(body, sender, connection).remote_handle();
+    // Reading begins only in the connection's next turn. Until then, what has arrived must stay counted.
+    let parked = connection.unread.park_stream();
+    let (reading, cancel_on_drop) = forward(body, sender, connection, parked).remote_handle();
     let data = receiver.map_ok(move |(bytes, _charge)| {
         let _owned_by_the_body = &cancel_on_drop;
         bytes
@@ -39,7 +42,9 @@ async fn forward(
     body: Body,
     mut service: Sender,
     connection: Arc<ConnectionState>,
+    parked: Parked,
 ) -> Result<(), mpsc::SendError> {
+    drop(parked);
     let mut body = body.into_data_stream();
     let mut bytes = Vec::new();
     let mut end = None;

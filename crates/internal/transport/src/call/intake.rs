@@ -219,7 +219,12 @@ impl<'a> Intake<'a> {
             self.wait = Wait::None;
             let account = &self.connection.account;
             let upload = match account.uploads().reserve(bytes).now_or_never() {
-                Some(upload) => upload,
+                Some(upload) => {
+                    if bytes > window {
+                        self.connection.request_wide_window();
+                    }
+                    upload
+                }
                 None if bytes <= present + account.small_upload_bytes() => {
                     return self.admit(bytes);
                 }

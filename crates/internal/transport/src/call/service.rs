@@ -11,10 +11,8 @@ use bytes::Bytes;
 use futures::future::{BoxFuture, OptionFuture};
 use http::header::CONTENT_TYPE;
 use http::request::Parts;
-use http::{Extensions, HeaderValue, Request, Response, Version};
+use http::{Extensions, HeaderMap, HeaderValue, Request, Response, Version};
 use http_body::Body as _;
-use hyper::body::Incoming;
-use hyper::rt::Executor as _;
 use stentor_proto::grpc::framing::PREFIX_BYTES;
 use tokio::time::{Instant, sleep};
 use tonic::service::Routes;
@@ -128,11 +126,14 @@ pub(crate) struct Client {
 
 impl Client {
     /// Serves a request. `executor` runs futures in the connection's task.
-    pub(crate) fn serve(
+    pub(crate) fn serve<B>(
         self: &Arc<Self>,
-        request: Request<Incoming>,
+        request: Request<B>,
         executor: &RequestExecutor,
-    ) -> BoxFuture<'static, Served> {
+    ) -> BoxFuture<'static, Served>
+    where
+        B: http_body::Body<Data = Bytes, Error: Into<BoxError>> + Send + Unpin + 'static,
+    {
         self.connection.set_established();
         let open = OpenStream::new(&self.connection);
         // A call of a foreign web page is refused like its other requests.
@@ -159,18 +160,23 @@ impl Client {
     }
 }
 
-type Served = Result<Response<ResponseBody>, Infallible>;
+pub(crate) type Served = Result<Response<ResponseBody>, Infallible>;
 
 /// Returns whether a request is a gRPC call. gRPC requires HTTP/2.
-fn is_grpc(request: &Request<Incoming>) -> bool {
-    request.version() == Version::HTTP_2
-        && request
-            .headers()
-            .get(CONTENT_TYPE)
-            .is_some_and(|kind| kind.as_bytes().starts_with(GRPC.as_bytes()))
+fn is_grpc<B>(request: &Request<B>) -> bool {
+    request.version() == Version::HTTP_2 && has_grpc_content(request.headers())
 }
 
-async fn serve_http(client: Arc<Client>, request: Request<Incoming>, open: OpenStream) -> Served {
+pub(crate) fn has_grpc_content(headers: &HeaderMap) -> bool {
+    headers
+        .get(CONTENT_TYPE)
+        .is_some_and(|kind| kind.as_bytes().starts_with(GRPC.as_bytes()))
+}
+
+async fn serve_http<B>(client: Arc<Client>, request: Request<B>, open: OpenStream) -> Served
+where
+    B: http_body::Body<Data = Bytes, Error: Into<BoxError>> + Send + Unpin + 'static,
+{
     let settings = &client.server.settings;
     let (parts, body) = request.into_parts();
     let limit = settings.max_message_bytes.saturating_mul(JSON_FACTOR);

@@ -30,15 +30,13 @@ const POLLS_PER_ROUND: u32 = 2;
 /// overflow the socket, and wait in memory where no stream notices that it is late.
 const POLLS_PER_TURN: u32 = 64;
 
-/// Collects the requests that hyper starts on a connection, and what they start in turn.
+/// Collects the requests that begin on a connection, and what they start in turn.
 #[derive(Clone, Default)]
 pub(crate) struct RequestExecutor(Arc<Mutex<Vec<BoxFuture<'static, ()>>>>);
 
-impl<F> hyper::rt::Executor<F> for RequestExecutor
-where
-    F: Future + Send + 'static,
-{
-    fn execute(&self, request: F) {
+impl RequestExecutor {
+    /// Runs a future in the task of the connection. Call it only from that task.
+    pub(crate) fn execute(&self, request: impl Future + Send + 'static) {
         // The requests share tokio's budget of the connection's task. Without `unconstrained`, they would be polled in
         // vain once it is used up. A panic ends only its own request, by resetting the stream.
         let request = AssertUnwindSafe(unconstrained(request)).catch_unwind();
@@ -276,7 +274,6 @@ mod tests {
     use std::future::poll_fn;
     use std::sync::atomic::AtomicUsize;
 
-    use hyper::rt::Executor;
     use tokio::sync::{Notify, mpsc, oneshot};
 
     use super::*;

@@ -9,20 +9,20 @@ use super::messages::{echo, framed, gzip};
 use super::*;
 
 const BUDGET: f64 = SETTINGS.max_buffer_bytes as f64;
-const MIB: usize = 1 << 20;
+pub(super) const MIB: usize = 1 << 20;
 
 /// Waits until all tasks are idle, since only then does a paused clock advance.
-async fn settle() {
+pub(super) async fn settle() {
     tokio::time::sleep(Duration::from_millis(1)).await;
 }
 
 impl Harness {
-    fn held(&self) -> f64 {
+    pub(super) fn held(&self) -> f64 {
         self.metric("stentor_unfinished_request_bytes", &[])
             + self.metric("stentor_unsent_response_bytes", &[])
     }
 
-    fn closed(&self) -> f64 {
+    pub(super) fn closed(&self) -> f64 {
         self.metric("stentor_connections_closed_for_memory_total", &[])
     }
 
@@ -36,7 +36,7 @@ impl Harness {
 }
 
 /// Responds to a watch with `frames` full frames and reads none of its requests. Echoes other calls.
-fn streaming(frames: usize) -> App {
+pub(super) fn streaming(frames: usize) -> App {
     app(move |request: Request<Body>| async move {
         if request.uri().path() != WATCH {
             return echo(request).await;
@@ -54,7 +54,7 @@ fn streaming(frames: usize) -> App {
 }
 
 /// Responds to each call after a while.
-fn slow(time: Duration) -> App {
+pub(super) fn slow(time: Duration) -> App {
     app(move |request: Request<Body>| async move {
         if request.uri().path() == PUT {
             tokio::time::sleep(time).await;
@@ -63,7 +63,7 @@ fn slow(time: Duration) -> App {
     })
 }
 
-fn call(
+pub(super) fn call(
     send: &mut SendRequest<Bytes>,
     path: &str,
     message: Bytes,

@@ -296,3 +296,15 @@ async fn a_silent_client_is_pinged_and_dropped() {
         "{lived:?}"
     );
 }
+
+#[tokio::test(start_paused = true)]
+async fn an_idle_client_that_responds_to_pings_stays() {
+    let harness = Harness::new(app(|_| std::future::pending()));
+    let (_send, connection) = harness.h2().await;
+    let interval = SETTINGS.keepalive.interval.unwrap();
+    assert!(
+        tokio::time::timeout(5 * interval, connection)
+            .await
+            .is_err()
+    );
+}

@@ -6,6 +6,7 @@ mod calls;
 mod limits;
 mod messages;
 mod stopping;
+mod windows;
 mod wire;
 
 use std::collections::HashMap;

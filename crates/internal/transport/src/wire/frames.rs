@@ -11,6 +11,9 @@ pub(crate) const PREFACE: &[u8] = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n";
 /// Length of a frame header in bytes.
 pub(crate) const HEADER_LEN: usize = 9;
 
+/// Maximum payload of a frame in bytes: the default of HTTP/2.
+pub(crate) const MAX_FRAME_BYTES: usize = 16 << 10;
+
 /// Frame types that this crate handles.
 pub(crate) const DATA: u8 = 0;
 pub(crate) const HEADERS: u8 = 1;

@@ -4,10 +4,8 @@ use bytes::{Buf, BytesMut};
 use tokio::io::ReadBuf;
 
 use crate::wire::authority::AuthorityFilter;
-use crate::wire::frames::{self, FrameHeader, HEADER_LEN};
+use crate::wire::frames::{self, FrameHeader, HEADER_LEN, MAX_FRAME_BYTES};
 
-/// Maximum payload of a frame in bytes: the default of h2.
-const MAX_FRAME_BYTES: usize = 16 << 10;
 /// Maximum number of frames in a header block. h2 accepts six (see its `calc_max_continuation_frames`), and closes the
 /// connection if there are more.
 const MAX_BLOCK_FRAMES: usize = 8;

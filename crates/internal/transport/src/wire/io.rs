@@ -1,4 +1,4 @@
-//! Byte stream between a connection and hyper: batches writes, and checks what clients send.
+//! Byte stream between a connection and the HTTP library: batches writes, and checks what clients send.
 
 use std::io;
 use std::pin::Pin;
@@ -6,12 +6,12 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
 use std::task::{Context, Poll, ready};
 
-use bytes::{Buf, BytesMut};
-use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
+use bytes::{Buf, Bytes, BytesMut};
+use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, ReadBuf};
 use tokio::time::Instant;
 
 use crate::state::ConnectionState;
-use crate::wire::frames::{self, FrameScanner, PREFACE};
+use crate::wire::frames::{self, FrameScanner, MAX_FRAME_BYTES, PREFACE};
 use crate::wire::inbound::Inbound;
 use crate::wire::pings::PingRule;
 use crate::{ByteStream, Charge, WorkAccount};
@@ -21,19 +21,14 @@ use crate::{ByteStream, Charge, WorkAccount};
 const TOO_MANY_PINGS: &[u8] = b"\0\0\x16\x07\0\0\0\0\0\x7f\xff\xff\xff\0\0\0\x0btoo_many_pings";
 
 /// Protocol of the client.
-#[derive(Debug)]
-enum Reading {
-    /// Unknown yet: the connection began with this many bytes of the HTTP/2 preface.
-    Preface(usize),
-    Http2(Inbound),
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Protocol {
     Http1,
+    Http2,
 }
 
 /// Maximum number of bytes collected before they are written.
 const GATHERED_BYTES: usize = 64 << 10;
-
-/// Usual maximum size of an HTTP/2 frame.
-const MAX_FRAME_BYTES: usize = 16 << 10;
 
 /// Above this number of bytes, more data is likely to follow immediately.
 const MUCH_BYTES: usize = 8 << 10;
@@ -59,7 +54,10 @@ pub(crate) struct ServerIo {
     delayed_in: Option<usize>,
     /// Charge for the calls that have begun since a write had to wait. `None` after a complete flush.
     backlog: Option<Charge>,
-    reading: Reading,
+    protocol: Protocol,
+    /// Bytes that were read to detect the protocol, and not passed on yet.
+    first_bytes: Bytes,
+    inbound: Inbound,
     writing: FrameScanner,
     pings: PingRule,
     has_too_many_pings: bool,
@@ -69,61 +67,65 @@ pub(crate) struct ServerIo {
 }
 
 impl ServerIo {
-    pub(crate) fn new(
-        stream: Box<dyn ByteStream>,
+    /// Waits until the client has sent enough to tell its protocol.
+    pub(crate) async fn open(
+        mut stream: Box<dyn ByteStream>,
         pings: PingRule,
         state: Arc<ConnectionState>,
-    ) -> Self {
-        ServerIo {
+    ) -> io::Result<Self> {
+        let mut buffer = [0; PREFACE.len()];
+        let mut len = 0;
+        while len < PREFACE.len() && PREFACE.starts_with(&buffer[..len]) {
+            match stream.read(&mut buffer[len..]).await? {
+                0 => return Err(io::ErrorKind::UnexpectedEof.into()),
+                more => len += more,
+            }
+        }
+        let (protocol, first_bytes) = match &buffer[..len] {
+            PREFACE => (Protocol::Http2, Bytes::from_static(PREFACE)),
+            other => (Protocol::Http1, Bytes::copy_from_slice(other)),
+        };
+
+        Ok(ServerIo {
             stream,
             gathered: BytesMut::new(),
             delayed_in: None,
             backlog: None,
-            reading: Reading::Preface(0),
+            protocol,
+            first_bytes,
+            inbound: Inbound::default(),
             writing: FrameScanner::default(),
             pings,
             has_too_many_pings: false,
             is_closing: false,
             state,
-        }
+        })
+    }
+
+    pub(crate) fn protocol(&self) -> Protocol {
+        self.protocol
     }
 
     /// Returns whether to delay a flush, so that other streams can add their frames.
     fn delays_flush(&mut self, cx: &mut Context<'_>) -> bool {
         let others = self.gathered.len() >= MUCH_BYTES || self.state.open_streams() > 1;
-        if self.gathered.is_empty() || !others || !matches!(self.reading, Reading::Http2(_)) {
+        if self.gathered.is_empty() || !others || self.protocol == Protocol::Http1 {
             return false;
         }
         let poll = self.state.polls.load(Relaxed);
         if *self.delayed_in.get_or_insert(poll) != poll {
             return false;
         }
-        // A task that wakes itself goes to the end of the scheduler's queue. hyper flushes again when it is polled
+        // A task that wakes itself goes to the end of the scheduler's queue. h2 flushes again when it is polled
         // next.
         cx.waker().wake_by_ref();
         true
     }
 
     /// Processes the newly read bytes, which start at `start` in `buf`.
-    fn note_read(&mut self, buf: &mut ReadBuf<'_>, mut start: usize) {
-        if let Reading::Preface(matched) = self.reading {
-            let expected = PREFACE.get(matched..).unwrap_or_default();
-            let bytes = buf.filled().get(start..).unwrap_or_default();
-            let len = expected.len().min(bytes.len());
-            if expected.get(..len) != bytes.get(..len) {
-                self.reading = Reading::Http1;
-                return;
-            }
-            start += len;
-            self.reading = match matched + len {
-                all if all == PREFACE.len() => Reading::Http2(Inbound::default()),
-                part => Reading::Preface(part),
-            };
-        }
-        let Reading::Http2(inbound) = &mut self.reading else {
-            return;
-        };
-        inbound.take(buf, start, |frame| {
+    fn note_read(&mut self, buf: &mut ReadBuf<'_>, start: usize) {
+        self.state.set_has_read();
+        self.inbound.take(buf, start, |frame| {
             // The first frame contains the client's settings, so the handshake is complete.
             self.state.set_established();
             if let (frames::HEADERS, Some(backlog)) = (frame.kind, &mut self.backlog) {
@@ -144,7 +146,7 @@ impl ServerIo {
     }
 
     fn note_written(&mut self, bytes: &[u8]) {
-        if matches!(self.reading, Reading::Http2(_)) {
+        if self.protocol == Protocol::Http2 {
             self.writing.feed(bytes, |frame| {
                 if matches!(frame.kind, frames::DATA | frames::HEADERS) {
                     self.pings.sent_data();
@@ -200,27 +202,30 @@ impl AsyncRead for ServerIo {
         buf: &mut ReadBuf<'_>,
     ) -> Poll<io::Result<()>> {
         let this = self.get_mut();
+        if !this.first_bytes.is_empty() {
+            let len = this.first_bytes.len().min(buf.remaining());
+            buf.put_slice(&this.first_bytes.split_to(len));
+            return Poll::Ready(Ok(()));
+        }
+        if this.protocol == Protocol::Http1 {
+            return Pin::new(&mut this.stream).poll_read(cx, buf);
+        }
+
         let before = buf.filled().len();
         loop {
-            if let Reading::Http2(inbound) = &mut this.reading
-                && inbound.pass_on(buf)
-            {
+            if this.inbound.pass_on(buf) {
                 return Poll::Ready(Ok(()));
             }
             ready!(Pin::new(&mut this.stream).poll_read(cx, buf))?;
             if buf.filled().len() == before {
                 // The client has closed its side of the connection.
-                if let Reading::Http2(inbound) = &mut this.reading
-                    && inbound.end()
-                {
+                if this.inbound.end() {
                     continue;
                 }
                 return Poll::Ready(Ok(()));
             }
-            if !matches!(this.reading, Reading::Http1) {
-                this.note_read(buf, before);
-            }
-            // Continues if all bytes were held back: hyper would interpret an empty read as the end of the stream.
+            this.note_read(buf, before);
+            // Continues if all bytes were held back: h2 would interpret an empty read as the end of the stream.
             if buf.filled().len() > before {
                 return Poll::Ready(Ok(()));
             }

@@ -4,7 +4,7 @@
 //! one byte, each of which takes hundreds in memory.
 
 use std::sync::Arc;
-use std::sync::atomic::{AtomicUsize, Ordering::Relaxed};
+use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering::Relaxed};
 
 /// Memory of a frame in bytes, apart from its payload.
 const FRAME_BYTES: usize = 512;
@@ -17,6 +17,9 @@ const FREE_FRAMES: usize = 128;
 pub(crate) struct UnreadFrames {
     count: AtomicUsize,
     payload_bytes: AtomicUsize,
+    /// The value of `payload_bytes` after the last frame that came through a wide window.
+    wide_bytes: AtomicUsize,
+    is_wide: AtomicBool,
     parked_uploads: Parked,
     parked_streams: Parked,
 }
@@ -36,6 +39,19 @@ impl UnreadFrames {
     pub(crate) fn arrived(&self, payload_bytes: usize) {
         self.payload_bytes.fetch_add(payload_bytes, Relaxed);
         self.count.fetch_add(1, Relaxed);
+        if self.is_wide.load(Relaxed) {
+            self.wide_bytes.store(self.payload_bytes(), Relaxed);
+        }
+    }
+
+    /// Records whether the client may use a wide window.
+    pub(crate) fn set_wide(&self, is_wide: bool) {
+        self.is_wide.store(is_wide, Relaxed);
+    }
+
+    /// Returns the number of bytes by which the unread data may exceed narrow windows.
+    pub(crate) fn wide_bytes(&self) -> usize {
+        self.wide_bytes.load(Relaxed)
     }
 
     /// Records that a call has read a frame with this payload.
@@ -56,6 +72,11 @@ impl UnreadFrames {
         self.parked_uploads.clone()
     }
 
+    /// Returns the number of marks from [`UnreadFrames::park_upload`].
+    pub(crate) fn parked_uploads(&self) -> usize {
+        self.parked_uploads.count()
+    }
+
     /// Marks a stream of requests whose service takes none.
     pub(crate) fn park_stream(&self) -> Parked {
         self.parked_streams.clone()
@@ -71,6 +92,7 @@ impl UnreadFrames {
         if self.parked_uploads.count() + self.parked_streams.count() == 0 {
             self.count.store(0, Relaxed);
             self.payload_bytes.store(0, Relaxed);
+            self.wide_bytes.store(0, Relaxed);
         }
     }
 

@@ -1,0 +1,145 @@
+//! The flow control window of a connection's streams.
+//!
+//! A wide window lets a distant client send a whole request in one round trip. A narrow one lets many
+//! uploads wait in little memory. So **a connection's window is wide while its uploads find memory at
+//! once**, and narrow otherwise.
+
+use std::collections::BTreeMap;
+use std::pin::Pin;
+use std::sync::Arc;
+use std::task::Context;
+use std::time::Duration;
+
+use h2::{FlowControl, RecvStream};
+use parking_lot::Mutex;
+use tokio::sync::OwnedSemaphorePermit;
+use tokio::time::{Sleep, sleep};
+
+use super::H2Connection;
+use crate::call::service::Client;
+
+/// Time after the start of an upload for which the window stays wide. After a longer pause, TCP starts
+/// slowly again (RFC 5681, section 4.1), and the window widens before it becomes the limit.
+const WIDE_TIME: Duration = Duration::from_secs(5);
+
+/// Chooses the window of a connection, and tells the client.
+pub(super) struct Window {
+    client: Arc<Client>,
+    /// Present while the window should be wide.
+    grant: Option<Grant>,
+    announced: Announced,
+    long_streams: Arc<LongStreams>,
+}
+
+/// The right to a wide window.
+struct Grant {
+    permit: OwnedSemaphorePermit,
+    expiry: Pin<Box<Sleep>>,
+}
+
+/// The window that the client was told.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Announced {
+    Narrow,
+    Wide,
+    /// Narrow, but the client may not know yet.
+    Narrowing,
+}
+
+impl Window {
+    pub(super) fn new(client: Arc<Client>) -> Window {
+        let long_streams = LongStreams {
+            min_bytes: client.server.settings.stream_window_bytes.into(),
+            by_id: Mutex::default(),
+        };
+        Window {
+            client,
+            grant: None,
+            announced: Announced::Narrow,
+            long_streams: Arc::new(long_streams),
+        }
+    }
+
+    pub(super) fn long_streams(&self) -> Arc<LongStreams> {
+        self.long_streams.clone()
+    }
+
+    /// Changes the window if necessary. Call it after each poll of `h2`. Uploads needn't wake the
+    /// connection for this: the window matters only while their data flows, which wakes it anyway.
+    pub(super) fn adjust(&mut self, h2: &mut H2Connection, cx: &mut Context<'_>) {
+        self.grant = self.next_grant(cx);
+
+        let settings = &self.client.server.settings;
+        let (next, bytes) = match (self.announced, &self.grant) {
+            (Announced::Narrow, None) | (Announced::Wide, Some(_)) => return,
+            (_, Some(_)) => (Announced::Wide, settings.wide_window_bytes()),
+            (Announced::Wide, None) => (Announced::Narrowing, settings.stream_window_bytes),
+            // Repeating the setting is the only way to ask h2 whether it is in force.
+            (Announced::Narrowing, None) => (Announced::Narrow, settings.stream_window_bytes),
+        };
+        if h2.set_initial_window_size(bytes).is_err() {
+            // The client has yet to acknowledge the last setting.
+            return;
+        }
+
+        self.announced = next;
+        let unread = &self.client.connection.unread;
+        unread.set_wide(next != Announced::Narrow);
+        if next == Announced::Narrow {
+            self.long_streams.update_windows();
+        }
+        // h2 sends the setting when it is polled next.
+        cx.waker().wake_by_ref();
+    }
+
+    /// Returns the grant that the connection has from now on.
+    fn next_grant(&mut self, cx: &mut Context<'_>) -> Option<Grant> {
+        let current = self.grant.take();
+        let is_requested = self.client.connection.take_wide_window_request();
+        if self.client.connection.unread.parked_uploads() > 0 {
+            return None;
+        }
+
+        let mut grant = if is_requested {
+            let permit = match current {
+                Some(grant) => grant.permit,
+                None => self.client.server.wide_window_permit()?,
+            };
+            let expiry = Box::pin(sleep(WIDE_TIME));
+            Grant { permit, expiry }
+        } else {
+            current?
+        };
+        grant.expiry.as_mut().poll(cx).is_pending().then_some(grant)
+    }
+}
+
+/// The open streams from which at least a narrow window was read.
+///
+/// h2 tells a client what was read only once that is a large part of the window, and doesn't look
+/// again when the window shrinks. Such a stream could be left with no window at all, for ever.
+pub(super) struct LongStreams {
+    /// Number of bytes after which a stream must be inserted.
+    pub(super) min_bytes: u64,
+    /// Taken before the lock of h2.
+    by_id: Mutex<BTreeMap<u32, FlowControl>>,
+}
+
+impl LongStreams {
+    pub(super) fn insert(&self, stream: &mut RecvStream) {
+        let id = stream.stream_id().as_u32();
+        self.by_id.lock().insert(id, stream.flow_control().clone());
+    }
+
+    pub(super) fn remove(&self, stream: &RecvStream) {
+        self.by_id.lock().remove(&stream.stream_id().as_u32());
+    }
+
+    /// Makes h2 send the window updates that are due.
+    fn update_windows(&self) {
+        for stream in self.by_id.lock().values_mut() {
+            // This fails only for more bytes than were received.
+            let _ = stream.release_capacity(0);
+        }
+    }
+}
