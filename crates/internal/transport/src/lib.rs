@@ -25,6 +25,7 @@ mod state;
 pub mod tls;
 pub mod tls_config;
 mod url;
+mod wake_filter;
 
 #[cfg(test)]
 mod tests;
@@ -48,3 +49,4 @@ pub use metrics::{Method, MethodKind, Metrics, code_name};
 pub use server::Server;
 pub use settings::{Keepalive, Settings};
 pub use url::{Url, UrlError};
+pub use wake_filter::WakeFilter;

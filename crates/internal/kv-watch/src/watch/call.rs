@@ -184,7 +184,7 @@ impl Call {
 
     /// Passes received requests to the stream, as many as it accepts. Returns true if there are no more.
     fn take_requests(&mut self, cx: &mut Context<'_>) -> Result<bool, Status> {
-        if self.drain_until.is_some() || self.outage.is_some() {
+        if self.drain_until.is_some() || self.outage.is_some() || self.requests.is_quiet(cx) {
             return Ok(true);
         }
         while self.stream.accepts_requests() {

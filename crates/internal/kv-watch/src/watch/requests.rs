@@ -6,7 +6,7 @@ use axum::body::{Body, BodyDataStream};
 use bytes::Bytes;
 use futures::stream::{Fuse, StreamExt as _};
 use stentor_proto::etcdserverpb::WatchRequest;
-use stentor_transport::interrupted;
+use stentor_transport::{WakeFilter, interrupted};
 use tonic::Status;
 
 use crate::raw::take_message;
@@ -14,6 +14,7 @@ use crate::raw::take_message;
 /// Reads requests. Holds no memory between requests, except for the body.
 pub(super) struct Requests {
     body: Fuse<BodyDataStream>,
+    filter: WakeFilter,
     /// Received messages that have not been decoded.
     rest: Bytes,
 }
@@ -22,8 +23,14 @@ impl Requests {
     pub(super) fn new(body: Body) -> Requests {
         Requests {
             body: body.into_data_stream().fuse(),
+            filter: WakeFilter::default(),
             rest: Bytes::new(),
         }
+    }
+
+    /// Returns whether no request has arrived since the last poll has found none.
+    pub(super) fn is_quiet(&self, cx: &Context<'_>) -> bool {
+        self.body.is_done() || self.filter.is_quiet(cx)
     }
 
     /// Returns the next request, or `None` after the client has half-closed the stream.
@@ -34,7 +41,8 @@ impl Requests {
         if self.rest.is_empty() {
             // An empty slice would still keep the received buffer in memory.
             self.rest = Bytes::new();
-            let Some(data) = ready!(self.body.poll_next_unpin(cx)) else {
+            let Some(data) = ready!(self.filter.poll(cx, |cx| self.body.poll_next_unpin(cx)))
+            else {
                 return Poll::Ready(None);
             };
             self.rest = data.map_err(|error| interrupted(error.into()))?;

@@ -19,10 +19,10 @@ use crate::call::unsent::charged;
 use crate::metrics::Call;
 use crate::state::OpenStream;
 use crate::wire::frames::MessageScanner;
-use crate::{Charge, Interruption};
+use crate::{Charge, Interruption, WakeFilter};
 
 /// Memory that is charged for a frame of a stream, apart from its data.
-const FRAME_BYTES: usize = 512;
+pub(crate) const FRAME_BYTES: usize = 512;
 
 /// A frame of this size is usually a part of something longer.
 const FULL_FRAME_BYTES: usize = 16 << 10;
@@ -100,6 +100,7 @@ pub(crate) struct ResponseBody {
     call: Option<Call>,
     messages: MessageScanner,
     ends: EndConditions,
+    ends_filter: WakeFilter,
     pace: Pace,
     idle: Option<Idle>,
     /// True if the service had nothing to send when it was last polled.
@@ -127,6 +128,7 @@ impl ResponseBody {
             call,
             messages: MessageScanner::default(),
             ends,
+            ends_filter: WakeFilter::default(),
             pace,
             idle: None,
             is_pending: false,
@@ -228,7 +230,7 @@ impl Body for ResponseBody {
         let Poll::Ready(frame) = polled else {
             this.prepared = None;
             // Only a response that has nothing to send now is ended early, so that ready messages are not lost.
-            let end = ready!(this.ends.poll(cx));
+            let end = ready!(this.ends_filter.poll(cx, |cx| this.ends.poll(cx)));
             return Poll::Ready(Some(Ok(this.cut(end))));
         };
         Poll::Ready(match frame {

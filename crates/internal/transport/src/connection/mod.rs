@@ -25,6 +25,7 @@ use crate::call::service::Client;
 use crate::listener::ByteStream;
 use crate::settings::Settings;
 use crate::state::ConnectionState;
+use crate::wake_filter::filtered;
 use crate::wire::io::{Protocol, ServerIo};
 use crate::wire::pings::PingRule;
 
@@ -51,7 +52,7 @@ enum ConnectionError {
 pub(crate) async fn run(stream: Box<dyn ByteStream>, client: Arc<Client>, busy: BusyHandle) {
     tokio::select! {
         biased;
-        () = client.connection.account.close_token().cancelled() => {}
+        () = filtered(client.connection.account.close_token().cancelled()) => {}
         result = serve(stream, &client, busy) => if let Err(error) = result {
             tracing::debug!(%error, "connection ended");
         },
@@ -93,7 +94,7 @@ async fn serve(
         tokio::select! {
             biased;
             result = poll_fn(|cx| requests.poll_with(Pin::new(&mut metered), cx)) => return result,
-            () = server.stop.cancelled(), if !is_stopping => {
+            () = filtered(server.stop.cancelled()), if !is_stopping => {
                 is_stopping = true;
                 connection.graceful_shutdown();
                 requests.wake_connection();

@@ -13,44 +13,30 @@ use http::header::{CONNECTION, CONTENT_LENGTH, DATE, TRANSFER_ENCODING, UPGRADE}
 use http::{HeaderMap, HeaderValue, Response};
 use http_body::{Body as _, Frame};
 
-use crate::call::response::ResponseBody;
+use crate::WakeFilter;
+use crate::call::response::{FRAME_BYTES, ResponseBody};
 use crate::call::service::{Served, has_grpc_content};
+
+/// Memory in bytes of the frames that a stream sends between two checks for room. Each check makes
+/// h2 wake the stream again, which is too expensive for every small event.
+const UNCHECKED_BYTES: usize = 8 << 10;
 
 /// Sends the response that `serving` returns. Drops the call as soon as the client resets its stream.
 pub(super) async fn send(
     serving: BoxFuture<'static, Served>,
     responder: SendResponse<Bytes>,
 ) -> Result<(), h2::Error> {
-    let Some((mut body, mut stream)) = send_head(serving, responder).await? else {
+    let Some(mut sender) = send_head(serving, responder).await? else {
         return Ok(());
     };
-
-    loop {
-        let data = match poll_fn(|cx| poll_frame(&mut body, &mut stream, cx)).await? {
-            Some(frame) => match frame.into_trailers() {
-                Ok(trailers) => return stream.send_trailers(trailers),
-                Err(frame) => frame.into_data().unwrap_or_default(),
-            },
-            None => return stream.send_data(Bytes::new(), true),
-        };
-
-        // h2 would buffer any amount. Room for one byte shows that the client keeps up.
-        if !data.is_empty() {
-            stream.reserve_capacity(1);
-            poll_fn(|cx| poll_room(&mut stream, cx)).await?;
-        }
-        if body.is_end_stream() {
-            return stream.send_data(data, true);
-        }
-        stream.send_data(data, false)?;
-    }
+    sender.run().await
 }
 
-/// Sends the status and the headers. Returns the body and its stream, if there is a body.
+/// Sends the status and the headers. Returns `None` if there is no body.
 async fn send_head(
     serving: BoxFuture<'static, Served>,
     mut responder: SendResponse<Bytes>,
-) -> Result<Option<(ResponseBody, SendStream<Bytes>)>, h2::Error> {
+) -> Result<Option<BodySender>, h2::Error> {
     let Ok(response) = tokio::select! {
         biased;
         served = serving => served,
@@ -63,7 +49,7 @@ async fn send_head(
     }
     let is_end = body.is_end_stream();
     let stream = responder.send_response(Response::from_parts(head, ()), is_end)?;
-    Ok((!is_end).then_some((body, stream)))
+    Ok((!is_end).then(|| BodySender::new(body, stream)))
 }
 
 /// Adds the headers that HTTP handlers leave to the server, and removes those that only HTTP/1.1
@@ -80,27 +66,77 @@ fn complete_headers(headers: &mut HeaderMap, body: &ResponseBody) {
     }
 }
 
-/// Returns the next frame of the body, or `None` at its end. Resets the stream if the body fails.
-fn poll_frame(
-    body: &mut ResponseBody,
-    stream: &mut SendStream<Bytes>,
-    cx: &mut Context<'_>,
-) -> Poll<Result<Option<Frame<Bytes>>, h2::Error>> {
-    match Pin::new(body).poll_frame(cx).map(Option::transpose) {
-        Poll::Ready(Ok(frame)) => Poll::Ready(Ok(frame)),
-        Poll::Ready(Err(error)) => {
-            tracing::debug!(%error, "response failed");
-            stream.send_reset(Reason::INTERNAL_ERROR);
-            Poll::Ready(Err(Reason::INTERNAL_ERROR.into()))
-        }
-        Poll::Pending => stream.poll_reset(cx).map(|reset| Err(reset?.into())),
-    }
+/// Sends a body as fast as its client reads.
+struct BodySender {
+    body: ResponseBody,
+    stream: SendStream<Bytes>,
+    reset_filter: WakeFilter,
+    /// See [`UNCHECKED_BYTES`].
+    unchecked_bytes: usize,
 }
 
-/// Ready when the stream may send data.
-fn poll_room(stream: &mut SendStream<Bytes>, cx: &mut Context<'_>) -> Poll<Result<(), h2::Error>> {
-    while stream.capacity() == 0 {
-        ready!(stream.poll_capacity(cx)?).ok_or(Reason::STREAM_CLOSED)?;
+impl BodySender {
+    fn new(body: ResponseBody, stream: SendStream<Bytes>) -> BodySender {
+        BodySender {
+            body,
+            stream,
+            reset_filter: WakeFilter::default(),
+            unchecked_bytes: 0,
+        }
     }
-    Poll::Ready(Ok(()))
+
+    async fn run(&mut self) -> Result<(), h2::Error> {
+        loop {
+            let data = match poll_fn(|cx| self.poll_frame(cx)).await? {
+                Some(frame) => match frame.into_trailers() {
+                    Ok(trailers) => return self.stream.send_trailers(trailers),
+                    Err(frame) => frame.into_data().unwrap_or_default(),
+                },
+                None => return self.stream.send_data(Bytes::new(), true),
+            };
+
+            self.unchecked_bytes += FRAME_BYTES + data.len();
+            if self.unchecked_bytes > UNCHECKED_BYTES && !data.is_empty() {
+                self.wait_for_room().await?;
+            }
+            if self.body.is_end_stream() {
+                return self.stream.send_data(data, true);
+            }
+            self.stream.send_data(data, false)?;
+        }
+    }
+
+    /// Returns the next frame of the body, or `None` at its end. Resets the stream if the body fails.
+    fn poll_frame(
+        &mut self,
+        cx: &mut Context<'_>,
+    ) -> Poll<Result<Option<Frame<Bytes>>, h2::Error>> {
+        let Poll::Ready(frame) = Pin::new(&mut self.body).poll_frame(cx) else {
+            let reason = ready!(self.reset_filter.poll(cx, |cx| self.stream.poll_reset(cx)))?;
+            return Poll::Ready(Err(reason.into()));
+        };
+
+        match frame.transpose() {
+            Ok(frame) => Poll::Ready(Ok(frame)),
+            Err(error) => {
+                tracing::debug!(%error, "response failed");
+                self.stream.send_reset(Reason::INTERNAL_ERROR);
+                Poll::Ready(Err(Reason::INTERNAL_ERROR.into()))
+            }
+        }
+    }
+
+    /// Waits until the client has room for all earlier data and one more byte. h2 would buffer any amount.
+    async fn wait_for_room(&mut self) -> Result<(), h2::Error> {
+        self.stream.reserve_capacity(1);
+        while self.stream.capacity() == 0 {
+            let capacity = poll_fn(|cx| self.stream.poll_capacity(cx)).await;
+            capacity.ok_or(Reason::STREAM_CLOSED)??;
+        }
+
+        self.unchecked_bytes = 0;
+        // h2 has one waker for room and for resets.
+        self.reset_filter.reset();
+        Ok(())
+    }
 }
