@@ -186,6 +186,37 @@ fn commit_without_matches(bencher: Bencher<'_, '_>, watchers: usize) {
     });
 }
 
+/// Commits a change that concerns `streams` streams, whose clients read nothing.
+#[divan::bench(args = [1, 100, 10_000])]
+fn commit_for_lagging_streams(bencher: Bencher<'_, '_>, streams: usize) {
+    let hub = empty();
+    let mut lagging = Vec::new();
+    for _ in 0..streams {
+        let mut stream = WatchStream::open(&hub, StreamOptions::default());
+        stream.create(WatchCreateRequest {
+            key: "/registry/".into(),
+            range_end: "/registry0".into(),
+            ..Default::default()
+        });
+        lagging.push(stream);
+    }
+
+    // The streams lag from this commit on.
+    let mut revision = 2;
+    hub.committed(&commit(revision));
+    hub.responded();
+
+    bencher
+        .with_inputs(|| {
+            revision += 1;
+            commit(revision)
+        })
+        .bench_local_values(|commit| {
+            hub.committed(&commit);
+            hub.responded();
+        });
+}
+
 /// Delivers one event to all watchers of its key.
 #[divan::bench(args = [10, 1_000, 100_000])]
 fn deliver_event(bencher: Bencher<'_, '_>, watchers: usize) {

@@ -475,3 +475,78 @@ fn progress_at_a_future_revision_wakes_the_stream() {
         writer.join().unwrap();
     });
 }
+
+/// Opens streams that watch a range and never run, so that the range has a broadcast.
+fn crowd(hub: &Arc<Hub>, request: &WatchCreateRequest, streams: usize) -> Vec<WatchStream> {
+    let mut crowd = Vec::new();
+    for _ in 0..streams {
+        let mut stream = WatchStream::open(hub, StreamOptions::default());
+        stream.create(request.clone());
+        crowd.push(stream);
+    }
+    crowd
+}
+
+fn spawn_writer(hub: &Arc<Hub>) -> thread::JoinHandle<()> {
+    let hub = hub.clone();
+    thread::spawn(move || write(&hub))
+}
+
+#[test]
+fn streams_that_share_a_broadcast_miss_nothing() {
+    // With three others, the new watcher begins the broadcast.
+    for (others, start) in [(3, 0), (4, 0), (4, 1)] {
+        explore(move || {
+            let hub = hub(1 << 20);
+            let mut crowd = crowd(&hub, &request("a", 0), others);
+            let writer = spawn_writer(&hub);
+            let mut early = crowd.remove(0);
+            let reader = thread::spawn(move || block_on(read_until(&mut early, NEWEST)).1);
+
+            block_on(watch_a(hub, start));
+            assert_eq!(reader.join().unwrap(), [2, 4, 5]);
+            writer.join().unwrap();
+            assert_eq!(block_on(read_until(&mut crowd[0], NEWEST)).1, [2, 4, 5]);
+        });
+    }
+}
+
+#[test]
+fn the_last_stream_of_a_broadcast_misses_nothing() {
+    explore(|| {
+        let hub = hub(1 << 20);
+        let mut crowd = crowd(&hub, &request("a", 0), 4);
+        let mut last = crowd.remove(2);
+        let writer = spawn_writer(&hub);
+        drop(crowd);
+        assert_eq!(block_on(read_until(&mut last, NEWEST)).1, [2, 4, 5]);
+        writer.join().unwrap();
+    });
+}
+
+/// The filter replaces a stream's intervals by a single one when they become too many.
+#[test]
+fn a_stream_that_moves_from_a_broadcast_to_a_wider_interval_misses_nothing() {
+    fn interval(key: &str, end: &'static str) -> WatchCreateRequest {
+        WatchCreateRequest {
+            range_end: end.into(),
+            ..request(key, 0)
+        }
+    }
+
+    explore(|| {
+        let hub = hub(1 << 20);
+        let mut crowd = crowd(&hub, &interval("a", "az"), 4);
+        for n in 1..64 {
+            crowd[0].create(interval(&format!("x{n}"), "z"));
+        }
+        let writer = spawn_writer(&hub);
+        // Give the writer a head start, since it has more steps to take.
+        for _ in 0..16 {
+            thread::yield_now();
+        }
+        crowd[0].create(interval("x", "z"));
+        writer.join().unwrap();
+        assert_eq!(block_on(read_until(&mut crowd[0], NEWEST)).1, [2, 4, 5]);
+    });
+}

@@ -15,6 +15,7 @@ use hashbrown::hash_table::Entry as Found;
 use slab::Slab;
 use stentor_proto::KeyInterval;
 
+use super::audience::Audience;
 use crate::collections::span::{Span, SpanKind};
 use crate::collections::tree::{IntervalTree, Spans};
 use crate::integrity::{Integrity, InternalError};
@@ -34,6 +35,12 @@ const KEYS_AT_A_TIME: usize = 1024;
 /// Index of a stream in its hub.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub(crate) struct StreamId(pub(crate) u32);
+
+/// Streams that a change may concern.
+pub(crate) enum Concerned<'a> {
+    One(StreamId),
+    All(&'a Audience),
+}
 
 /// The watched ranges of all streams.
 pub(crate) struct Filter {
@@ -128,6 +135,18 @@ impl Filter {
         keys: impl IntoIterator<Item = &'k [u8]>,
         mut found: impl FnMut(StreamId),
     ) {
+        self.concerned(keys, |concerned| match concerned {
+            Concerned::One(stream) => found(stream),
+            Concerned::All(audience) => audience.streams().for_each(&mut found),
+        });
+    }
+
+    /// Like [`Filter::matching`], but reports the streams of a range together.
+    pub(crate) fn concerned<'k>(
+        &self,
+        keys: impl IntoIterator<Item = &'k [u8]>,
+        mut found: impl FnMut(Concerned<'_>),
+    ) {
         let mut keys = keys.into_iter().peekable();
         let mut reported = HashSet::new();
         while keys.peek().is_some() {
@@ -144,7 +163,7 @@ impl Filter {
         &self,
         keys: impl Iterator<Item = &'k [u8]>,
         reported: &mut HashSet<u64>,
-        found: &mut impl FnMut(StreamId),
+        found: &mut impl FnMut(Concerned<'_>),
     ) {
         let lengths = self.lengths.read();
         let intervals = self.intervals.read();
@@ -158,9 +177,9 @@ impl Filter {
             }
             let stabbed = intervals.tree.stab(key, &intervals.all, &mut |item| {
                 if let Ok(interval) = intervals.all.get(item)
-                    && (interval.streams.len() == 1 || reported_intervals.insert(item))
+                    && (interval.audience.streams().len() == 1 || reported_intervals.insert(item))
                 {
-                    interval.streams.iter().copied().for_each(&mut *found);
+                    found(Concerned::All(&interval.audience));
                 }
             });
             // The filter is damaged, which the hub checks.
@@ -173,7 +192,7 @@ impl Filter {
         kind: SpanKind,
         bytes: &[u8],
         reported: &mut HashSet<u64>,
-        found: &mut impl FnMut(StreamId),
+        found: &mut impl FnMut(Concerned<'_>),
     ) {
         let hash = self.hash(kind, bytes);
         self.shard(hash).lock().find(
@@ -217,8 +236,8 @@ impl Lengths {
 #[derive(Default)]
 struct Shard {
     table: HashTable<Entry>,
-    /// For each hash with several streams or ranges: the streams in order, each with its number of ranges.
-    shared: Slab<Vec<(StreamId, u32)>>,
+    /// The streams of each hash that has several streams or ranges.
+    shared: Slab<Audience>,
 }
 
 struct Entry {
@@ -261,15 +280,12 @@ impl Shard {
         };
         let index = entry
             .shared()
-            .unwrap_or_else(|| self.shared.insert(vec![(StreamId(entry.stream), 1)]));
+            .unwrap_or_else(|| self.shared.insert(Audience::of(StreamId(entry.stream))));
         entry.stream = SHARED | index as u32;
-        let Some(streams) = self.shared.get_mut(index) else {
+        let Some(audience) = self.shared.get_mut(index) else {
             return missing(integrity);
         };
-        match streams.binary_search_by_key(&stream, |(stream, _)| *stream) {
-            Ok(at) => streams[at].1 += 1,
-            Err(at) => streams.insert(at, (stream, 1)),
-        }
+        audience.add(stream);
     }
 
     /// Removes one range. Returns whether it was registered.
@@ -289,17 +305,13 @@ impl Shard {
             }
             return is_it;
         };
-        let Some(streams) = self.shared.get_mut(index) else {
+        let Some(audience) = self.shared.get_mut(index) else {
             return false;
         };
-        let Ok(at) = streams.binary_search_by_key(&stream, |(stream, _)| *stream) else {
+        if !audience.remove(stream) {
             return false;
-        };
-        streams[at].1 -= 1;
-        if streams[at].1 == 0 {
-            streams.remove(at);
         }
-        if let [(last, 1)] = streams[..] {
+        if let Some(last) = audience.single() {
             entry.stream = last.0;
             self.shared.remove(index);
         }
@@ -312,19 +324,19 @@ impl Shard {
         hash: u32,
         are_wanted: impl FnOnce() -> bool,
         integrity: &Integrity,
-        found: &mut impl FnMut(StreamId),
+        found: &mut impl FnMut(Concerned<'_>),
     ) {
         let Some(entry) = self.table.find(spread(hash), |entry| entry.hash == hash) else {
             return;
         };
         let Some(index) = entry.shared() else {
-            return found(StreamId(entry.stream));
+            return found(Concerned::One(StreamId(entry.stream)));
         };
-        let Some(streams) = self.shared.get(index) else {
+        let Some(audience) = self.shared.get(index) else {
             return missing(integrity);
         };
         if are_wanted() {
-            streams.iter().for_each(|(stream, _)| found(*stream));
+            found(Concerned::All(audience));
         }
     }
 
@@ -358,7 +370,7 @@ struct AllIntervals {
 
 struct Interval {
     span: Span,
-    streams: Vec<StreamId>,
+    audience: Audience,
 }
 
 impl AllIntervals {
@@ -475,7 +487,7 @@ impl Intervals {
         };
         if let Some(item) = found {
             match self.all.intervals.get_mut(item as usize) {
-                Some(interval) => interval.streams.push(stream),
+                Some(interval) => interval.audience.add(stream),
                 None => drop(self.all.dangling(item)),
             }
             return;
@@ -483,7 +495,7 @@ impl Intervals {
         let priority = keyed.hash_one(&span) as u32;
         let item = self.all.intervals.insert(Interval {
             span,
-            streams: vec![stream],
+            audience: Audience::of(stream),
         }) as u32;
         self.tree.insert(item, priority, &self.all).ok();
     }
@@ -493,20 +505,17 @@ impl Intervals {
         let Ok(found) = self.tree.find(span, &self.all) else {
             return;
         };
-        let registered = found.and_then(|item| {
-            let interval = self.all.intervals.get_mut(item as usize)?;
-            let at = interval.streams.iter().position(|other| *other == stream)?;
-            Some((item, interval, at))
-        });
-        let Some((item, interval, at)) = registered else {
+        if let Some(item) = found
+            && let Some(interval) = self.all.intervals.get_mut(item as usize)
+            && interval.audience.remove(stream)
+        {
+            if interval.audience.is_empty() && self.tree.remove(item, &self.all).is_ok() {
+                self.all.intervals.remove(item as usize);
+            }
+        } else {
             self.all.integrity.violated(format_args!(
                 "an interval of {stream:?} is missing from the filter"
             ));
-            return;
-        };
-        interval.streams.swap_remove(at);
-        if interval.streams.is_empty() && self.tree.remove(item, &self.all).is_ok() {
-            self.all.intervals.remove(item as usize);
         }
     }
 }

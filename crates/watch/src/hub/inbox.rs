@@ -5,10 +5,15 @@ use std::task::{Context, Poll, Waker};
 
 use stentor_proto::Revision;
 
+use super::audience::{Bookmark, Missed};
+use super::filter::StreamId;
 use crate::sync::Mutex;
 
 /// Maximum number of revisions recorded individually. After that, the stream checks every later revision.
-const MAX_REVISIONS: usize = 64;
+pub(super) const MAX_REVISIONS: usize = 64;
+
+/// A revision that may concern a stream, with its commit time in milliseconds since the Unix epoch.
+pub(crate) type Notice = (Revision, u64);
 
 /// The revisions that may concern a stream and that it has not taken yet. Bounded in size.
 #[derive(Default)]
@@ -16,19 +21,21 @@ pub(crate) struct Inbox(Mutex<Notifications>);
 
 #[derive(Default)]
 struct Notifications {
-    /// Revisions with their commit time, in milliseconds since the Unix epoch.
-    revisions: VecDeque<(Revision, u64)>,
+    /// In ascending order.
+    revisions: VecDeque<Notice>,
     /// Every revision from this one on may concern the stream.
-    all_from: Option<(Revision, u64)>,
+    all_from: Option<Notice>,
     /// The newest revision that was recorded.
     last: Revision,
+    /// The broadcasts that may have more revisions for the stream. Those follow one that was recorded.
+    bookmarks: Vec<Bookmark>,
     /// True if the stream has something to do besides delivering events.
     is_signaled: bool,
     waker: Option<Waker>,
 }
 
 impl Notifications {
-    fn first(&self) -> Option<(Revision, u64)> {
+    fn first(&self) -> Option<Notice> {
         self.revisions
             .front()
             .copied()
@@ -36,13 +43,44 @@ impl Notifications {
             .chain(self.all_from)
             .min()
     }
+
+    fn insert(&mut self, notice @ (revision, _): Notice) {
+        self.last = self.last.max(revision);
+        if self.all_from.is_some_and(|(from, _)| from <= revision) {
+            return;
+        }
+
+        match self
+            .revisions
+            .binary_search_by_key(&revision, |(other, _)| *other)
+        {
+            Ok(_) => {}
+            Err(at) if self.revisions.len() < MAX_REVISIONS => self.revisions.insert(at, notice),
+            Err(_) => self.all_from = Some(notice),
+        }
+    }
+
+    fn insert_all(&mut self, first: Notice, last: Revision) {
+        self.all_from = Some(self.all_from.map_or(first, |from| from.min(first)));
+        self.last = self.last.max(last);
+    }
+
+    /// Collects the revisions of broadcasts, and listens to those again.
+    fn resume_broadcasts(&mut self, stream: StreamId) {
+        while let Some(bookmark) = self.bookmarks.pop() {
+            bookmark.resume(stream, |missed| match missed {
+                Missed::One(notice) => self.insert(notice),
+                Missed::Between(first, (last, _)) => self.insert_all(first, last),
+            });
+        }
+    }
 }
 
 /// Revisions that a stream has taken from its inbox.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Notified {
     /// Individually recorded revisions, ascending.
-    pub(crate) revisions: Vec<Revision>,
+    revisions: Vec<Revision>,
     /// If set, every revision from this one on is included as well.
     all_from: Option<Revision>,
 }
@@ -53,44 +91,27 @@ impl Notified {
         self.all_from.is_some_and(|from| from <= revision)
             || self.revisions.binary_search(&revision).is_ok()
     }
-
-    /// Returns the first included revision at or above `revision`.
-    pub(crate) fn next(&self, revision: Revision) -> Option<Revision> {
-        let at = self
-            .revisions
-            .partition_point(|notified| *notified < revision);
-        let all = self.all_from.map(|from| from.max(revision));
-        self.revisions.get(at).copied().into_iter().chain(all).min()
-    }
 }
 
 impl Inbox {
     /// Records that a change at `revision` may concern the stream. Doesn't wake it: call [`Inbox::wake`] once the
     /// revision is visible.
     pub(crate) fn notify(&self, revision: Revision, unix_ms: u64) {
+        self.0.lock().insert((revision, unix_ms));
+    }
+
+    /// Like [`Inbox::notify`], for a broadcast that won't notify the stream again until [`Inbox::take`].
+    pub(crate) fn notify_once(&self, bookmark: Bookmark) {
         let mut state = self.0.lock();
-        if state.last == revision {
-            return;
-        }
-        state.last = revision;
-        if state.all_from.is_some() {
-            return;
-        }
-        if state.revisions.len() < MAX_REVISIONS {
-            state.revisions.push_back((revision, unix_ms));
-        } else {
-            state.all_from = Some((revision, unix_ms));
-        }
+        state.insert(bookmark.notice);
+        state.bookmarks.push(bookmark);
     }
 
     /// Records that any change from `revision` to `newest` may concern the stream, because they were not checked.
     pub(crate) fn notify_all(&self, revision: Revision, newest: Revision, unix_ms: u64) {
         let mut state = self.0.lock();
-        state.all_from = Some(
-            state
-                .all_from
-                .map_or((revision, unix_ms), |from| from.min((revision, unix_ms))),
-        );
+        state.insert_all((revision, unix_ms), newest);
+        // An older store may have replaced the one that earlier notices came from.
         state.last = newest;
         state.is_signaled = true;
     }
@@ -121,31 +142,16 @@ impl Inbox {
     }
 
     /// Like [`Inbox::first`], with its commit time in milliseconds since the Unix epoch.
-    pub(crate) fn first_since(&self, tip: Revision) -> Option<(Revision, u64)> {
+    pub(crate) fn first_since(&self, tip: Revision) -> Option<Notice> {
         self.0.lock().first().filter(|(first, _)| *first <= tip)
     }
 
-    /// Returns what [`Inbox::take`] would return, without removing it.
-    pub(crate) fn peek(&self, to: Revision) -> Notified {
-        let state = self.0.lock();
-        let revisions = state
-            .revisions
-            .iter()
-            .map(|(revision, _)| *revision)
-            .filter(|r| *r <= to)
-            .collect();
-        Notified {
-            revisions,
-            all_from: state
-                .all_from
-                .map(|(from, _)| from)
-                .filter(|from| *from <= to),
-        }
-    }
-
-    /// Removes and returns the recorded revisions up to `to`.
-    pub(crate) fn take(&self, to: Revision) -> Notified {
+    /// Removes and returns the revisions up to `to`, and the newest one that was recorded. The stream
+    /// may not be woken for that one: use [`Hub::take_notified`](super::Hub::take_notified).
+    pub(super) fn take(&self, stream: StreamId, to: Revision) -> (Notified, Revision) {
         let mut state = self.0.lock();
+        state.resume_broadcasts(stream);
+
         let mut notified = Notified::default();
         while let Some((revision, _)) = state.revisions.front().copied().filter(|(r, _)| *r <= to) {
             state.revisions.pop_front();
@@ -156,7 +162,7 @@ impl Inbox {
             // Later revisions were not recorded individually, but there may be some.
             state.all_from = (state.last > to).then(|| (to.next(), unix_ms));
         }
-        notified
+        (notified, state.last)
     }
 
     /// Ready if a stream at `tip` has something to do. `tip` is read under the lock, so a concurrent change of it is
@@ -194,39 +200,21 @@ mod tests {
         }
         assert_eq!(inbox.first(at(1)), None);
         assert_eq!(inbox.first_since(at(2)), Some((at(2), 7)));
-        assert_eq!(
-            inbox.peek(at(7)),
-            Notified {
-                revisions: vec![at(2), at(4), at(6)],
-                all_from: None
-            }
-        );
-        let notified = inbox.take(at(7));
-        assert_eq!(
-            (notified.next(at(3)), notified.next(at(7))),
-            (Some(at(4)), None)
-        );
+        let notified = inbox.take(StreamId(0), at(7)).0;
         assert_eq!(
             (notified.revisions, notified.all_from),
             (vec![at(2), at(4), at(6)], None)
         );
-        let notified = inbox.take(at(140));
+        let notified = inbox.take(StreamId(0), at(140)).0;
         assert_eq!(
             (notified.revisions.len(), notified.all_from),
             (61, Some(at(130)))
         );
-        assert_eq!(
-            (
-                notified.next(at(128)),
-                notified.next(at(129)),
-                notified.next(at(500))
-            ),
-            (Some(at(128)), Some(at(130)), Some(at(500)))
-        );
+        assert!(notified.has(at(128)) && !notified.has(at(129)) && notified.has(at(131)));
         // Later revisions are not known individually.
         assert_eq!(inbox.first(at(1000)), Some(at(141)));
         assert_eq!(
-            inbox.take(at(300)),
+            inbox.take(StreamId(0), at(300)).0,
             Notified {
                 revisions: vec![],
                 all_from: Some(at(141))
@@ -235,7 +223,7 @@ mod tests {
         assert_eq!(inbox.first(at(1000)), None);
         inbox.notify(at(302), 0);
         assert_eq!(
-            inbox.take(at(302)),
+            inbox.take(StreamId(0), at(302)).0,
             Notified {
                 revisions: vec![at(302)],
                 all_from: None
@@ -251,7 +239,7 @@ mod tests {
         inbox.notify(at(6), 0);
         assert!(inbox.poll(cx, || at(5)).is_pending());
         assert!(inbox.poll(cx, || at(6)).is_ready());
-        inbox.take(at(6));
+        inbox.take(StreamId(0), at(6));
         inbox.signal();
         assert!(inbox.poll(cx, || at(6)).is_ready());
         assert!(inbox.poll(cx, || at(6)).is_pending());

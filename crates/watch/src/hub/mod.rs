@@ -1,7 +1,9 @@
 //! What all streams share: observes a store, and wakes the streams that a commit concerns.
 
+mod audience;
 pub(crate) mod filter;
 pub(crate) mod inbox;
+mod recipients;
 mod wake;
 
 use std::collections::BTreeSet;
@@ -22,6 +24,8 @@ use crate::history::chunk_cache::ChunkCache;
 use crate::history::prev_kv_cache::PrevKvCache;
 use crate::history::recent::{Continuity, Recent};
 use crate::hub::filter::{Filter, StreamId};
+use crate::hub::inbox::Notified;
+use crate::hub::recipients::Recipients;
 use crate::hub::wake::{ScheduledWakes, WakeQueue};
 use crate::integrity::InternalError;
 use crate::stream::SharedStream;
@@ -325,6 +329,17 @@ impl Hub {
         }
     }
 
+    /// Removes the revisions up to `to` from the stream's inbox, and returns them.
+    pub(crate) fn take_notified(&self, stream: &SharedStream, to: Revision) -> Notified {
+        let (notified, newest) = stream.inbox.take(stream.id, to);
+        // The inbox may have collected a revision that is being committed. The writer won't wake a stream
+        // that wasn't listening (test `streams_that_share_a_broadcast_miss_nothing`).
+        if newest > self.revision() {
+            self.wake_at(stream, newest.min(self.announced()));
+        }
+        notified
+    }
+
     /// Returns the revisions that the archive has.
     pub(crate) fn archived(&self) -> Archived {
         self.archive
@@ -432,7 +447,7 @@ impl Hub {
     }
 
     /// Merges recent commits from `revision` on into a new chunk that is not cached.
-    pub(crate) fn merge_commits(&self, revision: Revision) -> Option<Arc<Chunk>> {
+    fn merge_commits(&self, revision: Revision) -> Option<Arc<Chunk>> {
         let mut builder = Builder::new(revision, self.chunk_bytes());
         let mut complete = None;
         loop {
@@ -477,41 +492,36 @@ impl Hub {
     /// Notifies the streams that a commit may match. They can't see its revision yet.
     fn notify(&self, commit: &Commit, streams: &Slab<Arc<SharedStream>>) -> Vec<StreamId> {
         let mut notified = Vec::new();
-        let mut matching = Vec::new();
         for records in commit
             .records
             .chunk_by(|a, b| a.id.revision == b.id.revision)
         {
             // A group is never empty.
             let [first, ..] = records else { continue };
-            self.matching(records.iter().map(Record::key), &mut matching);
+            let notice = (first.id.revision, first.time_unix_ms);
+            let mut recipients = Recipients::default();
+            let keys = records.iter().map(Record::key);
+            self.filter
+                .concerned(keys, |concerned| recipients.add(concerned, notice));
             if self.filter.is_damaged() {
                 // A damaged filter may miss streams, so let each stream check whether the change matches.
-                matching = streams.iter().map(|(_, stream)| stream.id).collect();
+                for (_, stream) in streams {
+                    recipients.add_stream(stream.id);
+                }
             }
-            for stream in matching.iter().filter_map(|id| streams.get(id.0 as usize)) {
-                stream.inbox.notify(first.id.revision, first.time_unix_ms);
-            }
-            notified.append(&mut matching);
+
+            recipients.notify(notice, streams, &mut notified);
         }
-        notified.sort_unstable();
+        // A single stream is cheaper to wake than many, so it shouldn't look like many.
         notified.dedup();
         notified
     }
 
-    /// Collects the streams that any of the keys may match, in order and each once.
-    fn matching<'k>(&self, keys: impl Iterator<Item = &'k [u8]>, streams: &mut Vec<StreamId>) {
-        let mut many = 1024;
-        self.filter.matching(keys, |id| {
-            if streams.len() >= many {
-                streams.sort_unstable();
-                streams.dedup();
-                many = many.max(2 * streams.len());
-            }
-            streams.push(id);
-        });
-        streams.sort_unstable();
-        streams.dedup();
+    /// Returns the streams that any of the keys may match, in order and each once.
+    fn matching<'k>(&self, keys: impl Iterator<Item = &'k [u8]>) -> Vec<StreamId> {
+        let mut recipients = Recipients::default();
+        self.filter.matching(keys, |id| recipients.add_stream(id));
+        recipients.take_streams()
     }
 }
 
@@ -545,11 +555,8 @@ impl Observer for Hub {
                 .first()
                 .map_or(0, |record| record.time_unix_ms);
             // Match the keys of a large delete here, so that unrelated streams need not read its history.
-            let mut concerned = Vec::new();
-            self.matching(
-                commit.large_deletes.iter().flat_map(LargeDeleteKeys::keys),
-                &mut concerned,
-            );
+            let concerned =
+                self.matching(commit.large_deletes.iter().flat_map(LargeDeleteKeys::keys));
             let is_unknown = commit.large_deletes.is_empty()
                 || commit.floor > last.next()
                 || self.filter.is_damaged();
@@ -727,9 +734,42 @@ mod tests {
             };
             Record::delete(id, 0, None, "k".repeat(50).into())
         };
-        let mut streams = Vec::new();
-        hub.matching([record(0), record(1)].iter().map(Record::key), &mut streams);
+        let streams = hub.matching([record(0), record(1)].iter().map(Record::key));
         assert_eq!(streams.len(), 1);
+    }
+
+    #[test]
+    fn streams_of_a_shared_range_are_notified_once_until_they_run() {
+        for range_end in ["", "l", "z"] {
+            let store = empty_store();
+            let hub = Hub::new(&store, HubOptions::default());
+            let mut streams = Vec::new();
+            for _ in 0..100 {
+                let mut stream = WatchStream::open(&hub, StreamOptions::default());
+                stream.create(WatchCreateRequest {
+                    key: "k".into(),
+                    range_end: range_end.into(),
+                    ..Default::default()
+                });
+                streams.push(stream);
+            }
+
+            let mut events = 0;
+            for puts in [1, 10, 200] {
+                hub.wakes.begin();
+                for _ in 0..puts {
+                    put_key(&store, "k", 0);
+                    put_key(&store, "a", 0);
+                }
+                assert_eq!(hub.wakes.end().len(), streams.len());
+
+                events += puts;
+                for stream in &mut streams {
+                    while stream.next_response().is_some() {}
+                    assert_eq!(stream.sent().events, events);
+                }
+            }
+        }
     }
 
     #[test]

@@ -25,7 +25,6 @@ use super::output::Output;
 use super::progress::Progress;
 use super::remote::Remote;
 use super::reply::{Reply, grpc_text};
-use super::report::Backlog;
 use super::synced::Synced;
 use super::unsynced::{Turn, Unsynced};
 use super::usage::Usage;
@@ -72,8 +71,6 @@ pub(crate) struct Core {
     pub(super) output: Output,
     /// The hub's tip at the previous step.
     tip: StoreRevisions,
-    /// Result of the last report on unmatched events. Reset by the next delivery.
-    pub(super) backlog: Option<Backlog>,
     pub(super) usage: Usage,
     /// Version of the permissions that all watchers have.
     permissions: u64,
@@ -130,7 +127,6 @@ impl Core {
             encoder: Encoder::default(),
             output: Output::default(),
             tip,
-            backlog: None,
             usage: Usage::default(),
         }
     }
@@ -296,9 +292,6 @@ impl Core {
             self.output.fail(StreamError::Internal);
         }
         self.progress.remove(key);
-        if let Some(backlog) = &mut self.backlog {
-            backlog.remove(key);
-        }
         match watcher.state {
             SyncState::Synced | SyncState::Future => {}
             SyncState::Victim => {
@@ -529,7 +522,6 @@ impl Core {
         tip: StoreRevisions,
         out: &mut dyn Outbox,
     ) -> Result<Work, Stop> {
-        self.backlog = None;
         if self.fairness.unsynced_first {
             match self.deliver_unsynced(shared, tip, out)? {
                 Work::Done => Ok(Work::Done),
@@ -548,7 +540,7 @@ impl Core {
         if self.synced.is_delivered() {
             if self.watchers.len() == self.unsynced.len() {
                 // There are no synced watchers; unsynced ones read history themselves.
-                drop(shared.inbox.take(tip.revision));
+                self.hub.take_notified(shared, tip.revision);
             }
             // `tip` was read before the inbox, so the inbox is complete up to it. A tip that was read afterwards could
             // include a commit that has arrived in between, and its events would be skipped.
@@ -602,7 +594,7 @@ impl Core {
         let first = first.max(self.synced.matched().next());
         if first > tip.revision {
             // Happens only after an older store has replaced this one.
-            drop(shared.inbox.take(tip.revision));
+            self.hub.take_notified(shared, tip.revision);
             return Ok(Work::Nothing);
         }
         let Some(chunk) = self.chunks.for_synced(first) else {
@@ -612,14 +604,14 @@ impl Core {
                 Some(first_unix_ms).filter(|ms| *ms > 0),
             )?;
             // Only now may the synced watchers skip these revisions: those that need them have their own cursors.
-            drop(shared.inbox.take(tip.revision));
+            self.hub.take_notified(shared, tip.revision);
             self.synced.skip_to(tip.revision.next());
             return Ok(Work::Done);
         };
         let to = chunk.to.min(tip.revision);
         // The matched revision runs ahead of the delivery. Until the batch is finished, its victims need the revisions
         // from `first` on, and no progress is reported.
-        let notified = shared.inbox.take(to);
+        let notified = self.hub.take_notified(shared, to);
         self.synced.skip_to(to.next());
         let Some(since_unix_ms) = chunk.first_unix_ms(first, to) else {
             return Ok(Work::Done);

@@ -1,20 +1,17 @@
 //! Reports on streams and watchers, for introspection.
 //!
-//! A report describes the state that the stream would have if it ran now. It must not change what the stream delivers,
-//! or keep events in memory.
+//! A report never matches events, since that would cost the most when the server is overloaded. While a
+//! stream has changes that it hasn't matched, all its synced watchers count as victims: an upper bound.
 
-use std::collections::HashSet;
 use std::sync::Arc;
 
 use stentor_proto::{KeyInterval, Revision};
 
 use super::SharedStream;
 use super::core::Core;
-use super::watchers::Watchers;
 use crate::catch_up::Phase;
-use crate::engine::{Gauges, Hub};
-use crate::hub::inbox::Inbox;
-use crate::watcher::{SyncState, Watcher, WatcherKey};
+use crate::engine::Gauges;
+use crate::watcher::{SyncState, Watcher};
 
 /// State of a watcher.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -23,7 +20,7 @@ pub enum WatcherState {
     Synced,
     /// Catching up from history.
     Unsynced,
-    /// Events are ready, but its stream can't take them at the moment (backpressure).
+    /// Its stream has events that it can't send at the moment (backpressure). They may be those of other watchers.
     Victim,
 }
 
@@ -106,91 +103,31 @@ impl OpenStream {
     }
 }
 
-/// Events that are not matched yet, because the client reads nothing, and the watchers they match. Each report
-/// continues where the previous one ended, so a stalled stream costs only its new events.
-pub(super) struct Backlog {
-    /// The first unmatched revision.
+/// The first change that a stream has yet to match against its synced watchers.
+#[derive(Clone, Copy)]
+struct Backlog {
     from: Revision,
     /// Commit time of `from`; unknown after the store was replaced.
     since_unix_ms: Option<u64>,
-    /// The next revision to match.
-    next: Revision,
-    /// The matching watchers so far; `None` if events were evicted from memory before they could be matched.
-    matching: Option<HashSet<WatcherKey>>,
-}
-
-impl Backlog {
-    /// Matches the next chunk of events, continuing from the previous report. Returns `None` if there are no unmatched
-    /// events.
-    fn update(
-        previous: Option<Backlog>,
-        inbox: &Inbox,
-        hub: &Hub,
-        watchers: &mut Watchers,
-    ) -> Option<Backlog> {
-        let tip = hub.revision();
-        let (from, since_unix_ms) = inbox.first_since(tip)?;
-        let mut backlog = previous
-            .filter(|previous| previous.from == from)
-            .unwrap_or_else(|| Backlog {
-                from,
-                since_unix_ms: Some(since_unix_ms).filter(|ms| *ms > 0),
-                next: from,
-                matching: Some(HashSet::new()),
-            });
-        let Some(matching) = &mut backlog.matching else {
-            return Some(backlog);
-        };
-        let notified = inbox.peek(tip);
-        let Some(next) = notified.next(backlog.next).filter(|next| *next <= tip) else {
-            return Some(backlog);
-        };
-        // Bypass the cache, which serves deliveries.
-        match hub.merge_commits(next) {
-            Some(chunk) => {
-                watchers.each_match(chunk.between(next, tip), &notified, |key, _| {
-                    matching.insert(key);
-                });
-                backlog.next = tip.min(chunk.to).next();
-            }
-            None => backlog.matching = None,
-        }
-        Some(backlog)
-    }
-
-    fn concerns(&self, key: WatcherKey) -> bool {
-        self.matching
-            .as_ref()
-            .is_none_or(|matching| matching.contains(&key))
-    }
-
-    /// Removes a cancelled watcher.
-    pub(super) fn remove(&mut self, key: WatcherKey) {
-        if let Some(matching) = &mut self.matching {
-            matching.remove(&key);
-        }
-    }
 }
 
 impl Core {
+    fn backlog(&self, shared: &SharedStream) -> Option<Backlog> {
+        let (from, unix_ms) = shared.inbox.first_since(self.hub.revision())?;
+        Some(Backlog {
+            from,
+            since_unix_ms: Some(unix_ms).filter(|ms| *ms > 0),
+        })
+    }
+
     /// Summarizes the stream. Called once per second for every stream, so it doesn't visit every watcher.
-    fn report(&mut self, shared: &SharedStream) -> StreamReport {
-        self.backlog = Backlog::update(
-            self.backlog.take(),
-            &shared.inbox,
-            &self.hub,
-            &mut self.watchers,
-        );
-        let backlog = self.backlog.as_ref();
+    fn report(&self, shared: &SharedStream) -> StreamReport {
+        let backlog = self.backlog(shared);
         let unsynced = self.unsynced.len();
         let in_step = self.watchers.len() - unsynced;
         let victims = match backlog {
             None => self.synced.victims(),
-            Some(Backlog { matching: None, .. }) => in_step,
-            Some(Backlog {
-                matching: Some(matching),
-                ..
-            }) => self.synced.victims() + matching.len(),
+            Some(_) => in_step,
         };
         let together = if self.synced.victims() > 0 {
             self.synced.batch_from()
@@ -236,19 +173,10 @@ impl Core {
         }
     }
 
-    fn report_watchers(&mut self, shared: &SharedStream, visit: &mut dyn FnMut(WatcherReport)) {
-        self.backlog = Backlog::update(
-            self.backlog.take(),
-            &shared.inbox,
-            &self.hub,
-            &mut self.watchers,
-        );
-        let matched = self.matched_if_run(self.backlog.as_ref());
+    fn report_watchers(&self, shared: &SharedStream, visit: &mut dyn FnMut(WatcherReport)) {
+        let backlog = self.backlog(shared);
+        let matched = self.matched_if_run(backlog);
         for (key, watcher) in self.watchers.iter() {
-            let backlog = self
-                .backlog
-                .as_ref()
-                .filter(|backlog| backlog.concerns(key));
             let (state, cursor, behind_since_unix_ms) = match (watcher.state, backlog) {
                 (SyncState::Unsynced, _) => (
                     WatcherState::Unsynced,
@@ -307,7 +235,7 @@ impl Core {
 
     /// Returns the matched revision as it would be if the stream ran now. A stream without matching changes sleeps and
     /// doesn't advance it.
-    fn matched_if_run(&self, backlog: Option<&Backlog>) -> Revision {
+    fn matched_if_run(&self, backlog: Option<Backlog>) -> Revision {
         let matched = self.synced.matched();
         match backlog {
             _ if !self.synced.is_delivered() => matched,
@@ -348,44 +276,6 @@ mod tests {
 
     use crate::engine::{Hub, HubOptions, StreamOptions, WatchStream};
     use crate::tests::{empty_store, put_key};
-
-    #[test]
-    fn reporting_a_stalled_stream_visits_each_watcher_once() {
-        let store = empty_store();
-        let hub = Hub::new(&store, Default::default());
-        let mut stream = WatchStream::open(&hub, StreamOptions::default());
-        for n in 0..10_000 {
-            // Some watchers filter out puts, others start in the future.
-            let filters = vec![1 - n % 2];
-            let start_revision = if n % 10 == 0 { 3_000 } else { 0 };
-            let request = WatchCreateRequest {
-                key: "k".into(),
-                filters,
-                start_revision,
-                ..Default::default()
-            };
-            stream.create(request);
-        }
-        for _ in 0..4_000 {
-            put_key(&store, "k", 0);
-        }
-        let visits =
-            |stream: &WatchStream| std::mem::take(&mut stream.shared.core.lock().watchers.visits);
-        assert_eq!(hub.gauges().victims, 5_000);
-        assert_eq!(visits(&stream), 5_000);
-        // A second report doesn't visit them again.
-        assert_eq!(hub.gauges().victims, 5_000);
-        assert_eq!(visits(&stream), 0);
-        // Delivery counts the same watchers.
-        let confirmations_and_an_event = std::iter::from_fn(|| stream.next_response()).take(10_001);
-        assert_eq!(
-            confirmations_and_an_event
-                .filter(|response| response.created)
-                .count(),
-            10_000
-        );
-        assert_eq!(visits(&stream), 5_000);
-    }
 
     #[test]
     fn a_stream_lags_until_its_last_watcher_has_the_event() {
@@ -446,55 +336,24 @@ mod tests {
     }
 
     #[test]
-    fn reporting_a_stalled_stream_costs_only_new_events() {
+    fn a_report_counts_all_watchers_of_a_stalled_stream_without_matching_them() {
         let store = empty_store();
-        let hub = Hub::new(
-            &store,
-            HubOptions {
-                recent_bytes: 100_000,
-                ..HubOptions::default()
-            },
-        );
+        let hub = Hub::new(&store, HubOptions::default());
         let mut stream = WatchStream::open(&hub, StreamOptions::default());
         for key in ["a", "b", "c"] {
-            for _ in 0..100 {
-                stream.create(WatchCreateRequest {
-                    key: key.into(),
-                    ..Default::default()
-                });
-            }
+            stream.create(WatchCreateRequest {
+                key: key.into(),
+                ..Default::default()
+            });
         }
-        assert_eq!(std::iter::from_fn(|| stream.next_response()).count(), 300);
-        let put = |key: &'static str, times: usize| {
-            (0..times).for_each(|_| put_key(&store, key, 0));
-        };
-        let look = |stream: &WatchStream| {
-            let held = hub.held_bytes();
-            let victims = hub.gauges().victims;
-            assert_eq!(
-                hub.held_bytes(),
-                held,
-                "reading the gauges must not load events"
-            );
-            (
-                victims,
-                std::mem::take(&mut stream.shared.core.lock().watchers.visits),
-            )
-        };
-        put("a", 10);
-        assert_eq!(look(&stream), (100, 100));
-        assert_eq!(look(&stream), (100, 0));
-        put("b", 10);
-        assert_eq!(look(&stream), (200, 100));
-        assert_eq!(look(&stream), (200, 0));
-        stream.cancel(0);
-        stream.cancel(299);
-        assert_eq!(look(&stream), (199, 0));
-        // The result is kept after the events were evicted from memory.
-        put("other", 2_000);
-        assert_eq!(look(&stream), (199, 0));
+        put_key(&store, "other", 0);
+        assert_eq!(hub.gauges().victims, 0);
+
+        put_key(&store, "a", 0);
+        assert_eq!(hub.gauges().victims, 3);
+        assert_eq!(stream.shared.core.lock().watchers.visits, 0);
+
         while stream.next_response().is_some() {}
-        assert_eq!(look(&stream).0, 0);
-        assert_eq!(stream.sent().events, 99 * 10 + 100 * 10);
+        assert_eq!((hub.gauges().victims, stream.sent().events), (0, 1));
     }
 }

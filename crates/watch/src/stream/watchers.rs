@@ -264,12 +264,17 @@ impl Watchers {
         // its start (etcd issue 20221).
         self.start_up_to(last.id.revision);
         let mut rings = Vec::new();
+        let mut unmatched = self.len();
         // For each ring visited: the watchers that start at a later revision. All others were reported.
         let mut later: HashMap<u32, Vec<(Revision, u32)>> = HashMap::new();
         for record in records
             .iter()
             .filter(|record| notified.has(record.id.revision))
         {
+            // A stream with one watcher is done after its first event.
+            if unmatched == 0 {
+                return;
+            }
             let revision = record.id.revision;
             self.rings(record.key(), record.kind, |first| rings.push(first));
             for first in rings.drain(..) {
@@ -287,12 +292,13 @@ impl Watchers {
                         return;
                     }
                     if watcher.from <= revision {
+                        unmatched -= 1;
                         found(key, watcher);
                     } else {
                         starting.push((watcher.from, key.slot));
                     }
                 });
-                if records.len() > 1 {
+                if records.len() > 1 && unmatched > 0 {
                     starting.sort_unstable_by_key(|starting| Reverse(*starting));
                     later.insert(first, starting);
                 }

@@ -66,7 +66,8 @@ fn one(seed: u64) -> Run {
         archive_bytes: [None, None, None, Some(3_000), Some(u64::MAX)][seed as usize % 5],
     };
     let mut run = Run::keeping(keeps, options, stream_options);
-    let clients = random.random_range(1..=3);
+    // Four streams of a range share a broadcast.
+    let clients = pick(random, &[1, 1, 2, 2, 3, 5]);
     for _ in 0..clients {
         let client = run.client();
         // Some clients take whole responses, others a few bytes at a time.
@@ -98,7 +99,13 @@ fn act(run: &mut Run, random: &mut SmallRng, wild: bool) {
                 .collect();
             run.write_group(&group);
         }
-        35..50 => {
+        35..38 => {
+            let request = create(run, random);
+            for client in 0..run.clients.len() {
+                run.create(client, request.clone());
+            }
+        }
+        38..50 => {
             let request = create(run, random);
             run.create(client, request);
         }

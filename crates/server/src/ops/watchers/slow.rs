@@ -64,6 +64,14 @@ pub(super) struct SlowPeriod {
     pub(super) lag: Lag,
 }
 
+impl SlowPeriod {
+    fn extend(&mut self, count: u64, lag: Lag, now_ms: u64) {
+        self.lasted_ms = now_ms - self.begun_ms;
+        self.count = self.count.max(count);
+        self.lag = self.lag.max(lag);
+    }
+}
+
 /// State between two samples. Its size is bounded by the number of streams with a lag.
 #[derive(Debug)]
 pub(super) struct SlowWatchers {
@@ -170,6 +178,18 @@ impl Sample<'_> {
         } else {
             limit_ms
         };
+
+        // A stalled stream may have a million watchers. Once it was reported, its totals are enough.
+        let lag = self.now.of_stream(report);
+        if let Some(period) = &mut late.period
+            && report.unsynced == 0
+            && lag.ms > slow_ms
+        {
+            period.extend(report.victims, lag, self.now_ms);
+            self.count += report.victims;
+            return;
+        }
+
         let mut found = Found::default();
         stream.watchers(&mut |watcher| {
             let lag = self.now.of_watcher(&watcher);
@@ -257,9 +277,7 @@ impl LaggingStream {
                 })
             }
             (Some(_), Some(period)) => {
-                period.lasted_ms = now_ms - period.begun_ms;
-                period.count = period.count.max(count);
-                period.lag = period.lag.max(lag);
+                period.extend(count, lag, now_ms);
                 None
             }
             (None, _) => self
