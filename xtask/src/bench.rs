@@ -7,13 +7,14 @@ use anyhow::{Context, Result, bail};
 use crate::args::Args;
 use crate::{cargo, dist, machine, peers, postgresql};
 
-pub(crate) const USAGE: &str = "quick|headline|kwok|delays|postgres|full [--server PATH] [--peer PATH | --alone] [ROW...]
+pub(crate) const USAGE: &str = "quick|headline|fleet|kwok|delays|postgres|full [--server PATH] [--peer PATH | --alone] [ROW...]
        cargo xtask bench sweep [--server PATH] [--peer PATH | --alone] [CELL...]
        cargo xtask bench large [--server PATH] [--keys 1M,4M,10M] [--value-bytes N] [STEP...]
        cargo xtask bench list|render
 
   quick     Measure the rows at small sizes, within three minutes
   headline  Measure the rows of docs/reference/benchmarks.md: 40 minutes
+  fleet     Measure that page's rows with many connections, and with reads beyond the caches: 10 minutes
   kwok      Measure that page's row with a real control plane of Kubernetes: 30 minutes. Needs micromamba
   delays    Measure that page's rows with slow disks and distant members: 5 minutes. Needs Linux 5.19, cc, ip,
             unshare, /dev/net/tun, and root or user namespaces
@@ -28,7 +29,7 @@ pub(crate) const USAGE: &str = "quick|headline|kwok|delays|postgres|full [--serv
   --peer    Server to compare with, instead of etcd 3.7: another etcd, or another build of Stentor
   --alone   Measure only Stentor
 
-Without further arguments, headline, kwok and delays update benchmarks.md and README.md, and large updates docs/guides/sizing.md.
+Without further arguments, headline, fleet, kwok and delays update benchmarks.md and README.md, and large updates docs/guides/sizing.md.
 To update the first two with the figures of a --server, add --commit TEXT --docs ROOT.
 Other flags, such as --rounds N or --json FILE, go to stentor-bench: see docs/reference/benchmarks.md.";
 
@@ -38,11 +39,11 @@ pub(crate) fn run(mut args: Args) -> Result<()> {
     let docs = match &*suite {
         "list" => return machine::run(&mut bench("list")?),
         "render" => return machine::run(bench("render")?.arg(root)),
-        "headline" | "kwok" | "delays" => Some(root),
+        "headline" | "fleet" | "kwok" | "delays" => Some(root),
         "large" => Some(root.join("docs/guides/sizing.md")),
         "quick" | "postgres" | "full" | "sweep" => None,
         _ => bail!(
-            "choose quick, headline, kwok, delays, postgres, full, sweep, large, list or render: see --help"
+            "choose quick, headline, fleet, kwok, delays, postgres, full, sweep, large, list or render: see --help"
         ),
     };
     let server = args.path("--server")?;

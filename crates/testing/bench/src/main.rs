@@ -59,7 +59,7 @@ struct Cli {
     /// Also write the results to this JSON file, after each row
     #[arg(long, value_name = "FILE")]
     json: Option<PathBuf>,
-    /// Save the figures of `headline`, `kwok` or `delays` in this clone after each row, and update its documents at the end
+    /// Save the figures of `headline`, `fleet`, `kwok` or `delays` in this clone after each row, and update its documents at the end
     #[arg(long, value_name = "ROOT", requires_all = ["peer", "commit"], conflicts_with_all = ["rows", "rounds", "json"])]
     docs: Option<PathBuf>,
     /// Size of the loads, instead of that of the suite
@@ -81,8 +81,10 @@ enum Command {
 enum Suite {
     /// Most goals of a single member, at small sizes
     Quick,
-    /// The rows of docs/reference/benchmarks.md except those of `kwok` and `delays`, at full size
+    /// The rows of docs/reference/benchmarks.md except those of `fleet`, `kwok` and `delays`, at full size
     Headline,
+    /// The rows of that page with many connections, and with reads beyond the caches, at full size
+    Fleet,
     /// A real control plane of Kubernetes with simulated nodes, at full size
     Kwok,
     /// The rows of that page with slow disks, distant members and a returning follower, at full size
@@ -99,7 +101,10 @@ impl Suite {
     fn includes(self, row: &Row) -> bool {
         match self {
             Suite::Quick => row.is_quick,
-            Suite::Headline => page::figures_of(row).next().is_some() && !row.needs_programs(),
+            Suite::Headline => {
+                page::figures_of(row).next().is_some() && !row.needs_programs() && !row.is_fleet
+            }
+            Suite::Fleet => row.is_fleet,
             Suite::Kwok => row.setup == Setup::Kwok,
             Suite::Delays => page::figures_of(row).next().is_some() && row.is_constrained(),
             Suite::Postgres => row.setup == Setup::Postgres,

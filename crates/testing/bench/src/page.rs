@@ -14,11 +14,17 @@ use crate::rows::{ROWS, Row};
 
 const PAGE: &str = "docs/reference/benchmarks.md";
 /// The suites that the documents show, with their commands and files. Each can be measured without the others.
-const SUITES: [(Suite, &str, &str); 3] = [
+/// If several files have a row, the first one counts.
+const SUITES: [(Suite, &str, &str); 4] = [
     (
         Suite::Kwok,
         "cargo xtask bench kwok",
         "docs/reference/benchmarks-kwok.json",
+    ),
+    (
+        Suite::Fleet,
+        "cargo xtask bench fleet",
+        "docs/reference/benchmarks-fleet.json",
     ),
     (
         Suite::Headline,
@@ -97,16 +103,28 @@ const CONTENTS: &[(&str, &str, Shown, &[Kind])] = &[
     ("cluster-put-100", "Put, three members", PUTS, &[]),
     ("put-steady", "Steady puts", &[(Cpu, "server CPUs"), (Memory, "server RSS, peak")], &[]),
     ("uncached", "Get of 3 kB", &[(Cpu, "server CPU, uncached/gets"), (Mean, "mean latency, uncached/gets")], &[]),
-    ("uncached", "List of 150 keys", &[(Cpu, "server CPU, uncached/lists"), (Mean, "mean latency, uncached/lists")], &[]),
+    ("uncached", "List of 150 keys", &[(Mean, "mean latency, uncached/lists")], &[]),
+    ("scattered", "List of 150 keys", &[(Cpu, "server CPU, uncached/lists")], &[]),
+    ("scattered", "Page of 5,000 keys", &[(Cpu, "server CPU, uncached/pages")], &[]),
+    ("scattered", "Replay with previous values", &[(Cpu, "server CPU, uncached/replay")], &[]),
     ("uncached", "HashKV of 450 MB", &[(Cpu, "server CPU, uncached/hash"), (Mean, "mean latency, uncached/hash")], &[]),
     ("uncached", "Reading a store of 450 MB", &[RSS], &[]),
     ("megabytes", "Get of 1 MB",
         &[(Cpu, "server CPU, uncached/megabytes"), RSS, (Mean, "mean latency, uncached/megabytes")], &[]),
     ("leases", "Renewing 600 leases, members 20 ms apart",
         &[(Cpu, "server CPU, burst/leases"), RSS, (Mean, "mean latency, burst/leases")], &[]),
-    ("fanout-key", "Event, 1,000 watchers of a key", EVENTS, &[Cpu]),
+    ("fleet", "Puts that reach 5,000 agents within a second", &[(Rate, "puts per second with a p99 under 1 s")], &[Rate]),
+    ("fleet", "Event, 5,000 agents at 5 puts/s", &[(Cpu, "server CPU per event, 5 puts/s")], &[Cpu]),
+    ("fleet", "Event, 5,000 agents at the highest rate", &[(Cpu, "server CPU per event")], &[]),
+    ("fleet", "Connection of an agent", &[(Memory, "RSS per connection")], &[Memory]),
+    ("fleet", "Highest rate for 5,000 agents", &[(Failures, "searches ended by the generator")], &[]),
+    ("fleet-single", "Single event, 5,000 agents", &[(Cpu, "server CPU per event")], &[]),
+    ("fleet-relays", "Put at the source, 50 relayed agents", &[(Cpu, "source CPU per put, small fleet")], &[]),
+    ("fleet-relays", "Put at the source, 5,000 relayed agents", &[(Cpu, "source CPU per put, whole fleet")], &[]),
+    ("fanout-key", "Event, 1,000 watchers of a key", EVENTS, &[]),
     ("fanout-range", "Event, 10,000 watchers at full load", EVENTS, &[]),
     ("fanout-streams", "Event, 100 streams", EVENTS, &[]),
+    ("fanout-connections", "Event, 1,000 streams", &[(Cpu, "server CPU per event")], &[]),
     ("watchers", "Creating one of 200,000 watchers", &[(Cpu, "server CPU per watcher")], &[]),
     ("watchers", "200,000 watchers", &[RSS], &[]),
     ("catchup", "Event replayed from memory",
@@ -329,7 +347,7 @@ pub(crate) fn saved(root: &Path, suite: Suite) -> Result<PathBuf> {
     let shown = SUITES.iter().find(|(shown, ..)| *shown == suite);
     Ok(root.join(
         shown
-            .context("the documents show only the suites `headline`, `kwok` and `delays`")?
+            .context("the documents show only the suites `headline`, `fleet`, `kwok` and `delays`")?
             .2,
     ))
 }

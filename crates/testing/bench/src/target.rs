@@ -247,16 +247,35 @@ impl Target {
 
     /// Starts a relay of this server that keeps its copy in memory.
     pub(crate) fn start_relay(&self) -> Result<Target> {
+        Target::of_servers(vec![self.start_relay_process(None)?])
+    }
+
+    /// Starts several such relays, which require TLS and client certificates.
+    pub(crate) fn start_tls_relays(&self, count: usize) -> Result<Target> {
+        let certificates = Certificates::new()?;
+        let servers = (0..count).map(|_| self.start_relay_process(Some(&certificates)));
+        let mut relays = Target::of_servers(servers.collect::<Result<_>>()?)?;
+
+        for endpoint in &mut relays.endpoints {
+            endpoint.tls = Some(certificates.client());
+        }
+        relays.certificates = Some(certificates);
+        Ok(relays)
+    }
+
+    fn start_relay_process(&self, certificates: Option<&Certificates>) -> Result<Server> {
         let binary = self
             .relay_binary
             .as_ref()
             .context("this row starts relays, and needs --server")?;
-        let source = format!("http://{}", self.endpoint().address);
-        Target::of_servers(vec![Server::start_relay(
-            binary,
-            &source,
-            &["--data-dir="],
-        )?])
+
+        Server::start_with(binary, &["--data-dir="], |server| {
+            server.source = Some(format!("http://{}", self.endpoint().address));
+            if let Some(certificates) = certificates {
+                server.https = true;
+                server.flags.extend(certificates.server_flags());
+            }
+        })
     }
 
     pub(crate) fn of_servers(servers: Vec<Server>) -> Result<Target> {

@@ -187,6 +187,20 @@ impl Streams {
         Ok(set)
     }
 
+    /// Opens connections with one stream each, a few at a time. Thousands of handshakes at once could time out.
+    pub(crate) async fn open_gradually(endpoints: &[Endpoint], count: usize) -> Result<Streams> {
+        const TOGETHER: usize = 100;
+
+        let mut set = Streams::open(endpoints, 0, 0).await?;
+        while set.streams.len() < count {
+            let more = TOGETHER.min(count - set.streams.len());
+            let connections = Connection::open_many(endpoints, more, Protocol::Grpc).await?;
+            set.connections.extend(connections);
+            set.add(more).await?;
+        }
+        Ok(set)
+    }
+
     /// Opens more streams.
     pub(crate) async fn add(&mut self, count: usize) -> Result<()> {
         for connection in self

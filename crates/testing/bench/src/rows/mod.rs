@@ -9,6 +9,7 @@ mod compacted;
 mod delays;
 mod disturbance;
 mod events;
+mod fleet;
 mod kubernetes;
 mod kwok;
 pub(crate) mod large;
@@ -55,6 +56,8 @@ pub(crate) struct Row {
     pub(crate) setup: Setup,
     /// Whether the suite `quick` includes it.
     pub(crate) is_quick: bool,
+    /// Whether the suite `fleet` includes it, instead of `headline`.
+    pub(crate) is_fleet: bool,
     has_peer: bool,
     is_closed_loop: bool,
 }

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use super::delays::At;
 use super::{
-    Measure, Row, auth, calls, capacity, cluster, compacted, delays, disturbance, events,
+    Measure, Row, auth, calls, capacity, cluster, compacted, delays, disturbance, events, fleet,
     kubernetes, kwok, memory, postgres, rejoin, relay, replay, resume, sweep,
 };
 use crate::delay::servers::{Delays, Layout};
@@ -79,6 +79,7 @@ const fn quick(
         goals,
         setup: Setup::Single,
         is_quick: true,
+        is_fleet: false,
         has_peer: true,
         is_closed_loop: false,
     }
@@ -104,6 +105,13 @@ impl Row {
     const fn closed_loop(self) -> Row {
         Row {
             is_closed_loop: true,
+            ..self
+        }
+    }
+
+    const fn in_fleet_suite(self) -> Row {
+        Row {
+            is_fleet: true,
             ..self
         }
     }
@@ -166,6 +174,12 @@ pub(crate) static ROWS: &[Row] = &[
     ]).without_peer(),
     row("uncached", "HashKV, lists by 4 clients and gets by 32, on 150,000 keys of 3 kB written in random order",
         |t, s| Box::pin(sweep::row(t, s, &["uncached/hash", "uncached/lists", "uncached/gets"])), &[]).closed_loop(),
+    row("scattered", "On the keys of uncached: a replay of 50,000 changes with previous values, pages of 5,000 keys, and lists",
+        |t, s| Box::pin(sweep::row(t, s, &["uncached/replay", "uncached/pages", "uncached/lists"])), &[
+        Goal("server CPU, uncached/replay", TimesAtMost(0.9)),
+        Goal("server CPU, uncached/pages", TimesAtMost(1.0)),
+        Goal("server CPU, uncached/lists", TimesAtMost(1.0)),
+    ]).in_fleet_suite(),
     row("megabytes", "Four clients get random keys out of 450, with values of 1 MB",
         |t, s| Box::pin(sweep::row(t, s, &["uncached/megabytes"])), &[]).closed_loop(),
     quick("logins", "500 puts/s while 10,000 clients log in",
@@ -209,8 +223,18 @@ pub(crate) static ROWS: &[Row] = &[
         |t, s| Box::pin(events::fanout_streams(t, s, 1, 100)), STREAMS).closed_loop(),
     row("fanout-streams-1000", "Like fanout-streams, with 1,000 streams",
         |t, s| Box::pin(events::fanout_streams(t, s, 1, 1_000)), STREAMS).closed_loop(),
-    row("fanout-connections", "Like fanout-streams, on each of ten connections",
-        |t, s| Box::pin(events::fanout_streams(t, s, 10, 100)), STREAMS).closed_loop(),
+    row("fanout-connections", "Like fanout-streams, with 1,000 streams on four connections",
+        |t, s| Box::pin(events::fanout_streams(t, s, 4, 250)), STREAMS).closed_loop().in_fleet_suite(),
+    row("fleet", "5,000 agents with a TLS connection each watch one prefix, which gets 5 to 325 puts/s of 300 B",
+        |t, s| Box::pin(fleet::capacity(t, s)), &[Goal(fleet::RATE, TimesAtLeast(5.0))]).on(Setup::Tls).in_fleet_suite(),
+    row("fleet-single", "Like fleet, without TLS; each put waits for all events of the one before",
+        |t, s| Box::pin(fleet::single_puts(t, s)), &[Goal(PER_EVENT, TimesAtMost(0.45))]).in_fleet_suite(),
+    row("fleet-relays", "Like fleet, at two of Stentor's relays; their source is measured at 20 puts/s",
+        |t, s| Box::pin(fleet::relayed(t, s)), &[
+        Goal(fleet::SOURCE_BYTES, AtMost(1.05)),
+        // Two measurements of CPU time can differ by this much.
+        Goal(fleet::SOURCE_CPU, AtMost(1.3)),
+    ]).in_fleet_suite(),
     row("watchers", "200,000 watchers of distinct keys are created on 100 streams",
         |t, s| Box::pin(memory::new_watchers(t, s)), &[]),
     quick("idle-keys", "A million idle watchers of keys (200,000 on etcd)",
@@ -232,8 +256,8 @@ pub(crate) static ROWS: &[Row] = &[
     row("resume", "Watchers reconnect up to 200,000 changes behind. Quiet ones have missed one event each, busy ones 200",
         |t, s| Box::pin(resume::cost(t, s)), &[
         Goal(resume::SPREAD, TimesAtMost(0.25)),
-        Goal(resume::BUSY, TimesAtMost(1.0)),
-    ]),
+        Goal(resume::BUSY, TimesAtMost(0.5)),
+    ]).in_fleet_suite(),
     row("resume-range", "500 watchers of one range have missed up to 20,000 events each",
         |t, s| Box::pin(resume::one_range(t, s)), &[Goal(resume::ONE_RANGE, TimesAtMost(1.0))]),
     row("resume-restart", "10,000 agents resume over a million changes after kill -9",
