@@ -75,7 +75,7 @@ pub trait Read: Send + Sync {
     fn scan(&self, family: Family, from: &[u8], to: Option<&[u8]>)
     -> Result<Scan<'_>, EngineError>;
 
-    /// Like [`Read::scan`], but lends the entries to `visitor` instead of copying them.
+    /// Like [`Read::scan`], but for long ranges: reads ahead, and lends the entries to `visitor` instead of copying them.
     ///
     /// # Errors
     /// Returns the errors of [`Read::get`].

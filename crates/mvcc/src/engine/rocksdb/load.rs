@@ -49,7 +49,7 @@ fn write_table(
     rest: &mut dyn Iterator<Item = Entry>,
     table_bytes: usize,
 ) -> Result<(), ::rocksdb::Error> {
-    let options = table_options();
+    let options = table_options()?;
     let mut table = SstFileWriter::create(&options);
     table.open(path)?;
     let mut bytes = 0;

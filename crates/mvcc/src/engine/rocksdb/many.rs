@@ -1,7 +1,8 @@
 //! Reads many keys at once, in the order of the files: adjacent ones with an iterator, others by lookups.
 //!
-//! Moving an iterator to the next entry takes a tenth of the time of a lookup. Lookups that wait for the disk get help
-//! from other threads, since a disk serves several requests at a time.
+//! Within a block, moving an iterator to the next entry takes a tenth of the time of a lookup. But it has to decompress
+//! every block that it passes. Lookups that wait for the disk get help from other threads, since a disk serves several
+//! requests at a time.
 
 use std::cell::Cell;
 use std::fs;
@@ -14,6 +15,7 @@ use ::rocksdb::{ColumnFamily, DBRawIterator, ReadOptions};
 use parking_lot::Mutex;
 
 use super::RocksDbEngine;
+use super::options::BLOCK_BYTES;
 use crate::engine::{EngineError, Family, VisitValue};
 
 /// A key of history.
@@ -22,7 +24,7 @@ type Key = [u8; 12];
 /// Number of keys that a thread takes at a time.
 const CHUNK: usize = 16;
 
-/// Maximum [distance](Wanted::distance) between keys at which an iterator is faster than lookups.
+/// Maximum [distance](Wanted::distance) between keys at which an iterator is faster than lookups, if values are small.
 const NEAR: u64 = 32;
 
 /// Maximum number of entries that an iterator skips instead of seeking.
@@ -206,11 +208,12 @@ impl<'a> Many<'a> {
         let mut options = (self.options)();
         options.fill_cache(self.fills_cache);
         let mut iterator = None;
+        let mut reach = STEPS;
         while let Some(chunk) = self.next_chunk() {
             let begun = Instant::now();
             let near = chunk
                 .windows(2)
-                .filter(|pair| pair[0].distance(pair[1]) <= NEAR)
+                .filter(|pair| pair[0].distance(pair[1]) <= reach)
                 .count();
             let read = if near >= CHUNK / 2 {
                 let create = || {
@@ -218,13 +221,17 @@ impl<'a> Many<'a> {
                     options.fill_cache(false);
                     self.engine.db.raw_iterator_cf_opt(self.family, options)
                 };
-                self.iterate(chunk, iterator.get_or_insert_with(create))
+                self.iterate(chunk, reach.min(STEPS), iterator.get_or_insert_with(create))
             } else {
                 self.look_up(chunk, &options)
             };
             let Ok(cost) = read.map_err(|error| self.fail(error)) else {
                 return;
             };
+            // The next values probably have the same size, which tells how many of them share a block.
+            let per_block = BLOCK_BYTES * chunk.len() / cost.bytes.max(1);
+            reach = (per_block as u64).clamp(1, NEAR);
+
             // An iterator that hardly seeks reads ahead, which other threads would only disturb.
             let is_slow = cost.lookups >= CHUNK / 2
                 && cost.bytes <= MAX_HELPED_BYTES
@@ -289,6 +296,7 @@ impl<'a> Many<'a> {
     fn iterate(
         &self,
         chunk: &[Wanted],
+        max_steps: u64,
         iterator: &mut DBRawIterator<'_>,
     ) -> Result<Cost, ::rocksdb::Error> {
         let mut cost = Cost::default();
@@ -299,7 +307,8 @@ impl<'a> Many<'a> {
             let key = wanted.key();
             let mut steps = 0;
             let target = Wanted::new(&key, 0);
-            while at.is_some_and(|at| at < target && steps + at.distance(target).min(NEAR) <= STEPS)
+            while at
+                .is_some_and(|at| at < target && steps + at.distance(target).min(NEAR) <= max_steps)
             {
                 iterator.next();
                 at = position(iterator);
@@ -326,9 +335,52 @@ impl<'a> Many<'a> {
 
 #[cfg(test)]
 mod tests {
+    use ::rocksdb::perf::{PerfContext, PerfMetric, PerfStatsLevel, set_perf_stats};
+
     use super::super::super::{Batch, Durability, Engine};
     use super::super::Options;
     use super::*;
+
+    #[test]
+    fn large_values_are_read_without_their_neighbours() {
+        const VALUE_BYTES: usize = 3_000;
+
+        let directory = tempfile::tempdir().unwrap();
+        let engine = RocksDbEngine::open(directory.path(), &Options::replayed()).unwrap();
+        let keys: Vec<Key> = (0..1_600)
+            .map(|revision| Wanted(revision << 64).key())
+            .collect();
+        let mut batch = Batch::default();
+        for key in &keys {
+            batch.put(Family::History, key, [0; VALUE_BYTES]);
+        }
+        engine.write(batch, Durability::Synced).unwrap();
+
+        set_perf_stats(PerfStatsLevel::EnableCount);
+        let mut counters = PerfContext::default();
+        for step in [1, 4] {
+            let wanted: Vec<Key> = keys.iter().copied().step_by(step).collect();
+            counters.reset();
+            let visit = &mut |_, _: &[u8]| usize::MAX;
+            engine
+                .visit_with_helpers(
+                    Family::History,
+                    &wanted,
+                    &ReadOptions::default,
+                    |_, _| false,
+                    visit,
+                )
+                .unwrap();
+
+            // The first chunk is read before the size of the values is known.
+            let expected = wanted.len()..wanted.len() + CHUNK * step;
+            let blocks = counters.metric(PerfMetric::BlockReadCount) as usize;
+            assert!(
+                expected.contains(&blocks),
+                "{blocks} blocks with step {step}"
+            );
+        }
+    }
 
     #[test]
     fn only_slow_lookups_get_helpers() {

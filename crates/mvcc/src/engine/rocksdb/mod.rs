@@ -135,8 +135,8 @@ impl RocksDbEngine {
             .map_err(io_error("start a thread for", directory.path()))?;
         database.set_info_logger(background.logger(trash.intake().clone()));
         let open = |database: &::rocksdb::Options| {
-            DB::open_cf_descriptors(database, directory.path(), options.families())
-                .map_err(engine_error)
+            let families = options.families().map_err(engine_error)?;
+            DB::open_cf_descriptors(database, directory.path(), families).map_err(engine_error)
         };
         let db = match open(&database) {
             Err(EngineError::Corrupt(error)) if torn::is_torn(directory.path())? => {

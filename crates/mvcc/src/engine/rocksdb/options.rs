@@ -1,7 +1,7 @@
 //! Settings of RocksDB, with the reasons for their values.
 
 use ::rocksdb::{
-    BlockBasedOptions, Cache, ColumnFamilyDescriptor, DBCompressionType, DBRecoveryMode,
+    BlockBasedOptions, Cache, ColumnFamilyDescriptor, DBCompressionType, DBRecoveryMode, Error,
     Options as DbOptions,
 };
 
@@ -9,6 +9,11 @@ use crate::engine::Family;
 
 /// Maximum number of overlapping tables. Each one makes reads slower.
 const L0_STOP: i32 = 36;
+
+/// Size in bytes of the blocks of a table. A lookup decompresses a whole block, and that is its largest cost. Larger
+/// blocks compress better and scan faster, so this is just small enough to give a value of 3 kB, such as a pod of
+/// Kubernetes, a block of its own.
+pub(super) const BLOCK_BYTES: usize = 6_000;
 
 /// Settings of the engine.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -91,32 +96,37 @@ impl Options {
     }
 
     /// Families with their settings.
-    pub(super) fn families(&self) -> Vec<ColumnFamilyDescriptor> {
+    pub(super) fn families(&self) -> Result<Vec<ColumnFamilyDescriptor>, Error> {
         let cache = Cache::new_lru_cache(self.block_cache_bytes);
-        let mut meta = family_options(&cache, self.memtable_bytes / 4);
+        let mut tables = table_format();
+        tables.set_block_cache(&cache);
+        // Tables with deletions overlap all of history, so without filters a lookup would read a block of each one. The
+        // last level gets none, since lookups that reach it almost always succeed.
+        tables.set_bloom_filter(10.0, false);
+
+        let mut meta = family_options(&tables, self.memtable_bytes / 4)?;
         // This family is small, so it is compacted as soon as half of a table's entries are deletions.
         meta.add_compact_on_deletion_collector_factory(4096, 2048, 0.5);
-        vec![
+
+        Ok(vec![
             ColumnFamilyDescriptor::new(
                 family_name(Family::History),
-                family_options(&cache, self.memtable_bytes),
+                family_options(&tables, self.memtable_bytes)?,
             ),
             ColumnFamilyDescriptor::new(family_name(Family::Meta), meta),
             // RocksDB requires this family. It stays empty.
             ColumnFamilyDescriptor::new(
                 ::rocksdb::DEFAULT_COLUMN_FAMILY_NAME,
-                family_options(&cache, 1 << 20),
+                family_options(&tables, 1 << 20)?,
             ),
-        ]
+        ])
     }
 }
 
 /// Settings for tables of history that are written outside of the database.
-pub(super) fn table_options() -> DbOptions {
-    let mut options = family_options(&Cache::new_lru_cache(0), 0);
+pub(super) fn table_options() -> Result<DbOptions, Error> {
     // These tables are ingested into the last level, which needs no Bloom filters.
-    options.set_block_based_table_factory(&table_format());
-    options
+    family_options(&table_format(), 0)
 }
 
 pub(super) fn family_name(family: Family) -> &'static str {
@@ -128,24 +138,17 @@ pub(super) fn family_name(family: Family) -> &'static str {
 
 fn table_format() -> BlockBasedOptions {
     let mut tables = BlockBasedOptions::default();
-    // Larger blocks compress better and scan faster. With 16 KiB, uncached reads take 25 % longer; with 4 KiB they are
-    // no faster.
-    tables.set_block_size(8 << 10);
-    // The index of each open table is in memory. This shrinks it to a third, about 1 MB for each GB, and lookups are as
+    tables.set_block_size(BLOCK_BYTES);
+    // The index of each open table is in memory. This shrinks it to a third, about 3 MB for each GB, and lookups are as
     // fast.
     tables.set_index_block_restart_interval(8);
     tables
 }
 
-fn family_options(cache: &Cache, memtable_bytes: usize) -> DbOptions {
-    let mut tables = table_format();
-    tables.set_block_cache(cache);
-    // Tables with deletions overlap all of history, so without filters a lookup would read a block of each one. The
-    // last level gets none, since lookups that reach it almost always succeed.
-    tables.set_bloom_filter(10.0, false);
+fn family_options(tables: &BlockBasedOptions, memtable_bytes: usize) -> Result<DbOptions, Error> {
     let mut options = DbOptions::default();
     options.set_optimize_filters_for_hits(true);
-    options.set_block_based_table_factory(&tables);
+    options.set_block_based_table_factory(tables);
     // Use the same compression at every level, so that tables can move down without being rewritten.
     options.set_compression_type(DBCompressionType::Lz4);
     options.set_write_buffer_size(memtable_bytes.max(64 << 10));
@@ -160,5 +163,7 @@ fn family_options(cache: &Cache, memtable_bytes: usize) -> DbOptions {
     options.set_max_bytes_for_level_multiplier(3.0);
     // There is one thread for compactions, and new tables pile up while it is busy.
     options.set_max_compaction_bytes(256 << 20);
-    options
+    // Ends a block before an entry that doesn't fit, unless it is almost empty. By default that entry is still added,
+    // however large it is. The bindings have no setter for this.
+    options.get_options_from_string("block_based_table_factory={block_size_deviation=90}")
 }

@@ -9,6 +9,9 @@ use super::RocksDbEngine;
 use super::many::has_waited;
 use crate::engine::{EngineError, Family, Read, Scan, VisitValue, Visitor};
 
+/// Bytes that a visit reads from a table at a time. RocksDB's own readahead grows to as much.
+const READAHEAD_BYTES: usize = 256 << 10;
+
 impl RocksDbEngine {
     pub(super) fn get_with(
         &self,
@@ -51,9 +54,11 @@ impl RocksDbEngine {
         family: Family,
         from: &[u8],
         to: Option<&[u8]>,
-        options: ReadOptions,
+        mut options: ReadOptions,
         visitor: &mut Visitor<'_>,
     ) -> Result<(), EngineError> {
+        // This saves a system call for each block. Scans do without it, since it would make short ones much slower.
+        options.set_readahead_size(READAHEAD_BYTES);
         let mut iterator = self.seek(family, from, to, options)?;
         while iterator
             .item()
@@ -71,8 +76,6 @@ impl RocksDbEngine {
         to: Option<&[u8]>,
         mut options: ReadOptions,
     ) -> Result<DBRawIterator<'_>, EngineError> {
-        // RocksDB increases its readahead as a scan continues. A fixed readahead is no faster for long scans, and makes
-        // short ones a hundred times slower.
         options.fill_cache(false);
         if let Some(to) = to {
             options.set_iterate_upper_bound(to);
