@@ -188,6 +188,11 @@ impl Chunk {
         self
     }
 
+    /// Returns the range of a sparse chunk.
+    pub(super) fn span(&self) -> Option<&Span> {
+        self.span.as_ref()
+    }
+
     pub(crate) fn is_sparse(&self) -> bool {
         self.span.is_some()
     }

@@ -1,7 +1,7 @@
 //! Chunks of history that were read or merged recently, for all streams of a hub.
 
 use std::collections::VecDeque;
-use std::hash::{BuildHasher, BuildHasherDefault, DefaultHasher};
+use std::hash::{BuildHasher, BuildHasherDefault, DefaultHasher, Hash};
 use std::sync::Arc;
 
 use stentor_proto::Revision;
@@ -18,10 +18,23 @@ const READ_LOCKS: usize = 32;
 
 /// A cache with a limit in bytes. It evicts the chunks that were used least recently.
 pub(crate) struct ChunkCache {
-    /// The least recently used chunk is first.
-    chunks: Mutex<VecDeque<Arc<Chunk>>>,
+    chunks: Mutex<Cached>,
     max_bytes: usize,
     reads: [Mutex<()>; READ_LOCKS],
+}
+
+#[derive(Default)]
+struct Cached {
+    /// The least recently used chunk is first.
+    entries: VecDeque<Entry>,
+    bytes: usize,
+}
+
+struct Entry {
+    /// Set if the chunk is sparse. When a fleet resumes, almost all chunks are those of other ranges, and a search must
+    /// pass them quickly.
+    span_hash: Option<u64>,
+    chunk: Arc<Chunk>,
 }
 
 impl ChunkCache {
@@ -35,7 +48,7 @@ impl ChunkCache {
 
     /// Returns the approximate memory in bytes.
     pub(crate) fn bytes(&self) -> usize {
-        self.chunks.lock().iter().map(|chunk| chunk.bytes()).sum()
+        self.chunks.lock().bytes
     }
 
     /// Returns the lock to hold while a chunk is read and inserted. Streams that need the same chunk at the same moment
@@ -43,46 +56,61 @@ impl ChunkCache {
     ///
     /// Lock order: one of these, `Hub::large_reads`, then any other. No stream is locked meanwhile.
     pub(crate) fn read_lock(&self, from: Revision, span: Option<&Span>) -> &Mutex<()> {
-        let hash = BuildHasherDefault::<DefaultHasher>::default().hash_one((from, span));
-        &self.reads[hash as usize % READ_LOCKS]
+        &self.reads[hash((from, span)) as usize % READ_LOCKS]
     }
 
     /// Returns the chunk that [covers](Chunk::covers) `revision` and reaches furthest beyond it.
     pub(crate) fn get(&self, revision: Revision, span: Option<&Span>) -> Option<Arc<Chunk>> {
-        self.furthest(|chunk| chunk.covers(revision, span))
+        self.furthest(span, |chunk| chunk.covers(revision, span))
     }
 
     /// Like [`ChunkCache::get`], but ignores complete chunks.
     pub(crate) fn get_sparse(&self, revision: Revision, span: &Span) -> Option<Arc<Chunk>> {
-        self.furthest(|chunk| chunk.is_sparse() && chunk.covers(revision, Some(span)))
+        self.furthest(Some(span), |chunk| {
+            chunk.is_sparse() && chunk.covers(revision, Some(span))
+        })
     }
 
-    fn furthest(&self, covers: impl Fn(&Chunk) -> bool) -> Option<Arc<Chunk>> {
-        let mut chunks = self.chunks.lock();
-        let covering = chunks.iter().enumerate().filter(|(_, chunk)| covers(chunk));
-        let (at, _) = covering.max_by_key(|(_, chunk)| chunk.to)?;
-        let found = chunks.remove(at)?;
-        chunks.push_back(found.clone());
+    /// Chooses among the complete chunks and those of `span`.
+    fn furthest(&self, span: Option<&Span>, covers: impl Fn(&Chunk) -> bool) -> Option<Arc<Chunk>> {
+        let span_hash = span.map(hash);
+        let entries = &mut self.chunks.lock().entries;
+        let (at, _) = entries
+            .iter()
+            .enumerate()
+            .filter(|(_, entry)| entry.span_hash.is_none() || entry.span_hash == span_hash)
+            .filter(|(_, entry)| covers(&entry.chunk))
+            .max_by_key(|(_, entry)| entry.chunk.to)?;
+
+        let entry = entries.remove(at)?;
+        let found = entry.chunk.clone();
+        entries.push_back(entry);
         Some(found)
     }
 
     /// Adds a chunk and evicts others beyond the limits.
     pub(crate) fn insert(&self, chunk: Arc<Chunk>) {
-        let mut chunks = self.chunks.lock();
-        chunks.push_back(chunk);
-        let mut bytes: usize = chunks.iter().map(|chunk| chunk.bytes()).sum();
+        let span_hash = chunk.span().map(hash);
+        let Cached { entries, bytes } = &mut *self.chunks.lock();
+        *bytes += chunk.bytes();
+        entries.push_back(Entry { span_hash, chunk });
+
         // Keep at least one: a chunk that exceeds the limit is needed until it was delivered piece by piece.
         let least = usize::from(self.max_bytes > 0);
-        while ((bytes > self.max_bytes && chunks.len() > least) || chunks.len() > MAX_CHUNKS)
-            && let Some(evicted) = chunks.pop_front()
+        while ((*bytes > self.max_bytes && entries.len() > least) || entries.len() > MAX_CHUNKS)
+            && let Some(evicted) = entries.pop_front()
         {
-            bytes = bytes.saturating_sub(evicted.bytes());
+            *bytes -= evicted.chunk.bytes();
         }
     }
 
     pub(crate) fn clear(&self) {
-        self.chunks.lock().clear();
+        *self.chunks.lock() = Cached::default();
     }
+}
+
+fn hash(value: impl Hash) -> u64 {
+    BuildHasherDefault::<DefaultHasher>::default().hash_one(value)
 }
 
 #[cfg(test)]
