@@ -141,8 +141,8 @@ pub enum ErrorKind {
     /// An update would drop a field of the stored value that the program's type doesn't know. Nothing was changed. See
     /// `Collection::dropping_unknown_fields`.
     UnknownField,
-    /// Every endpoint leads to another cluster than the client's, which isn't known to be restored from it. Nothing was
-    /// changed. See [`ClientBuilder::accept_replaced_cluster`](crate::ClientBuilder::accept_replaced_cluster).
+    /// Every endpoint leads to another cluster than the client's, which isn't known to be restored from it. The same goes
+    /// for the cluster of a [`Position`](crate::Position). Nothing was changed. See [`ClientBuilder::accept_replaced_cluster`](crate::ClientBuilder::accept_replaced_cluster).
     OtherCluster,
 }
 

@@ -58,7 +58,7 @@
 //! | connect | [`Client`], [`ClientBuilder`], [`Endpoint`], `Tls`, [`Secret`], [`Backoff`] |
 //! | name keys and revisions | [`KeyRange`], [`KeyValue`], [`Revision`], [`LeaseId`], [`IntoBytes`] |
 //! | read and write | [`Listing`], [`Pages`], [`Written`], [`Deleted`], [`Swap`] |
-//! | follow | [`Follow`], [`Update`], [`Gap`], [`Position`] |
+//! | follow | [`Follow`], [`Update`], [`Reset`], [`Gap`], [`Position`] |
 //! | watch | [`Watch`], [`WatchItem`], [`Batch`], [`WatchEvent`], [`EventKind`], [`Prev`], [`WatchEvents`], [`WatchControl`], [`Interruption`] |
 //! | keep a copy | [`Reflector`], [`Snapshot`], [`Subscription`], [`Entry`], [`DecodeError`], [`ReflectorStatus`] |
 //! | hold leases | [`Lease`], [`LeaseState`], [`LeaseLoss`], [`Granted`], [`LeaseInfo`] |
@@ -229,7 +229,7 @@ pub use coordination::{
 pub use endpoint::Endpoint;
 pub use entry::{DecodeError, Entry};
 pub use error::{Error, ErrorKind, Result};
-pub use follow::{Follow, Gap, Position, Update};
+pub use follow::{Follow, Gap, Position, Reset, Update};
 pub use keyspace::{IntoBytes, KeyRange, KeyValue, LeaseId, Revision};
 pub use kv::{Deleted, Listing, Pages, Swap, Written};
 pub use lease::{Granted, Lease, LeaseInfo, LeaseLoss, LeaseState};

@@ -273,7 +273,7 @@ impl ClientBuilder {
     /// A client belongs to the cluster that responds first. If only another one responds for 3 s, it moves there by
     /// default only if that was restored from a backup of its own, which etcd doesn't tell. Otherwise calls and watches
     /// fail with [`OtherCluster`](crate::ErrorKind::OtherCluster). With this option, a wrong address can send your
-    /// writes to an unrelated cluster.
+    /// writes to an unrelated cluster. The same rules apply to the cluster of a [saved position](crate::Follow::resume).
     ///
     /// Either way, the client never moves to an endpoint that led only to another cluster while its own was serving.
     pub fn accept_replaced_cluster(mut self) -> Self {

@@ -169,6 +169,11 @@ impl<U> OtherKeys<U> {
                 let old = self.entries.remove(pair.key());
                 (pair, old)
             }
+            Update::Reset(_) => {
+                // The keys that entries belonged to are all run.
+                self.entries.clear();
+                return Some(Rerun::All);
+            }
             Update::Gap(_) => return Some(Rerun::Gap),
             Update::Synced(_) => return None,
         };

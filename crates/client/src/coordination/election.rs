@@ -271,6 +271,8 @@ fn apply(candidates: &mut Candidates, update: Update) {
             drop(candidates.insert(Bytes::copy_from_slice(pair.key()), pair.detached()))
         }
         Update::Delete(pair) => drop(candidates.remove(pair.key())),
+        // The candidates are only looked at after a mark.
+        Update::Reset(_) => candidates.clear(),
         Update::Gap(_) | Update::Synced(_) => {}
     }
 }

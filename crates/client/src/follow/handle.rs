@@ -1,16 +1,15 @@
 use std::pin::Pin;
 use std::task::{Context, Poll, ready};
 
-use bytes::Bytes;
 use futures_core::Stream;
 use futures_util::StreamExt;
 use stentor_proto::debug_fields;
 
 use crate::feed::Feed;
 use crate::follow::known::Known;
-use crate::follow::list::{List, Values};
-use crate::follow::task::{Report, Task};
-use crate::{Client, Error, KeyRange, KeyValue, Position, Prev, Result, Revision, Update};
+use crate::follow::list::{List, Opening};
+use crate::follow::task::{Report, Step, Task};
+use crate::{Client, Error, KeyRange, KeyValue, Position, Prev, Result, Update};
 
 /// Number of pages or watch responses that are read ahead, so that a slow program rarely lets compaction overtake a list.
 const READ_AHEAD: usize = 16;
@@ -18,14 +17,14 @@ const READ_AHEAD: usize = 16;
 /// Stream of the keys of a range, and then of their changes; see [`Client::follow`].
 ///
 /// Use it as a [`Stream`] or call [`next`](Self::next). It starts when the first update is requested, and stops when it is
-/// dropped. It keeps the keys of the range in memory, but not their values.
+/// dropped. After a reset, it keeps the keys of the range in memory, but not their values.
 #[must_use = "nothing is followed until an update is requested"]
 pub struct Follow<V = KeyValue> {
     client: Client,
     range: KeyRange,
     convert: Box<dyn Fn(KeyValue) -> V + Send + Sync>,
-    /// The keys that the program knows from its last run. Kept until the task starts.
-    saved: Option<Known>,
+    /// The position from the program's last run. Kept until the task starts.
+    saved: Option<Position>,
     prev_kv: bool,
     reports: Option<Feed<Report>>,
     updates: std::vec::IntoIter<(Update, Prev)>,
@@ -49,25 +48,38 @@ impl Client {
     ///
     /// ```no_run
     /// # async fn example(client: stentor_client::Client) -> stentor_client::Result<()> {
+    /// use std::collections::BTreeSet;
     /// use stentor_client::{KeyRange, Update};
     ///
+    /// let mut running = BTreeSet::new();
+    /// let mut stale = BTreeSet::new();
     /// let mut tasks = client.follow(KeyRange::prefix("/task/17/"));
     /// while let Some(update) = tasks.next().await {
     ///     match update? {
-    ///         Update::Put(task) => println!("start {:?}", task.key()),
-    ///         Update::Delete(task) => println!("stop {:?}", task.key()),
-    ///         // A program that needs every change returns `gap.cause` here.
+    ///         Update::Reset(_) => stale = running.clone(),
+    ///         Update::Put(task) => {
+    ///             stale.remove(task.key());
+    ///             running.insert(task.key().clone());
+    ///         }
+    ///         Update::Delete(task) => {
+    ///             running.remove(task.key());
+    ///         }
     ///         Update::Gap(gap) => eprintln!("{gap}"),
-    ///         Update::Synced(_) => {}
+    ///         Update::Synced(_) => {
+    ///             while let Some(key) = stale.pop_first() {
+    ///                 running.remove(&key);
+    ///             }
+    ///             println!("the tasks are {running:?}");
+    ///         }
     ///     }
     /// }
     /// # Ok(())
     /// # }
     /// ```
     ///
-    /// It waits out any outage. If the missed changes were compacted meanwhile, it reads them from the server's retained
-    /// history (Stentor's `--history-retention`). Without that, and after a restore, it yields a [`Gap`](Update::Gap) and
-    /// then the net difference, including deletions.
+    /// It waits out any outage. If the server no longer has the missed changes, it yields a [`Gap`](Update::Gap) and then the
+    /// net changes. Where deletes can't be known, as at the start and after a restore, it yields a [`Reset`](Update::Reset)
+    /// and then all keys.
     ///
     /// For values of your own type, see `Collection::follow`.
     pub fn follow(&self, range: KeyRange) -> Follow {
@@ -94,41 +106,38 @@ impl<V> Follow<V> {
         }
     }
 
-    /// Continues after a position that the program has saved, instead of beginning with the existing keys.
+    /// Begins with what has changed since a saved position, instead of with all keys. `None` is for the first run.
     ///
-    /// As long as the server has the changes since then, they are all delivered, including deletions. `keys` matters
-    /// only in a [gap](Update::Gap): it names the keys that the program had at that position, each with its
-    /// [`mod_revision`](KeyValue::mod_revision). **A gap can't report the deletion of a key that was neither named nor
-    /// yielded since**, and yields such a key again if it still exists. After a restore, it yields the named keys again too.
+    /// Save the position of a [`Synced`](Update::Synced) after you have handled the updates before it. The program may then
+    /// crash at any moment, and still ends up with the store's keys. Updates since that position can come again.
+    ///
+    /// The position of another range is an [`InvalidArgument`](crate::ErrorKind::InvalidArgument). A cluster that is neither
+    /// the position's nor restored from it is an [`OtherCluster`](crate::ErrorKind::OtherCluster), unless you
+    /// [accept it](crate::ClientBuilder::accept_replaced_cluster).
+    ///
+    /// This program needs every change, and so stops if it has missed any:
     ///
     /// ```no_run
-    /// # async fn example(client: stentor_client::Client) -> Result<(), Box<dyn std::error::Error>> {
-    /// # fn load() -> Option<String> { None }
-    /// # fn save(_: String) {}
-    /// use stentor_client::{KeyRange, Update};
+    /// # async fn example(client: stentor_client::Client) -> stentor_client::Result<()> {
+    /// # fn load() -> Option<stentor_client::Position> { None }
+    /// # fn save(_: stentor_client::Position) {}
+    /// use stentor_client::{Gap, KeyRange, Reset, Update};
     ///
-    /// let mut orders = client.follow(KeyRange::prefix("/orders/"));
-    /// if let Some(saved) = load() {
-    ///     orders = orders.resume(saved.parse()?, []);
-    /// }
+    /// let mut orders = client.follow(KeyRange::prefix("/orders/")).resume(load());
     /// while let Some(update) = orders.next().await {
     ///     match update? {
     ///         Update::Put(order) | Update::Delete(order) => println!("{:?} has changed", order.key()),
-    ///         Update::Gap(gap) => return Err(gap.cause.into()),
-    ///         Update::Synced(position) => save(position.to_string()),
+    ///         Update::Gap(Gap { cause, .. }) | Update::Reset(Reset { cause: Some(cause), .. }) => return Err(cause),
+    ///         Update::Reset(_) => println!("the existing orders follow"),
+    ///         Update::Synced(position) => save(position),
     ///     }
     /// }
     /// # Ok(())
     /// # }
     /// ```
-    pub fn resume(
-        self,
-        position: Position,
-        keys: impl IntoIterator<Item = (Bytes, Revision)>,
-    ) -> Self {
-        let keys = keys.into_iter().filter(|(key, _)| self.range.contains(key));
+    pub fn resume(self, position: impl Into<Option<Position>>) -> Self {
         Follow {
-            saved: Some(Known::new(position, keys)),
+            saved: position.into(),
             reports: None,
             updates: Default::default(),
             ..self
@@ -142,7 +151,7 @@ impl<V> Follow<V> {
     /// stream keeps its position and retries with backoff, so you may log the error and go on.
     ///
     /// It ends only after a permanent error: a closed client, a wrong password, an invalid range, or the position of
-    /// another range.
+    /// another range or cluster.
     ///
     /// # Cancel safety
     /// This method is cancel safe.
@@ -159,7 +168,7 @@ impl<V> Follow<V> {
         }
     }
 
-    /// Returns the pair that the last update has replaced. Existing keys and the differences of gaps have none.
+    /// Returns the pair that the last update has replaced. Listed keys and net changes have none.
     #[cfg(feature = "raw")]
     pub fn prev(&self) -> &Prev {
         &self.prev
@@ -180,43 +189,34 @@ impl<V> Follow<V> {
     /// Returns the reports of the task, and starts it the first time.
     pub(crate) fn reports(&mut self) -> &mut Feed<Report> {
         self.reports.get_or_insert_with(|| {
-            let list = self
-                .saved
-                .is_none()
-                .then(|| List::new(Values::Changed, None));
-            let known = self
-                .saved
-                .take()
-                .unwrap_or_else(|| Known::new(Revision::ZERO.into(), []));
             spawn(
                 self.client.clone(),
                 self.range.clone(),
                 self.prev_kv,
-                known,
-                list,
+                self.saved.take(),
             )
         })
     }
 }
 
 /// Has no type parameter, so that the task is compiled in this crate and not again in each program.
-fn spawn(
-    client: Client,
-    range: KeyRange,
-    prev_kv: bool,
-    known: Known,
-    list: Option<List>,
-) -> Feed<Report> {
+fn spawn(client: Client, range: KeyRange, prev_kv: bool, saved: Option<Position>) -> Feed<Report> {
     let runtime = client.core.runtime().clone();
-    Feed::spawn(&runtime, READ_AHEAD, |output| {
-        Task {
+    let first = match saved {
+        Some(_) => Step::Identify,
+        None => Step::List(List::new(Opening::Reset(None))),
+    };
+
+    Feed::spawn(&runtime, READ_AHEAD, |output| async move {
+        let known = Known::new(client.namespace.clone(), &range, saved)?;
+        let task = Task {
             client,
             range,
             prev_kv,
             known,
             output,
-        }
-        .run(list)
+        };
+        task.run(first).await
     })
 }
 
@@ -228,6 +228,7 @@ impl<V> Stream for Follow<V> {
             if let Some((update, prev)) = self.updates.next() {
                 self.prev = prev;
                 return Poll::Ready(Some(Ok(match update {
+                    Update::Reset(reset) => Update::Reset(reset),
                     Update::Put(pair) => Update::Put((self.convert)(pair)),
                     Update::Delete(pair) => Update::Delete(pair),
                     Update::Gap(gap) => Update::Gap(gap),

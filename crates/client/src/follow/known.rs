@@ -3,21 +3,28 @@
 use std::collections::BTreeMap;
 use std::ops::Bound;
 
-use bytes::Bytes;
 use stentor_proto::mvccpb;
 
-use crate::follow::position::{LastEvent, digest_of};
+use crate::follow::position::{Change, digest_of};
+use crate::follow::tracker::Tracker;
 use crate::keyspace::Namespace;
 use crate::kv::ReadPoint;
-use crate::{Error, EventKind, KeyValue, Position, Prev, Result, Revision, Update, WatchEvent};
+use crate::{
+    Error, Gap, KeyRange, KeyValue, Position, Prev, Reset, Result, Revision, Update, WatchEvent,
+};
 
 /// The keys that the program has. Each change to them queues an update, so the two can't disagree, wherever a read fails.
 pub(super) struct Known {
+    namespace: Namespace,
+    /// The range in the store, with the namespace.
+    pub(super) range: KeyRange,
     keys: BTreeMap<Box<[u8]>, Version>,
-    /// False until a list has ended: a program that resumes needn't name all of its keys.
+    /// True once a reset has ended. Until then, the program may have other keys too.
     is_complete: bool,
-    /// Position of the last mark.
-    pub(super) position: Position,
+    pub(super) tracker: Tracker,
+    /// While the program catches up, the revision at which it is in step. It may already have changes up to there, from
+    /// before a crash or from an interrupted gap, so an earlier mark could be false.
+    target: Option<Revision>,
     /// Updates that have not been sent yet.
     pub(super) updates: Vec<(Update, Prev)>,
 }
@@ -25,38 +32,74 @@ pub(super) struct Known {
 #[derive(Clone, Copy, PartialEq)]
 struct Version {
     revision: Revision,
-    /// Tells pairs apart after a restore has reused their revision. `None` for a key from the program's last run.
-    digest: Option<u64>,
+    digest: u64,
 }
 
 impl Known {
     pub(super) fn new(
-        position: Position,
-        keys: impl IntoIterator<Item = (Bytes, Revision)>,
-    ) -> Known {
-        let keys = keys.into_iter().map(|(key, revision)| {
-            (
-                key[..].into(),
-                Version {
-                    revision,
-                    digest: None,
-                },
-            )
-        });
-        Known {
-            keys: keys.collect(),
+        namespace: Namespace,
+        range: &KeyRange,
+        saved: Option<Position>,
+    ) -> Result<Known> {
+        let range = namespace.range(range)?;
+        let tracker = match saved {
+            Some(position) => Tracker::resume(position, &range)?,
+            None => Tracker::new(&range, 0),
+        };
+
+        Ok(Known {
+            namespace,
+            range,
+            keys: BTreeMap::new(),
             is_complete: false,
-            position,
+            tracker,
+            target: None,
             updates: Vec::new(),
-        }
+        })
     }
 
     pub(super) fn len(&self) -> usize {
         self.keys.len()
     }
 
-    pub(super) fn queue(&mut self, update: Update) {
+    /// Returns whether a list can show which keys the program has to delete.
+    pub(super) fn is_complete(&self) -> bool {
+        self.is_complete
+    }
+
+    fn queue(&mut self, update: Update) {
         self.updates.push((update, Prev::NotAsked));
+    }
+
+    pub(super) fn begin_reset(&mut self, cause: Option<Error>, cluster_id: u64) {
+        self.keys.clear();
+        self.is_complete = false;
+        self.tracker = Tracker::new(&self.range, cluster_id);
+
+        let position = self.tracker.position();
+        let reset = Reset { cause, position };
+        if reset.cause.is_some() {
+            tracing::warn!(range = ?self.range, "{reset}");
+        }
+        self.queue(Update::Reset(reset));
+    }
+
+    pub(super) fn begin_gap(&mut self, cause: Error) {
+        let after = self.tracker.revision();
+        let gap = Gap { after, cause };
+        tracing::warn!(range = ?self.range, "{gap}");
+        self.queue(Update::Gap(gap));
+    }
+
+    /// Holds back marks until `revision` is reached.
+    pub(super) fn catch_up_with(&mut self, revision: Revision) {
+        self.target = self.target.max(Some(revision));
+    }
+
+    /// Returns the revision that the program has yet to reach to be in step.
+    pub(super) fn target(&self) -> Option<Revision> {
+        self.target
+            .filter(|target| *target > self.tracker.revision())
     }
 
     /// Takes the events of whole revisions.
@@ -71,44 +114,49 @@ impl Known {
         }
     }
 
-    fn event(&mut self, event: WatchEvent) {
-        // A copy, since a slice would keep the whole response in memory.
-        let key = Bytes::copy_from_slice(event.kv().key());
-        let revision = event.revision();
-        let prev = event.prev().clone();
-        match event.kind() {
-            EventKind::Put => {
-                let digest = Some(digest_of(event.kv()));
-                self.keys
-                    .insert(key[..].into(), Version { revision, digest });
-                self.position.last = Some(LastEvent {
-                    key,
-                    revision,
-                    digest,
-                });
-                self.updates.push((Update::Put(event.into_kv()), prev));
-            }
-            EventKind::Delete => {
-                let before = self.keys.remove(&key[..]);
-                // No read shows a key that came and went in one revision.
-                let can_be_checked = before.is_none_or(|before| before.revision < revision);
-                self.position.last = can_be_checked.then_some(LastEvent {
-                    key,
-                    revision,
-                    digest: None,
-                });
-                self.updates.push((Update::Delete(event.into_kv()), prev));
-            }
-            _ => {}
+    /// Takes a part of a gap, which doesn't move the position.
+    pub(super) fn net_changes(&mut self, events: Vec<WatchEvent>) {
+        for event in events {
+            self.catch_up_with(event.revision());
+            self.event(event);
         }
     }
 
-    /// Records that no event up to `revision` is missing.
-    pub(super) fn reached(&mut self, revision: Revision) {
-        if revision > self.position.revision() {
-            self.position.point.revision = revision;
-            self.queue(Update::Synced(self.position.clone()));
+    fn event(&mut self, event: WatchEvent) {
+        let key = event.kv().key();
+        let absolute = self.namespace.absolute(key);
+        let revision = event.revision();
+        let prev = event.prev().clone();
+
+        if event.is_put() {
+            let digest = digest_of(event.kv());
+            // Some of the keys would be of no use for a difference.
+            if self.is_complete {
+                self.keys
+                    .insert(key[..].into(), Version { revision, digest });
+            }
+            self.tracker
+                .record(&absolute, revision, Change::Put(digest));
+            self.updates.push((Update::Put(event.into_kv()), prev));
+        } else if event.is_delete() {
+            self.keys.remove(&key[..]);
+            self.tracker.record(&absolute, revision, Change::Deleted);
+            self.updates.push((Update::Delete(event.into_kv()), prev));
         }
+    }
+
+    /// Records that no event up to `revision` is missing, and marks that if the program is in step.
+    pub(super) fn reached(&mut self, revision: Revision) {
+        let due = self.target.unwrap_or(self.tracker.revision().next());
+        self.tracker.reached(revision);
+        if revision >= due {
+            self.mark();
+        }
+    }
+
+    pub(super) fn mark(&mut self) {
+        self.target = None;
+        self.queue(Update::Synced(self.tracker.position()));
     }
 
     /// Returns whether the value of a listed key must be fetched. Fails if its revision shows that the store has another
@@ -122,27 +170,26 @@ impl Known {
         if known == Some(stored) {
             return Ok(false);
         }
-        if known > Some(stored) || (self.is_complete && stored <= self.position.revision()) {
-            return Err(self.contradicted(listed.key()));
+        if known > Some(stored) || (self.is_complete && stored <= self.tracker.revision()) {
+            return Err(self.contradicted());
         }
         Ok(true)
     }
 
-    /// Returns the error for a key whose state doesn't fit the history that was delivered.
-    pub(super) fn contradicted(&self, key: &[u8]) -> Error {
-        let ReadPoint { revision, cluster } = self.position.point;
-        let text = format!(
-            "the changes of {} up to revision {revision} are not those seen before",
-            key.escape_ascii()
-        );
-        Error::history_reset(cluster.id(), text)
+    /// Returns the error for a store whose history doesn't fit the updates that were delivered.
+    pub(super) fn contradicted(&self) -> Error {
+        let text = match self.tracker.revision() {
+            Revision::ZERO => "an earlier reset has not ended".to_owned(),
+            revision => format!("the changes up to revision {revision} are not those seen before"),
+        };
+        Error::history_reset(self.tracker.cluster_id(), text)
     }
 
     /// Takes a pair of a list, and passes it on unless the program has it.
     pub(super) fn found(&mut self, pair: KeyValue) {
         let version = Version {
             revision: pair.mod_revision(),
-            digest: Some(digest_of(&pair)),
+            digest: digest_of(&pair),
         };
         if self.keys.insert(pair.key()[..].into(), version) != Some(version) {
             self.queue(Update::Put(pair));
@@ -175,18 +222,16 @@ impl Known {
 
     /// Ends a list.
     pub(super) fn listed(&mut self, point: ReadPoint) {
-        let seen = self
-            .keys
-            .iter()
-            .filter(|(_, version)| version.digest.is_some());
-        let newest = seen.max_by_key(|(_, version)| version.revision);
-        self.position.last = newest.map(|(key, &Version { revision, digest })| LastEvent {
-            key: key.clone().into(),
-            revision,
-            digest,
-        });
-        self.position.point = point;
+        self.tracker = Tracker::new(&self.range, point.cluster.id());
+        let newest = self.keys.iter().max_by_key(|(_, version)| version.revision);
+        if let Some((key, version)) = newest {
+            let key = self.namespace.absolute(&key.clone().into());
+            self.tracker
+                .record(&key, version.revision, Change::Put(version.digest));
+        }
+
+        self.tracker.reached(point.revision);
         self.is_complete = true;
-        self.queue(Update::Synced(self.position.clone()));
+        self.mark();
     }
 }

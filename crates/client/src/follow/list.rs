@@ -1,11 +1,11 @@
-//! Reads the existing keys, or how the store differs from the known ones.
+//! Reads all keys, or how the store differs from the known ones.
 
 use bytes::Bytes;
 use futures_util::{StreamExt as _, stream};
 
 use crate::follow::task::Task;
 use crate::kv::ReadPoint;
-use crate::{Error, Gap, KeyRange, KeyValue, Result, Revision, Update};
+use crate::{Error, KeyRange, KeyValue, Result, Revision};
 
 /// Maximum number of values that are fetched before they are passed on.
 const FETCHED_VALUES: usize = 100;
@@ -13,44 +13,46 @@ const FETCHED_VALUES: usize = 100;
 /// Maximum number of concurrent requests for values.
 const FETCHES: usize = 8;
 
-/// A list in progress. It outlasts outages, since another list would have another revision, and thus be a gap.
+/// A list in progress. It outlasts outages and compactions, so that even a slow program gets to its end.
 pub(super) struct List {
-    pub(super) values: Values,
-    /// The cause of the gap, until the first page shows where that ends.
-    cause: Option<Error>,
+    /// Kept until the first page has arrived, which names the cluster, and may show that a gap has to be a reset.
+    opening: Option<Opening>,
     point: ReadPoint,
     /// The last key that was compared; empty at first.
     after: Bytes,
 }
 
-/// The values that a list fetches.
-#[derive(Clone, Copy, PartialEq)]
-pub(super) enum Values {
-    /// Only the values whose revision differs from the known one.
-    Changed,
-    /// All values, because revisions may have been reused.
-    All,
+/// The update that begins a list, by its cause.
+pub(super) enum Opening {
+    Reset(Option<Error>),
+    Gap(Error),
 }
 
 impl List {
-    pub(super) fn new(values: Values, cause: Option<Error>) -> List {
+    pub(super) fn new(opening: Opening) -> List {
         List {
-            values,
-            cause,
+            opening: Some(opening),
             point: Revision::ZERO.into(),
             after: Bytes::new(),
         }
+    }
+
+    /// Starts again at the newest revision. Only the difference from the keys so far is delivered.
+    pub(super) fn restart(&mut self) {
+        self.point = Revision::ZERO.into();
+        self.after.clear();
     }
 }
 
 impl Task {
     /// Reads the rest of a list.
     pub(super) async fn list(&mut self, list: &mut List) -> Result<()> {
-        if list.values == Values::Changed {
+        let is_difference = !matches!(list.opening, Some(Opening::Reset(_)));
+        if is_difference {
             // Revisions can only be compared within one cluster.
-            list.point.cluster = self.known.position.point.cluster;
+            list.point.cluster = self.known.tracker.point().cluster;
         }
-        let keys_only = list.values == Values::Changed && self.known.len() > 0;
+        let keys_only = is_difference && self.known.len() > 0;
         let mut request = self.client.list(self.range.clone());
         if keys_only {
             request = request.keys_only();
@@ -101,19 +103,11 @@ impl Task {
     /// Takes the point of a list's first page.
     fn begin(&mut self, list: &mut List, point: ReadPoint) {
         list.point = point;
-        let Some(cause) = list.cause.take() else {
-            // If compaction overtakes the first list, the gap begins here.
-            self.known.position.point = point;
-            return;
-        };
-        let gap = Gap {
-            after: self.known.position.revision(),
-            until: point.revision,
-            cause,
-        };
-        let namespace = self.client.namespace.text(b"");
-        tracing::warn!(namespace, range = ?self.range, "{gap}");
-        self.known.queue(Update::Gap(gap));
+        match list.opening.take() {
+            Some(Opening::Reset(cause)) => self.known.begin_reset(cause, point.cluster.id()),
+            Some(Opening::Gap(cause)) => self.known.begin_gap(cause),
+            None => {}
+        }
     }
 
     /// Delivers the values of keys, which come with their indexes in a page. Neighbours share a request.

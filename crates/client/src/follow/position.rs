@@ -1,4 +1,4 @@
-use std::fmt;
+use std::fmt::{self, Write as _};
 use std::str::FromStr;
 
 use base64::Engine as _;
@@ -7,10 +7,10 @@ use bytes::Bytes;
 
 use crate::keyspace::KnownCluster;
 use crate::kv::ReadPoint;
-use crate::{Error, ErrorKind, KeyValue, LeaseId, Revision};
+use crate::{Error, ErrorKind, KeyRange, KeyValue, LeaseId, Revision};
 
 /// How far a [`Follow`](crate::Follow) has come. Save it as text with `to_string`, and `parse` it to
-/// [resume](crate::Follow::resume).
+/// [resume](crate::Follow::resume). With the feature `serde`, it is serialized as that text.
 ///
 /// Besides the revision, it identifies the cluster, the range and the last change, so that a store with another history
 /// is noticed. A position that is converted from a [`Revision`] lacks these.
@@ -20,19 +20,29 @@ pub struct Position {
     /// Digest of the range; 0 if it is unknown.
     pub(super) range: u64,
     pub(super) last: Option<LastEvent>,
+    /// True at the start of a reset, when the program's keys belong to no revision.
+    pub(super) is_in_reset: bool,
 }
 
 /// The newest event that was delivered. Its key has not changed again up to the position.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct LastEvent {
+    /// Includes the namespace.
     pub(super) key: Bytes,
     pub(super) revision: Revision,
-    /// Digest of the pair; `None` for a deletion.
-    pub(super) digest: Option<u64>,
+    pub(super) change: Change,
 }
 
-/// Takes the place of the digest in the text of a deletion.
-const DELETED: &str = "deleted";
+/// What an event says about its key.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Change {
+    /// The key has the pair with this digest.
+    Put(u64),
+    /// The key is missing, and existed at the revision before.
+    Deleted,
+    /// The key is missing. It may have come and gone within one revision, which no read shows.
+    Absent,
+}
 
 impl Position {
     /// Returns the revision.
@@ -41,35 +51,47 @@ impl Position {
     }
 
     fn parse(text: &str) -> Option<Position> {
-        let hex = |text| u64::from_str_radix(text, 16).ok();
-        let decimal = |text: &str| Revision::new(text.parse().ok()?);
+        let (text, checksum) = text.rsplit_once('.')?;
+        if hex(checksum)? != digest(text.as_bytes(), &[]) {
+            return None;
+        }
+
         let fields: Vec<_> = text.split('.').collect();
-        let [revision, cluster, range, last @ ..] = &fields[..] else {
+        let [revision, cluster, range, rest @ ..] = &fields[..] else {
             return None;
         };
-        let last = match *last {
-            [] => None,
-            [key, revision, digest] => Some(LastEvent {
+        let last = match *rest {
+            [] | ["reset"] => None,
+            [key, revision, change] => Some(LastEvent {
                 key: BASE64.decode(key).ok()?.into(),
                 revision: decimal(revision)?,
-                digest: if digest == DELETED {
-                    None
-                } else {
-                    Some(hex(digest)?)
+                change: match change {
+                    "deleted" => Change::Deleted,
+                    "absent" => Change::Absent,
+                    digest => Change::Put(hex(digest)?),
                 },
             }),
             _ => return None,
         };
-        let point = ReadPoint {
-            revision: decimal(revision)?,
-            cluster: KnownCluster::new(hex(cluster)?),
-        };
+
         Some(Position {
-            point,
+            point: ReadPoint {
+                revision: decimal(revision)?,
+                cluster: KnownCluster::new(hex(cluster)?),
+            },
             range: hex(range)?,
             last,
+            is_in_reset: rest == ["reset"],
         })
     }
+}
+
+fn hex(text: &str) -> Option<u64> {
+    u64::from_str_radix(text, 16).ok()
+}
+
+fn decimal(text: &str) -> Option<Revision> {
+    Revision::new(text.parse().ok()?)
 }
 
 impl From<Revision> for Position {
@@ -78,31 +100,33 @@ impl From<Revision> for Position {
             point: revision.into(),
             range: 0,
             last: None,
+            is_in_reset: false,
         }
     }
 }
 
 impl fmt::Display for Position {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(
-            f,
-            "{}.{:x}.{:x}",
-            self.point.revision,
-            self.point.cluster.id(),
-            self.range
-        )?;
-        let Some(LastEvent {
-            key,
-            revision,
-            digest,
-        }) = &self.last
-        else {
-            return Ok(());
-        };
-        write!(f, ".{}.{revision}.", BASE64.encode(key))?;
-        match digest {
-            Some(digest) => write!(f, "{digest:x}"),
-            None => f.write_str(DELETED),
+        let ReadPoint { revision, cluster } = self.point;
+        let mut text = format!("{revision}.{:x}.{:x}", cluster.id(), self.range);
+        if self.is_in_reset {
+            text.push_str(".reset");
+        } else if let Some(last) = &self.last {
+            write!(text, ".{last}")?;
+        }
+
+        // Without a checksum, a damaged revision would silently skip changes.
+        write!(f, "{text}.{:x}", digest(text.as_bytes(), &[]))
+    }
+}
+
+impl fmt::Display for LastEvent {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{}.{}.", BASE64.encode(&self.key), self.revision)?;
+        match self.change {
+            Change::Put(digest) => write!(f, "{digest:x}"),
+            Change::Deleted => f.write_str("deleted"),
+            Change::Absent => f.write_str("absent"),
         }
     }
 }
@@ -111,14 +135,42 @@ impl FromStr for Position {
     type Err = Error;
 
     fn from_str(text: &str) -> Result<Position, Error> {
-        let invalid = || {
+        Position::parse(text.trim()).ok_or_else(|| {
             Error::with(
                 ErrorKind::InvalidArgument,
-                format!("{text:?} is not a saved position"),
+                "the text is not a saved position, or is damaged",
             )
-        };
-        Position::parse(text.trim()).ok_or_else(invalid)
+        })
     }
+}
+
+#[cfg(feature = "serde")]
+impl serde::Serialize for Position {
+    fn serialize<S: serde::Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
+        serializer.collect_str(self)
+    }
+}
+
+#[cfg(feature = "serde")]
+impl<'de> serde::Deserialize<'de> for Position {
+    fn deserialize<D: serde::Deserializer<'de>>(deserializer: D) -> Result<Position, D::Error> {
+        let text = String::deserialize(deserializer)?;
+        text.parse().map_err(serde::de::Error::custom)
+    }
+}
+
+/// Returns a digest of the bounds of a range. Their lengths tell the key `ab` from the keys between `a` and `b`.
+pub(super) fn digest_of_range(range: &KeyRange) -> u64 {
+    let mut lengths = Vec::new();
+    let mut bounds = Vec::new();
+    for part in range.parts() {
+        let (start, end) = part.to_wire();
+        for bound in [start, end] {
+            lengths.extend((bound.len() as u64).to_le_bytes());
+            bounds.extend(bound);
+        }
+    }
+    digest(&lengths, &bounds)
 }
 
 /// Returns a digest of everything in a pair but its key.
@@ -134,7 +186,7 @@ pub(super) fn digest_of(pair: &KeyValue) -> u64 {
 }
 
 /// FNV-1a. Programs save digests, so this can't be the hasher of the standard library, which may change.
-pub(super) fn digest(first: &[u8], second: &[u8]) -> u64 {
+fn digest(first: &[u8], second: &[u8]) -> u64 {
     let step = |hash: u64, byte: &u8| (hash ^ u64::from(*byte)).wrapping_mul(0x100_0000_01b3);
     first.iter().chain(second).fold(0xcbf2_9ce4_8422_2325, step)
 }
@@ -143,9 +195,17 @@ pub(super) fn digest(first: &[u8], second: &[u8]) -> u64 {
 mod tests {
     use super::*;
 
+    const SAVED: [&str; 5] = [
+        "7.0.0.a8daa0ccfd40de86",
+        "7.ab.cd.reset.3be959b035c207dd",
+        "7.ab.cd.L2E.5.ef.9625c6f2513c357f",
+        "7.ab.cd.L2E.5.deleted.7a717ab4025daa41",
+        "7.ab.cd.L2E.5.absent.32521907c484d7d1",
+    ];
+
     #[test]
     fn saved_positions_stay_readable() {
-        for text in ["7.0.0", "7.ab.cd.L2E.5.ef", "7.ab.cd.L2E.5.deleted"] {
+        for text in SAVED {
             let position: Position = format!("{text}\n").parse().unwrap();
             assert_eq!(position.revision().get(), 7);
             assert_eq!(position.to_string(), text);
@@ -155,20 +215,15 @@ mod tests {
 
     #[test]
     fn damaged_positions_are_refused() {
-        for text in [
-            "",
-            "7",
-            "-7.0.0",
-            "7.ab.cd.L2E",
-            "7.ab.cd.L2E.5.",
-            "7.ab.cd.!.5.ef",
-            "7.ab.cd.L2E.5.ef.0",
-        ] {
-            assert_eq!(
-                text.parse::<Position>().unwrap_err().kind(),
-                ErrorKind::InvalidArgument,
-                "{text}"
-            );
+        for text in SAVED {
+            for index in 0..text.len() {
+                let (start, rest) = text.split_at(index);
+                let other = if rest.starts_with('1') { '2' } else { '1' };
+                for damaged in [start, &format!("{start}{other}{}", &rest[1..])] {
+                    let error = damaged.parse::<Position>().unwrap_err();
+                    assert_eq!(error.kind(), ErrorKind::InvalidArgument);
+                }
+            }
         }
     }
 }

@@ -1,27 +1,29 @@
 //! The task behind a [`Follow`](crate::Follow), which owns it. It watches, and decides how to recover.
 //!
 //! ```text
-//! start ─► list ─► watch ◄───── caught up ─────┐
-//!           ▲       │ └──── compacted ─► retained history
-//!           │       │ another history          │ not retained
-//!           └─ gap ─┴──────────────────────────┘
+//! position ─► identify ─► catch up ── in step ─► watch
+//!                           │  ▲                  │ ▲
+//!            no net changes │  └─── compacted ────┘ │
+//!                           ▼                       │
+//! no position ──────────► list ─────────────────────┘
 //! ```
+//!
+//! Any step that finds another history leads to a list.
 
-use std::convert::Infallible;
 use std::time::Duration;
 
-use bytes::Bytes;
-use stentor_proto::KeyInterval;
+use stentor_proto::introspectionpb::DescentRequest;
 use tokio::time::{Instant, sleep, timeout};
 
 use crate::feed::Output;
 use crate::follow::known::Known;
-use crate::follow::list::{List, Values};
-use crate::follow::position::{LastEvent, digest, digest_of};
-use crate::kv::ReadPoint;
+use crate::follow::list::{List, Opening};
+use crate::follow::reads::Reads;
+use crate::keyspace::KnownCluster;
+use crate::watch::WatchBuilder;
 use crate::{
-    Backoff, Client, Error, ErrorKind, Interruption, KeyRange, KeyValue, Prev, Result, Revision,
-    Update, WatchControl, WatchItem,
+    Backoff, Client, Error, ErrorKind, Interruption, KeyRange, Prev, Result, Revision, Update,
+    Watch, WatchControl, WatchItem,
 };
 
 /// Maximum delay after a failure, and before a list.
@@ -32,9 +34,11 @@ const LONGEST_PAUSE: Duration = Duration::from_secs(30);
 const SPREAD: Duration = Duration::from_secs(1);
 const SPREAD_PER_KEY: Duration = Duration::from_micros(200);
 
-/// Number of failed reads of retained history after which a gap is better than waiting. Outages don't count, since the
-/// server has responded to a watch before each read.
-const RETAINED_TRIES: u32 = 12;
+/// Silence after which a follower that is catching up requests a progress notification. It doubles with each request.
+const FIRST_SILENCE: Duration = Duration::from_millis(10);
+
+/// Silence after which it also compares the range, which is expensive.
+const LONG_SILENCE: Duration = Duration::from_secs(2);
 
 /// A message from the task to its handle.
 pub(crate) enum Report {
@@ -58,221 +62,228 @@ pub(super) struct Task {
     pub(super) output: Output<Report>,
 }
 
+/// What the task does next.
+pub(super) enum Step {
+    /// Compares the cluster with that of the saved position.
+    Identify,
+    /// Delivers events or net changes up to the store's present revision.
+    CatchUp,
+    List(List),
+    Watch,
+    /// Ends the stream.
+    Refuse(Error),
+}
+
 impl Task {
-    /// Runs until a permanent error. Begins with the list, if there is one.
-    pub(super) async fn run(mut self, mut list: Option<List>) -> Result<()> {
-        self.check_range()?;
-        if self.prev_kv && list.is_none() {
-            // A watch lacks the previous pairs at the compacted revision. It takes over wherever this fails.
-            self.read_retained().await.ok();
-        }
+    /// Runs until a permanent error.
+    pub(super) async fn run(mut self, mut step: Step) -> Result<()> {
         let mut pauses = Backoff::default().longest(LONGEST_PAUSE).start();
-        let mut retained_tries = 0;
         loop {
-            let before = self.known.position.point;
-            let result = match &mut list {
-                Some(list) => self.list(list).await,
-                None => self.deliver_changes(&mut retained_tries).await,
+            let before = self.known.tracker.point();
+            let result = match &mut step {
+                Step::Identify => self.identify().await,
+                Step::CatchUp => self.catch_up().await.map(|()| Step::Watch),
+                Step::List(list) => self.list(list).await.map(|()| Step::Watch),
+                Step::Watch => self.watch().await,
+                Step::Refuse(error) => return Err(error.clone()),
             };
-            if self.known.position.point != before {
+            if self.known.tracker.point() != before {
                 pauses.reset();
-                retained_tries = 0;
             }
+
             match result {
-                Ok(()) => list = None,
+                Ok(next) => step = next,
                 Err(error) if error.is_final() => return Err(error),
-                Err(error) => self.recover(&mut list, error).await?,
-            }
-            let pause = self.client.core.pause(&mut pauses);
-            if !pause.is_zero() {
-                sleep(pause).await;
+                Err(error) => {
+                    self.recover(&mut step, error).await?;
+                    sleep(self.client.core.pause(&mut pauses)).await;
+                }
             }
         }
     }
 
-    /// Refuses the position of another range: the program would never learn of the keys that exist in this one.
-    fn check_range(&mut self) -> Result<()> {
-        let (start, end) = self.client.namespace.to_wire(self.range.covering())?;
-        let range = digest(&start, &end);
-        let saved = std::mem::replace(&mut self.known.position.range, range);
-        if saved != 0 && saved != range {
-            return Err(Error::with(
-                ErrorKind::InvalidArgument,
-                "the position is of another range: start without it",
-            ));
-        }
-        Ok(())
-    }
-
-    /// Reports an error, and begins a new list if nothing else helps.
-    async fn recover(&mut self, list: &mut Option<List>, error: Error) -> Result<()> {
+    /// Reports an error, and changes to the cheapest step that may get past it.
+    async fn recover(&mut self, step: &mut Step, error: Error) -> Result<()> {
         tracing::debug!(range = ?self.range, error = format_args!("{error:#}"), "following is interrupted");
-        let values = match (error.kind(), &*list) {
-            (ErrorKind::HistoryReset | ErrorKind::FutureRevision, _) => Values::All,
-            (ErrorKind::Compacted, Some(overtaken)) => overtaken.values,
-            (ErrorKind::Compacted | ErrorKind::TooLarge, None) => Values::Changed,
+        let cause = error.clone();
+        match (error.kind(), &mut *step) {
+            (ErrorKind::Compacted, Step::Watch) => *step = Step::CatchUp,
+            (ErrorKind::Compacted, Step::List(overtaken)) => overtaken.restart(),
+            (ErrorKind::Compacted | ErrorKind::TooLarge, Step::CatchUp | Step::Watch)
+                if self.known.is_complete() =>
+            {
+                *step = Step::List(List::new(Opening::Gap(cause)));
+            }
+            (ErrorKind::Compacted | ErrorKind::TooLarge, Step::CatchUp | Step::Watch)
+            | (
+                ErrorKind::HistoryReset | ErrorKind::FutureRevision,
+                Step::CatchUp | Step::Watch | Step::List(_),
+            ) => {
+                *step = Step::List(List::new(Opening::Reset(Some(cause))));
+            }
             _ => return self.output.send(Report::Failed(error)).await,
-        };
-        self.interrupted(Some(error.clone()), Instant::now())
-            .await?;
-        *list = Some(List::new(values, Some(error)));
-        let spread = SPREAD + SPREAD_PER_KEY * u32::try_from(self.known.len()).unwrap_or(u32::MAX);
-        sleep(
-            self.client
-                .core
-                .fork_random()
-                .below(spread.min(LONGEST_PAUSE)),
-        )
-        .await;
+        }
+        self.interrupted(Some(error), Instant::now()).await?;
+
+        if let Step::List(_) = step {
+            let keys = u32::try_from(self.known.len()).unwrap_or(u32::MAX);
+            let spread = (SPREAD + SPREAD_PER_KEY * keys).min(LONGEST_PAUSE);
+            sleep(self.client.core.fork_random().below(spread)).await;
+        }
         Ok(())
     }
 
-    /// Watches, and then reads what the watch couldn't deliver from retained history.
-    async fn deliver_changes(&mut self, retained_tries: &mut u32) -> Result<()> {
-        let Err(ended) = self.watch().await;
-        if !matches!(ended.kind(), ErrorKind::Compacted | ErrorKind::TooLarge) {
-            return Err(ended);
+    /// Refuses a cluster to which the client wouldn't have moved from that of the position. A new client belongs to
+    /// whichever responds first. Later moves are its own decision.
+    async fn identify(&mut self) -> Result<Step> {
+        let any_cluster = Reads::new(&self.client, KnownCluster::default());
+        let found = any_cluster.present(&self.known.range).await?.cluster.id();
+        let saved = self.known.tracker.cluster_id();
+        if saved == 0 {
+            self.known.tracker.set_cluster_id(found);
+            return Ok(Step::CatchUp);
         }
-        self.interrupted(Some(ended.clone()), Instant::now())
-            .await?;
-        self.check_history().await?;
-        let Err(error) = self.read_retained().await else {
-            return Ok(());
+
+        let pool = &self.client.core.pool;
+        if found == 0 || pool.identity().has_belonged_to(saved) {
+            return Ok(Step::CatchUp);
+        }
+
+        let problem = if let Some(endpoint) = pool.endpoint_of(saved).await {
+            format!(
+                "although {endpoint} still leads to the former. Remove the endpoints of the wrong cluster"
+            )
+        } else if pool.accepts_any_successor() || self.descends(found, saved).await? {
+            return Ok(Step::CatchUp);
+        } else {
+            "which isn't known to be restored from it. Check the endpoints. If they are right, start without the position".to_owned()
         };
-        tracing::debug!(
-            error = format_args!("{error:#}"),
-            "can't read retained history"
+        let text = format!(
+            "the position is of cluster {saved:x}, but the client has reached cluster {found:x}, {problem}"
         );
-        *retained_tries += 1;
-        let is_worth_retrying = error.is_recoverable() && *retained_tries < RETAINED_TRIES;
-        Err(
-            if is_worth_retrying || error.kind() == ErrorKind::HistoryReset {
-                error
-            } else {
-                ended
-            },
-        )
+        Ok(Step::Refuse(Error::with_only(
+            ErrorKind::OtherCluster,
+            text,
+        )))
     }
 
-    async fn watch(&mut self) -> Result<Infallible> {
+    /// Returns whether a cluster says that it was restored from another one. etcd doesn't tell.
+    async fn descends(&self, cluster_id: u64, ancestor: u64) -> Result<bool> {
+        let request = DescentRequest {
+            cluster_id,
+            ancestors: vec![ancestor],
+        };
+        match self.client.read(request).await {
+            Ok(response) => Ok(response.descends),
+            Err(error) if error.is_recoverable() => Err(error),
+            Err(_) => Ok(false),
+        }
+    }
+
+    /// Uses a stream of its own: a gap can't be paused on a shared one, and other watchers would hold up its progress.
+    async fn catch_up(&mut self) -> Result<()> {
+        let present = self.reads().present(&self.known.range).await?;
+        self.known.catch_up_with(present.revision);
+        if self.known.target().is_none() {
+            return Ok(());
+        }
+
+        let mut watch = self.start(self.watch_request().net_changes()).await?;
+        let mut silence = FIRST_SILENCE;
+        while let Some(target) = self.known.target() {
+            if let Ok(item) = timeout(silence, watch.next()).await {
+                self.take(item.ok_or_else(Error::closed)??).await?;
+                silence = FIRST_SILENCE;
+            } else if silence >= LONG_SILENCE && self.has_content_of(target).await {
+                self.known.mark();
+            } else {
+                watch.control().request_progress();
+                silence = (silence * 2).min(LONGEST_PAUSE);
+            }
+        }
+        self.flush().await
+    }
+
+    /// Returns whether the range evidently has the same pairs at `target` as at the position. With old versions of etcd and
+    /// with proxies that ignore progress requests, only this shows that the program has caught up.
+    async fn has_content_of(&self, target: Revision) -> bool {
+        let reached = self.known.tracker.revision().max(Revision::FIRST);
+        let is_same = self
+            .reads()
+            .is_same(&self.known.range, reached, target)
+            .await;
+        // A failure that matters ends the watch too.
+        is_same.unwrap_or(false)
+    }
+
+    /// Delivers changes as they happen, until an error.
+    async fn watch(&mut self) -> Result<Step> {
+        let mut watch = self.start(self.watch_request()).await?;
+        // A program that has missed nothing still waits for its first mark.
+        self.known.reached(self.known.tracker.revision());
+        self.flush().await?;
+        self.output.send(Report::Watching(watch.control())).await?;
+
+        loop {
+            let item = watch.next().await.ok_or_else(Error::closed)??;
+            let has_resumed = matches!(item, WatchItem::Resumed { .. });
+            self.take(item).await?;
+            if has_resumed {
+                self.output.send(Report::Watching(watch.control())).await?;
+            }
+        }
+    }
+
+    fn watch_request(&self) -> WatchBuilder {
         let request = self
             .client
             .watch(self.range.clone())
-            .after(self.known.position.point)
+            .after(self.known.tracker.point())
             .progress()
             .notices();
-        let mut watch = if self.prev_kv {
+        if self.prev_kv {
             request.prev_kv()
         } else {
             request
         }
-        .await?;
-        loop {
-            // Only now that the watcher exists: if the store is replaced after the check, its stream breaks again.
-            self.check_history().await?;
-            self.output.send(Report::Watching(watch.control())).await?;
-            loop {
-                match watch.next().await.ok_or_else(Error::closed)?? {
-                    WatchItem::Events(batch) => self.known.events(batch),
-                    WatchItem::Progress(revision) => self.known.reached(revision),
-                    WatchItem::Interrupted(Interruption::Broken { error, since }) => {
-                        self.interrupted(Some(error), since.into()).await?;
-                    }
-                    WatchItem::Interrupted(_) => self.interrupted(None, Instant::now()).await?,
-                    WatchItem::Resumed { .. } => break,
-                    #[cfg(feature = "raw")]
-                    WatchItem::Response(_) => {}
-                }
-                self.flush().await?;
-            }
+    }
+
+    async fn start(&self, request: WatchBuilder) -> Result<Watch> {
+        match request.await {
+            Err(error) if error.kind() != ErrorKind::Compacted => Err(error),
+            // Only now that the watcher exists: if the store is replaced after the check, its stream breaks again. The
+            // difference after a compaction relies on the check too.
+            started => self.check_history().await.and(started),
         }
     }
 
-    /// Fails if the last event is evidently not part of the store's history. A data directory that went back in time
-    /// keeps its cluster id, and its revision may have passed the position again.
-    async fn check_history(&mut self) -> Result<()> {
-        let Some(last) = self.known.position.last.clone() else {
-            if !self.known.position.point.cluster.is_known() {
-                // The program began at a bare revision. Its next positions should name the cluster.
-                self.read(&self.range.covering().start().clone(), Revision::ZERO)
-                    .await?;
+    async fn take(&mut self, item: WatchItem) -> Result<()> {
+        match item {
+            WatchItem::Events(batch) => self.known.events(batch),
+            WatchItem::Progress(revision) => self.known.reached(revision),
+            WatchItem::Gap => self.known.begin_gap(Error::new(ErrorKind::Compacted)),
+            WatchItem::NetChanges(events) => self.known.net_changes(events),
+            WatchItem::Interrupted(Interruption::Broken { error, since }) => {
+                self.interrupted(Some(error), since.into()).await?;
             }
-            return Ok(());
-        };
-        let is_possible = match self.has_event(&last).await {
-            Err(error) if error.kind() == ErrorKind::Compacted => {
-                // Only the present is left, which contradicts the event unless it is the same or newer.
-                match self.read(&last.key, Revision::ZERO).await? {
-                    Some(now) => {
-                        now.mod_revision() > last.revision || Some(digest_of(&now)) == last.digest
-                    }
-                    None => last.digest.is_none() || !self.has_vanished(&last.key).await?,
-                }
-            }
-            checked => checked?,
-        };
-        if is_possible {
+            WatchItem::Interrupted(_) => self.interrupted(None, Instant::now()).await?,
+            WatchItem::Resumed { .. } => self.check_history().await?,
+            #[cfg(feature = "raw")]
+            WatchItem::Response(_) => {}
+        }
+        self.flush().await
+    }
+
+    async fn check_history(&self) -> Result<()> {
+        if self.known.tracker.is_part_of(&self.reads()).await? {
             Ok(())
         } else {
-            Err(self.known.contradicted(&last.key))
+            Err(self.known.contradicted())
         }
     }
 
-    async fn has_event(&mut self, event: &LastEvent) -> Result<bool> {
-        // The position is compacted later than the event's revision.
-        match self
-            .read(&event.key, self.known.position.revision())
-            .await?
-        {
-            // A deleted key is also missing from a history in which it never existed.
-            None if event.digest.is_none() => Ok(self
-                .read(&event.key, event.revision.previous())
-                .await?
-                .is_some()),
-            pair => Ok(pair.as_ref().map(digest_of) == event.digest),
-        }
-    }
-
-    /// Returns whether a key that existed at the position is missing, although the store has no change of it since. Stentor
-    /// knows that even of compacted revisions, and so wouldn't end the watch.
-    async fn has_vanished(&mut self, key: &Bytes) -> Result<bool> {
-        let request = self
-            .client
-            .watch(KeyRange::key(key.clone()))
-            .after(self.known.position.point);
-        let first = async {
-            let mut watch = request.own_stream().progress().await?;
-            watch.control().request_progress();
-            watch.next().await.transpose()
-        };
-        // etcd may ignore the request.
-        match timeout(LONGEST_PAUSE, first).await {
-            Ok(Ok(Some(WatchItem::Progress(unchanged)))) => {
-                Ok(self.read(key, unchanged).await?.is_none())
-            }
-            Ok(Err(error)) if error.kind() != ErrorKind::Compacted => Err(error),
-            _ => Ok(false),
-        }
-    }
-
-    /// Reads a key from the position's cluster.
-    async fn read(&mut self, key: &Bytes, revision: Revision) -> Result<Option<KeyValue>> {
-        let mut point = ReadPoint {
-            revision,
-            ..self.known.position.point
-        };
-        let mut response = point
-            .range(
-                &self.client,
-                &KeyInterval::key(key.clone()),
-                Default::default(),
-            )
-            .await?;
-        self.known.position.point.cluster = point.cluster;
-        Ok(response
-            .kvs
-            .pop()
-            .map(|pair| self.client.namespace.pair(pair)))
+    fn reads(&self) -> Reads {
+        Reads::new(&self.client, self.known.tracker.point().cluster)
     }
 
     async fn interrupted(&self, error: Option<Error>, since: Instant) -> Result<()> {

@@ -4,44 +4,65 @@ use crate::{Error, KeyValue, Position, Revision};
 
 /// Item of a [`Follow`](crate::Follow).
 ///
-/// Match it without a wildcard, so that the compiler makes you decide what a gap means for your program.
+/// Match it without a wildcard, so that the compiler makes you decide what a reset and a gap mean for your program.
 #[derive(Clone, Debug)]
-#[must_use = "an update may be a gap"]
+#[must_use = "an update may be a reset or a gap"]
 pub enum Update<V = KeyValue> {
-    /// The key existed at the start, or was created or changed.
+    /// All keys follow. At the next [`Synced`](Self::Synced), and not before, **remove those that weren't put since**: their
+    /// deletes are unknown. Another reset before that starts over.
+    ///
+    /// If a compaction overtakes the list, keys that it has yielded may be put again or deleted.
+    Reset(Reset),
+    /// The key is part of a reset, or was created or changed.
     Put(V),
-    /// The key was deleted. The pair has only the key and the revision, which in a gap is the end of the gap.
+    /// The key was deleted. After a gap or a crash, the program may not have it. The pair has only the key and the
+    /// revision of the delete, or of the list that lacked the key.
     Delete(KeyValue),
-    /// Changes were missed. The updates up to the next [`Synced`](Self::Synced) are their net difference: a key that came
-    /// and went isn't reported, and one that changed several times is reported once.
+    /// Changes were missed. The updates up to the next [`Synced`](Self::Synced) make up for them, deletes included, but may
+    /// skip values and come in any order of keys.
     Gap(Gap),
     /// The updates so far add up to the content of the range at this position. The store may have moved on since.
     ///
-    /// It follows the existing keys, the changes of each revision, and the difference of each gap. It also comes now and
-    /// then while only other ranges change.
+    /// The first one comes when the program has caught up. After that, one follows the changes of each revision, and ends
+    /// each reset and gap. It also comes now and then while only other ranges change.
     Synced(Position),
 }
 
-/// Revisions whose changes the server can't deliver any more; see [`Update::Gap`].
+/// The start of a complete set of keys; see [`Update::Reset`].
+#[derive(Clone, Debug)]
+#[non_exhaustive]
+pub struct Reset {
+    /// `None` at a start without a position. Otherwise changes were missed:
+    /// [`HistoryReset`](crate::ErrorKind::HistoryReset) if the store has another history, or the cause of a [`Gap`] whose
+    /// deletes are unknown.
+    pub cause: Option<Error>,
+    /// A position that resumes with another reset. Save it before you apply the keys, and the reset is repeated after a
+    /// crash even if its cause no longer shows, as when a store that went back in time has caught up.
+    pub position: Position,
+}
+
+/// Changes that the server can't deliver one by one any more; see [`Update::Gap`].
 #[derive(Clone, Debug)]
 #[non_exhaustive]
 pub struct Gap {
-    /// The last revision before the gap.
+    /// No change up to this revision was missed.
     pub after: Revision,
-    /// The revision that the difference leads to. After a restore, it may be the lower one.
-    pub until: Revision,
-    /// [`Compacted`](crate::ErrorKind::Compacted) if the changes were discarded,
-    /// [`HistoryReset`](crate::ErrorKind::HistoryReset) if the store went back in time, or
+    /// [`Compacted`](crate::ErrorKind::Compacted) if the changes were discarded, or
     /// [`TooLarge`](crate::ErrorKind::TooLarge) if a revision exceeds a limit on messages.
     pub cause: Error,
 }
 
+impl fmt::Display for Reset {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match &self.cause {
+            Some(cause) => write!(f, "reset: {cause:#}"),
+            None => f.write_str("reset"),
+        }
+    }
+}
+
 impl fmt::Display for Gap {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(
-            f,
-            "gap between revisions {} and {}: {:#}",
-            self.after, self.until, self.cause
-        )
+        write!(f, "gap after revision {}: {:#}", self.after, self.cause)
     }
 }

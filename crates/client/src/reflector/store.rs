@@ -1,6 +1,6 @@
 //! The copy, and what its subscribers have yet to take. Free of I/O.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::ops::{Bound, RangeBounds};
 use std::sync::Arc;
 use std::task::{Context, Poll, Waker};
@@ -174,13 +174,21 @@ impl<V> Store<V> {
         self.values.get(key)
     }
 
-    /// Returns the revision of a key's current value, even if that can't be decoded.
-    fn modified(&self, key: &[u8]) -> Option<Revision> {
-        let pair = match self.invalid.get(key) {
-            Some(error) => error.pair(),
-            None => (self.pair)(self.get(key)?),
-        };
-        Some(pair.mod_revision())
+    /// Returns the current pair of a key, even if its value can't be decoded.
+    pub(super) fn current(&self, key: &[u8]) -> Option<&KeyValue> {
+        match self.invalid.get(key) {
+            Some(error) => Some(error.pair()),
+            None => Some((self.pair)(self.get(key)?)),
+        }
+    }
+
+    /// Returns all keys, including those whose value can't be decoded.
+    pub(super) fn keys(&self) -> BTreeSet<Bytes> {
+        self.values
+            .keys()
+            .chain(self.invalid.keys())
+            .cloned()
+            .collect()
     }
 
     pub(super) fn range<'a, K: AsRef<[u8]> + 'a>(
@@ -205,9 +213,9 @@ impl<V> Store<V> {
             .filter(|key| self.get(key).is_none())
             .count();
         self.len() + without_value == pairs.len()
-            && pairs
-                .iter()
-                .all(|pair| self.modified(pair.key()) == Some(pair.mod_revision()))
+            && pairs.iter().all(|pair| {
+                self.current(pair.key()).map(KeyValue::mod_revision) == Some(pair.mod_revision())
+            })
     }
 
     pub(super) fn snapshot(&self) -> Snapshot<V> {

@@ -1,5 +1,6 @@
 //! Applies the updates of a [`Follow`](crate::Follow) to the copy.
 
+use std::collections::BTreeSet;
 use std::convert::Infallible;
 use std::future::poll_fn;
 use std::sync::Arc;
@@ -26,6 +27,8 @@ pub(super) struct Task<V> {
     shared: Arc<SharedCopy<V>>,
     /// Changes since the last mark. Readers must not see a part of them.
     staged: Vec<Op<V>>,
+    /// During a reset, the keys of the copy that it has not listed yet.
+    stale: BTreeSet<Bytes>,
     source: Source,
     watch: Option<WatchControl>,
 }
@@ -36,6 +39,7 @@ impl<V> Task<V> {
             options,
             shared,
             staged: Vec::new(),
+            stale: BTreeSet::new(),
             source: Source::List,
             watch: None,
         }
@@ -85,12 +89,26 @@ impl<V> Task<V> {
 
     fn update(&mut self, update: Update) {
         match update {
-            Update::Put(pair) => self.staged.push(self.decode(&pair)),
+            Update::Reset(_) => {
+                self.source = Source::List;
+                self.staged.clear();
+                self.stale = self.shared.read().keys();
+            }
+            Update::Put(pair) => {
+                let is_unchanged = self.stale.remove(pair.key())
+                    && self.shared.read().current(pair.key()) == Some(&pair);
+                if !is_unchanged {
+                    self.staged.push(self.decode(&pair));
+                }
+            }
             Update::Delete(pair) => self
                 .staged
                 .push(Op::Delete(Bytes::copy_from_slice(pair.key()))),
             Update::Gap(_) => self.source = Source::List,
             Update::Synced(position) => {
+                let gone = std::mem::take(&mut self.stale);
+                self.staged.extend(gone.into_iter().map(Op::Delete));
+
                 let source = std::mem::replace(&mut self.source, Source::Revision);
                 self.shared.write().apply(
                     std::mem::take(&mut self.staged),

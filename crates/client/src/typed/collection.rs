@@ -417,6 +417,7 @@ impl<T: Send + Sync + 'static> Collection<T> {
     /// let mut limits = limits.follow();
     /// while let Some(update) = limits.next().await {
     ///     match update? {
+    ///         Update::Reset(_) => println!("all limits follow"),
     ///         Update::Put(Ok(limit)) => println!("{:?} is {}", limit.key(), limit.value()),
     ///         Update::Put(Err(invalid)) => eprintln!("{invalid}"),
     ///         Update::Delete(limit) => println!("{:?} is gone", limit.key()),

@@ -56,6 +56,8 @@ enum Stage {
 #[derive(Debug)]
 enum Entry {
     Batch(Batch, usize),
+    /// A part of a gap, and its size.
+    Gap(WatchItem, usize),
     Progress(Revision),
     Notice(WatchItem),
     Response(Box<WatchResponse>),
@@ -104,11 +106,19 @@ impl Buffer {
     }
 
     pub(crate) fn push(&self, batch: Batch, bytes: usize) {
+        self.push_entry(Entry::Batch(batch, bytes), bytes);
+    }
+
+    pub(crate) fn push_gap(&self, part: WatchItem, bytes: usize) {
+        self.push_entry(Entry::Gap(part, bytes), bytes);
+    }
+
+    fn push_entry(&self, entry: Entry, bytes: usize) {
         let mut inner = self.0.lock();
         if !inner.abandoned {
             inner.bytes += bytes;
         }
-        inner.put(Entry::Batch(batch, bytes));
+        inner.put(entry);
     }
 
     /// Records that the queue has received everything up to `revision`.
@@ -221,12 +231,13 @@ impl Buffer {
             };
             match entry {
                 Entry::Batch(batch, bytes) => {
-                    inner.bytes -= bytes;
-                    if let Some(stream) = inner.stream_waker.take() {
-                        stream.wake();
-                    }
+                    inner.release(bytes);
                     inner.position = inner.position.max(Some(batch.revision()));
                     break Some(Ok(WatchItem::Events(batch)));
+                }
+                Entry::Gap(part, bytes) => {
+                    inner.release(bytes);
+                    break Some(Ok(part));
                 }
                 Entry::Progress(revision) => {
                     inner.position = inner.position.max(Some(revision));
@@ -255,6 +266,13 @@ impl Buffer {
 impl Inner {
     fn is_full(&self) -> bool {
         self.bytes >= self.limit
+    }
+
+    fn release(&mut self, bytes: usize) {
+        self.bytes -= bytes;
+        if let Some(stream) = self.stream_waker.take() {
+            stream.wake();
+        }
     }
 
     fn put(&mut self, entry: Entry) {
@@ -286,7 +304,7 @@ impl Inner {
             self.queue
                 .iter()
                 .rfind(|entry| !matches!(entry, Entry::Progress(_))),
-            Some(Entry::Batch(..))
+            Some(Entry::Batch(..) | Entry::Gap(..))
         )
     }
 

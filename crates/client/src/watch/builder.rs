@@ -167,6 +167,13 @@ impl WatchBuilder {
         self.own_stream()
     }
 
+    /// Asks for net changes where events are compacted. This needs backpressure, since a gap that didn't fit into the buffer
+    /// would start again for ever.
+    pub(crate) fn net_changes(mut self) -> Self {
+        self.spec.net_changes = true;
+        self.backpressure()
+    }
+
     /// Sets the approximate size of the buffer in bytes; 8 MiB by default. An empty buffer accepts a response of any
     /// size.
     pub fn buffer_bytes(mut self, bytes: usize) -> Self {

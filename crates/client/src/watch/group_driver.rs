@@ -184,9 +184,10 @@ impl GroupDriver {
                 core.pool.succeeded(connection);
             }
         }
-        // The revision in the header can be ahead of events that follow.
-        if let Some(kv) = response.events.last().and_then(|event| event.kv.as_ref()) {
-            core.newest_revision.observe(revision(kv.mod_revision));
+        // The revision in the header can be ahead of events that follow. Net changes come in any order.
+        let pairs = response.events.iter().filter_map(|event| event.kv.as_ref());
+        if let Some(newest) = pairs.map(|kv| kv.mod_revision).max() {
+            core.newest_revision.observe(revision(newest));
         }
         self.group.received(response, now);
     }

@@ -23,6 +23,12 @@ pub enum WatchItem {
         /// Duration of the interruption.
         gap: Duration,
     },
+    /// Net changes follow, until the next progress notification. Only for [`Follow`](crate::Follow).
+    #[doc(hidden)]
+    Gap,
+    /// The last changes of some keys in a gap, in any order.
+    #[doc(hidden)]
+    NetChanges(Vec<WatchEvent>),
     /// A message of the server. Only with [`with_responses`](crate::request::WatchBuilder::with_responses).
     #[cfg(feature = "raw")]
     Response(Box<stentor_proto::etcdserverpb::WatchResponse>),
@@ -64,6 +70,10 @@ impl WatchItem {
                     .map(|event| event.without(bytes))
                     .collect();
                 WatchItem::Events(batch)
+            }
+            WatchItem::NetChanges(events) if bytes > 0 => {
+                let events = events.into_iter().map(|event| event.without(bytes));
+                WatchItem::NetChanges(events.collect())
             }
             other => other,
         }

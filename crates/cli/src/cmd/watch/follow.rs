@@ -1,6 +1,6 @@
 //! `watch --follow` and `watch --since`, which don't end at a compaction if they can help it.
 
-use stentor_client::{Client, Follow, Prev, Revision, Update};
+use stentor_client::{Client, Follow, Position, Prev, Revision, Update};
 use stentor_proto::etcdserverpb::{ResponseHeader, WatchResponse};
 use stentor_proto::mvccpb::{Event, event::EventType};
 
@@ -17,10 +17,18 @@ pub(super) async fn run(watcher: &Watcher, client: &Client, session: &Session) -
         let (kind, pair) = match update? {
             Update::Put(pair) => (EventType::Put, pair),
             Update::Delete(pair) => (EventType::Delete, pair),
+            Update::Reset(reset) if reset.cause.is_none() => continue,
+            Update::Reset(reset) if watcher.follow => {
+                eprintln!("Warning: {reset}. All keys follow, and any others are gone.");
+                continue;
+            }
+            Update::Reset(reset) => {
+                return Err(Failure::error(format!(
+                    "{reset}. With --follow, the watch goes on"
+                )));
+            }
             Update::Gap(gap) if watcher.follow => {
-                eprintln!(
-                    "Warning: {gap}. The net difference follows, without deletes of keys that were never shown."
-                );
+                eprintln!("Warning: {gap}. The net changes follow.");
                 continue;
             }
             Update::Gap(gap) => {
@@ -73,5 +81,5 @@ async fn start(watcher: &Watcher, client: &Client) -> Result<Follow> {
         (None, Some(first)) => first.previous(),
         (None, None) => return Err(Failure::args("`--rev` must not be negative")),
     };
-    Ok(updates.resume(after.into(), []))
+    Ok(updates.resume(Position::from(after)))
 }

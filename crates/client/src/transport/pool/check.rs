@@ -4,6 +4,7 @@
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
+use futures_util::future::join_all;
 use stentor_proto::EtcdError;
 use stentor_proto::etcdserverpb::{
     AuthenticateRequest, MemberListRequest, ResponseHeader, StatusRequest, StatusResponse,
@@ -141,6 +142,29 @@ impl Pool {
                 .for_each(|endpoint| endpoint.leave(None));
         }
         self.identify(connection, header)
+    }
+
+    pub(crate) fn accepts_any_successor(&self) -> bool {
+        self.0.options.successors == Successors::Any
+    }
+
+    /// Asks all endpoints for their cluster, and returns one that leads to this one.
+    pub(crate) async fn endpoint_of(&self, cluster: u64) -> Option<Endpoint> {
+        let endpoints = self.endpoints();
+        let clusters = join_all(endpoints.iter().map(|(index, _)| self.cluster_at(*index))).await;
+        std::iter::zip(endpoints, clusters)
+            .find_map(|((_, endpoint), found)| (found == Some(cluster)).then_some(endpoint))
+    }
+
+    async fn cluster_at(&self, index: usize) -> Option<u64> {
+        match self.0.open(index, Purpose::Call).await {
+            Ok(connection) => {
+                let (header, _) = self.probe(&connection, CHECK_TIMEOUT).await.ok()?;
+                Some(header?.cluster_id)
+            }
+            Err(Fault::OtherCluster { cluster, .. }) => Some(cluster),
+            Err(_) => None,
+        }
     }
 
     /// Requests a member's status; `None` if it responds but requires another token or the root role.

@@ -49,6 +49,11 @@ impl Identity {
         self.clusters.last().copied().unwrap_or(0)
     }
 
+    /// Returns whether a cluster is the client's, or one from which it has moved.
+    pub(crate) fn has_belonged_to(&self, cluster: u64) -> bool {
+        self.clusters.contains(&cluster)
+    }
+
     /// Takes the cluster id of a response, 0 if it has none. Returns the client's own id as the error if that is
     /// another.
     pub(super) fn responded(

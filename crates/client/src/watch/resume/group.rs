@@ -4,6 +4,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use stentor_proto::bug;
 use stentor_proto::etcdserverpb::watch_request::RequestUnion;
+use stentor_proto::etcdserverpb::watch_response::GapPart;
 use stentor_proto::etcdserverpb::{
     WatchCancelRequest, WatchProgressRequest, WatchRequest, WatchResponse,
 };
@@ -528,6 +529,12 @@ impl WatcherGroup {
         }
         if response.canceled || response.compact_revision > 0 {
             return self.cancelled(id, &response, now);
+        }
+        if response.gap != i32::from(GapPart::None) {
+            if let Delivery::Invalid(reason) = watcher.receive_gap(response) {
+                self.replace_stream(ErrorKind::Protocol, reason, now);
+            }
+            return;
         }
         if response.events.is_empty() {
             watcher.pass_on(&response);

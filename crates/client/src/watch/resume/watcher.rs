@@ -3,6 +3,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use stentor_proto::bug;
 use stentor_proto::etcdserverpb::watch_create_request::FilterType;
+use stentor_proto::etcdserverpb::watch_response::GapPart;
 use stentor_proto::etcdserverpb::{WatchCreateRequest, WatchResponse};
 use stentor_proto::mvccpb;
 use tokio::time::Instant;
@@ -14,7 +15,7 @@ use crate::transport::Purpose;
 use crate::transport::spans;
 use crate::watch::buffer::Buffer;
 use crate::watch::resume::progress::Progress;
-use crate::{Batch, Endpoint, Error, Interruption, KeyRange, Revision, WatchEvent};
+use crate::{Batch, Endpoint, Error, Interruption, KeyRange, Revision, WatchEvent, WatchItem};
 
 /// Id of a watcher within the client. It stays the same on every stream.
 pub(crate) type WatcherId = u64;
@@ -33,6 +34,8 @@ pub(crate) struct Spec {
     pub(crate) own_stream: bool,
     /// The kind of connection, if the stream isn't read while the buffer is full. Requires `own_stream`.
     pub(crate) backpressure: Option<Purpose>,
+    /// True if compacted events may be replaced by a gap. Requires `backpressure`.
+    pub(crate) net_changes: bool,
     /// True if the program also wants the server's messages.
     pub(crate) responses: bool,
 }
@@ -51,6 +54,7 @@ impl Spec {
             fragment: true,
             own_stream: false,
             backpressure: None,
+            net_changes: false,
             responses: false,
         }
     }
@@ -237,7 +241,7 @@ impl Watcher {
             prev_kv: self.spec.prev_kv,
             watch_id: 0,
             fragment: self.spec.fragment,
-            net_changes: false,
+            net_changes: self.spec.net_changes,
         })
     }
 
@@ -348,6 +352,31 @@ impl Watcher {
             return Delivery::Overflow;
         }
         self.deliver(complete);
+        Delivery::Done
+    }
+
+    /// Takes a part of a gap. Only its end moves the cursor, so an interrupted gap starts again.
+    pub(crate) fn receive_gap(&mut self, response: WatchResponse) -> Delivery {
+        if !self.spec.net_changes {
+            return Delivery::Invalid("a gap that was not requested");
+        }
+
+        match response.gap() {
+            GapPart::Begin => {
+                self.partial = PartialRevision::default();
+                self.buffer.push_gap(WatchItem::Gap, 0);
+            }
+            GapPart::Changes => {
+                let events = response.events.into_iter();
+                let events: Vec<_> = events.filter_map(|event| self.read(event)).collect();
+                let bytes = events.iter().map(WatchEvent::bytes).sum();
+                self.buffer.push_gap(WatchItem::NetChanges(events), bytes);
+            }
+            GapPart::End => {
+                self.progress(revision(response.header.unwrap_or_default().revision));
+            }
+            GapPart::None => return Delivery::Invalid("an unknown part of a gap"),
+        }
         Delivery::Done
     }
 

@@ -1,0 +1,251 @@
+//! Advances a position, and checks it against a store. The server's `/watch` uses this too. Free of I/O.
+
+use bytes::Bytes;
+
+use crate::follow::position::{Change, LastEvent, digest_of, digest_of_range};
+use crate::keyspace::KnownCluster;
+use crate::kv::ReadPoint;
+use crate::{Error, ErrorKind, KeyRange, KeyValue, Position, Result, Revision};
+
+/// Maximum length of the key in a position, which has to fit into an HTTP header.
+const MAX_KEY_BYTES: usize = 1024;
+
+/// The position of a follower while it receives updates. Its keys and ranges include the namespace.
+#[derive(Clone, Debug)]
+pub struct Tracker(Position);
+
+/// The reads with which a [`Tracker`] checks a store's history.
+pub trait Past: Sync {
+    /// Failure of a read.
+    type Error: Send;
+
+    /// Reads a key at a revision, or linearizably at the newest one if that is zero.
+    fn read(
+        &self,
+        key: &Bytes,
+        at: Revision,
+    ) -> impl Future<Output = std::result::Result<Stored, Self::Error>> + Send;
+
+    /// Returns a recent revision up to which the store knows that the key has not changed `after` a revision.
+    fn unchanged_until(
+        &self,
+        key: &Bytes,
+        after: Revision,
+    ) -> impl Future<Output = std::result::Result<Option<Revision>, Self::Error>> + Send;
+}
+
+/// The state of a key at a revision.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Stored {
+    /// The key existed.
+    Pair(KeyValue),
+    /// The key did not exist.
+    Missing,
+    /// The revision can't be read any more.
+    Compacted,
+}
+
+impl Tracker {
+    /// Begins a reset. Until it has [reached](Self::reached) a revision, its position is part of no history.
+    pub fn new(range: &KeyRange, cluster_id: u64) -> Tracker {
+        Tracker(Position {
+            point: ReadPoint {
+                revision: Revision::ZERO,
+                cluster: KnownCluster::new(cluster_id),
+            },
+            range: digest_of_range(range),
+            last: None,
+            is_in_reset: true,
+        })
+    }
+
+    /// Continues after a saved position.
+    ///
+    /// # Errors
+    /// Returns [`InvalidArgument`](ErrorKind::InvalidArgument) for the position of another range: the follower would never
+    /// learn of the keys that exist in this one.
+    pub fn resume(position: Position, range: &KeyRange) -> Result<Tracker> {
+        let digest = digest_of_range(range);
+        let last = position.last.as_ref();
+        let is_of_range = [0, digest].contains(&position.range)
+            && last.is_none_or(|last| range.contains(&last.key));
+        if !is_of_range {
+            return Err(Error::with(
+                ErrorKind::InvalidArgument,
+                "the position is of another range: check the range, or start without the position",
+            ));
+        }
+
+        Ok(Tracker(Position {
+            range: digest,
+            ..position
+        }))
+    }
+
+    /// Returns the id of the cluster; 0 if the follower began at a bare revision.
+    pub fn cluster_id(&self) -> u64 {
+        self.0.point.cluster.id()
+    }
+
+    /// Names the cluster of a follower that began at a bare revision.
+    pub fn set_cluster_id(&mut self, id: u64) {
+        self.0.point.cluster = KnownCluster::new(id);
+    }
+
+    /// Returns the revision up to which no change is missing.
+    pub fn revision(&self) -> Revision {
+        self.0.revision()
+    }
+
+    pub(super) fn point(&self) -> ReadPoint {
+        self.0.point
+    }
+
+    /// Records a put or a listed pair. Lists and net changes may come in any order.
+    #[cfg(feature = "raw")]
+    pub fn put(&mut self, pair: &KeyValue) {
+        let change = Change::Put(digest_of(pair));
+        self.record(pair.key(), pair.mod_revision(), change);
+    }
+
+    /// Records a delete.
+    #[cfg(feature = "raw")]
+    pub fn delete(&mut self, pair: &KeyValue) {
+        self.record(pair.key(), pair.mod_revision(), Change::Deleted);
+    }
+
+    /// Keeps the newest change that a read can confirm.
+    pub(super) fn record(&mut self, key: &[u8], revision: Revision, change: Change) {
+        match &mut self.0.last {
+            Some(last) if last.revision > revision => {}
+            // Only a delete that begins its revision proves that the key existed before.
+            Some(last) if last.revision == revision && change == Change::Deleted => {
+                if last.key == key {
+                    last.change = Change::Absent;
+                }
+            }
+            last => {
+                *last = Some(LastEvent {
+                    key: Bytes::copy_from_slice(key),
+                    revision,
+                    change,
+                });
+            }
+        }
+    }
+
+    /// Records that no change up to `revision` is missing.
+    pub fn reached(&mut self, revision: Revision) {
+        self.0.point.revision = self.revision().max(revision);
+        self.0.is_in_reset = false;
+    }
+
+    /// Returns the position for a mark, or for the start of a reset.
+    pub fn position(&self) -> Position {
+        let mut position = self.0.clone();
+        position.last.take_if(|last| last.key.len() > MAX_KEY_BYTES);
+        position
+    }
+
+    /// Returns false if the updates so far are evidently not part of a store's history. A data directory that went back in
+    /// time keeps its cluster id, and its revision may have passed the position again.
+    ///
+    /// # Errors
+    /// Returns the failure of a read.
+    pub async fn is_part_of<P: Past>(&self, past: &P) -> std::result::Result<bool, P::Error> {
+        let Some(last) = &self.0.last else {
+            return Ok(!self.0.is_in_reset);
+        };
+        // The position is compacted later than the event's revision. Only within a gap is the event the newer one.
+        let at = self.revision().max(last.revision);
+
+        match past.read(&last.key, at).await? {
+            Stored::Pair(pair) => Ok(last.change == Change::Put(digest_of(&pair))),
+            // A deleted key is also missing from a history in which it never existed.
+            Stored::Missing if last.change == Change::Deleted => {
+                let before = past.read(&last.key, last.revision.previous()).await?;
+                Ok(before != Stored::Missing)
+            }
+            Stored::Missing => Ok(last.change == Change::Absent),
+            Stored::Compacted => fits_the_present(last, at, past).await,
+        }
+    }
+}
+
+/// Returns whether the present state of a key can follow from an event, which was its last one `at` a revision.
+async fn fits_the_present<P: Past>(
+    last: &LastEvent,
+    at: Revision,
+    past: &P,
+) -> std::result::Result<bool, P::Error> {
+    if let Stored::Pair(now) = past.read(&last.key, Revision::ZERO).await? {
+        return Ok(now.mod_revision() > at || last.change == Change::Put(digest_of(&now)));
+    }
+    if !matches!(last.change, Change::Put(_)) {
+        return Ok(true);
+    }
+
+    // The key can't be gone without a delete, of which Stentor knows even in compacted revisions.
+    let Some(unchanged) = past.unchanged_until(&last.key, at).await? else {
+        return Ok(true);
+    };
+    Ok(past.read(&last.key, unchanged).await? != Stored::Missing)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::keyspace::revision;
+
+    fn last_of(changes: &[(&str, i64, Change)]) -> Option<(Bytes, Change)> {
+        let mut tracker = Tracker::new(&KeyRange::all(), 1);
+        for &(key, at, change) in changes {
+            tracker.record(key.as_bytes(), revision(at), change);
+        }
+        tracker.position().last.map(|last| (last.key, last.change))
+    }
+
+    #[test]
+    fn a_position_has_the_newest_change_that_can_be_checked() {
+        use Change::{Absent, Deleted, Put};
+
+        let unordered = [("a", 3, Put(1)), ("b", 5, Deleted), ("c", 4, Put(2))];
+        assert_eq!(last_of(&unordered), Some(("b".into(), Deleted)));
+
+        let came_and_went = [
+            ("a", 3, Put(1)),
+            ("b", 3, Put(2)),
+            ("b", 3, Deleted),
+            ("a", 3, Deleted),
+        ];
+        assert_eq!(last_of(&came_and_went), Some(("b".into(), Absent)));
+
+        let long = "k".repeat(MAX_KEY_BYTES + 1);
+        assert_eq!(last_of(&[(&long, 3, Put(1))]), None);
+    }
+
+    #[test]
+    fn a_position_is_only_valid_for_its_range() {
+        let segment = KeyRange::segment("a");
+        let ranges = [
+            KeyRange::key("ab"),
+            KeyRange::interval("a", "b"),
+            KeyRange::from_interval(segment.covering().clone()),
+            segment,
+        ];
+        for saved in &ranges {
+            for range in &ranges {
+                let position = Tracker::new(saved, 1).position();
+                assert_eq!(Tracker::resume(position, range).is_ok(), saved == range);
+            }
+        }
+    }
+
+    #[test]
+    fn a_forged_position_cannot_probe_a_key_outside_of_its_range() {
+        let range = KeyRange::prefix("a");
+        let mut forged = Tracker::new(&range, 1);
+        forged.record(b"secret", revision(2), Change::Deleted);
+        assert!(Tracker::resume(forged.position(), &range).is_err());
+    }
+}
