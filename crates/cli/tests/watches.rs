@@ -188,7 +188,7 @@ fn a_compacted_watch_names_the_remedy_which_survives_compaction() {
     watch.signal(stentor_harness::process::Signal::TERM);
     let warnings = watch.end().err;
     assert!(
-        warnings.contains("gap between revisions 7 and 10: history before revision 10"),
+        warnings.contains("gap after revision 7"),
         "{warnings}"
     );
 

@@ -11,6 +11,8 @@
 //! let mut tasks = client.follow(KeyRange::prefix("/task/17/"));
 //! while let Some(update) = tasks.next().await {
 //!     match update? {
+//!         // Any task that isn't put before the next `Synced` is gone.
+//!         Update::Reset(_) => println!("all tasks follow"),
 //!         Update::Put(task) => println!("start {:?}", task.key()),
 //!         Update::Delete(task) => println!("stop {:?}", task.key()),
 //!         // The server has discarded changes. Their net difference follows.
@@ -95,7 +97,8 @@
 //! | `coordination` | locks, elections and registrations |
 //! | `stm` | optimistic transactions |
 //! | `typed` | `stm`, and collections of your own types |
-//! | `json` | `typed`, with values in JSON |
+//! | `serde` | `Serialize` and `Deserialize` for [`Position`] and [`Revision`] |
+//! | `json` | `serde` and `typed`, with values in JSON |
 //! | `controller` | `coordination` and `typed`, and controllers |
 //! | `admin` | administration of members, alarms, users and roles, and compaction |
 //! | `history` | reads by time, and restores of keys; only for Stentor |

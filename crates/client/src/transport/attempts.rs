@@ -168,7 +168,6 @@ impl<'a> Call<'a> {
             plan: Plan { purpose, .. },
             ..
         } = *self;
-        let prefer = self.plan.prefer.filter(|_| self.count == 0);
         async move {
             if !pause.is_zero() {
                 sleep(pause).await;
@@ -179,11 +178,7 @@ impl<'a> Call<'a> {
                 let token = core.auth.token(refused).await?;
                 let connection = match core.pinned {
                     true => core.pool.first(purpose).await?,
-                    false => {
-                        core.pool
-                            .connection_preferring(purpose, prefer, avoid)
-                            .await
-                    }
+                    false => core.pool.connection(purpose, avoid).await,
                 };
                 Ok((token, connection))
             };

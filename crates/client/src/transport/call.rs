@@ -105,8 +105,6 @@ pub(crate) struct Plan {
     pub(super) purpose: Purpose,
     pub(super) retry: Retry,
     pub(super) timeouts: Timeouts,
-    /// Endpoint for the first attempt, if it is healthy.
-    pub(crate) prefer: Option<usize>,
 }
 
 impl Plan {
@@ -117,7 +115,6 @@ impl Plan {
             purpose,
             retry,
             timeouts,
-            prefer: None,
         }
     }
 }

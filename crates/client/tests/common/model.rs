@@ -1,18 +1,46 @@
-//! Applies what `follow` yields to a map, under random writes, compactions, restores, disconnections and restarts of the
-//! program. The map must equal the store at each mark, and no event may be missing outside of a gap.
+//! Applies what `follow` yields to a map, under random writes, compactions, restores and disconnections. The program crashes
+//! between any two updates, and keeps only the map and its saved position. The map must equal the store at each mark, and no
+//! event may be missing outside of a gap or reset.
 #![allow(clippy::unwrap_used, clippy::expect_used)]
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use bytes::Bytes;
 use rand::prelude::*;
-use stentor_client::{Client, ErrorKind, Follow, Gap, KeyRange, Position, Revision, Update, txn};
+use stentor_client::{Client, ErrorKind, Follow, KeyRange, Position, Reset, Revision, Update, txn};
 
 use super::fixture::{Data, Fixture, Server};
 
-/// How often each situation was reached.
-pub(crate) type Reached = BTreeMap<&'static str, u32>;
+/// A run goes on beyond the first number of rounds until it has reached every situation, and fails at the second.
+const ROUNDS: std::ops::Range<usize> = 10..1000;
+
+/// What a server has left of compacted changes.
+#[derive(Clone, Copy, Debug, PartialEq)]
+pub(crate) enum Compacted {
+    #[allow(dead_code, reason = "only the tests within one process retain history")]
+    Retained,
+    NetChanges,
+    Lost,
+}
+
+impl Compacted {
+    fn situations(self) -> BTreeSet<&'static str> {
+        let always = [
+            "crash among events",
+            "crash in a reset",
+            "stale key",
+            "restore",
+            "compaction",
+        ];
+        let special: &[_] = match self {
+            Compacted::Retained => &["reused revision"],
+            Compacted::NetChanges => &["crash in a gap", "delete in a gap"],
+            Compacted::Lost => &["delete in a gap", "reset by compaction"],
+        };
+        always.iter().chain(special).copied().collect()
+    }
+}
 
 /// The range is a segment of a namespace, with other keys between its parts and around it.
 const NAMESPACE: &str = "/ns/";
@@ -29,77 +57,94 @@ type Pairs = BTreeMap<Bytes, (Bytes, Revision)>;
 /// A key with its new value, or `None` for a deletion.
 type Event = (Bytes, Option<Bytes>);
 
-struct Run<'a> {
+struct Run {
     random: StdRng,
+    compacted: Compacted,
+    client: Client,
     writer: Client,
     /// The events of each revision.
     history: BTreeMap<Revision, Vec<Event>>,
-    follow: Follow,
+    compact_revision: Revision,
+    /// True while the saved position is of another history than the store's.
+    is_restored: bool,
     map: Pairs,
-    position: Option<Position>,
-    /// Kind of the gap that the faults since the last mark justify.
-    expected_gap: Option<ErrorKind>,
-    reached: &'a mut Reached,
+    saved: Option<Position>,
+    program: Program,
+    /// The situations that the run has yet to reach.
+    missing: BTreeSet<&'static str>,
+}
+
+/// What a crash loses.
+struct Program {
+    follow: Follow,
+    since_mark: SinceMark,
+    has_marked: bool,
+}
+
+enum SinceMark {
+    Events(Vec<Event>),
+    Gap,
+    Reset { stale: BTreeSet<Bytes> },
+}
+
+impl Program {
+    /// It connects only when its first update is requested.
+    fn new(client: &Client, saved: Option<&Position>) -> Program {
+        let saved = saved.map(|position| position.to_string().parse::<Position>().unwrap());
+        Program {
+            follow: client.follow(range()).resume(saved),
+            since_mark: SinceMark::Events(Vec::new()),
+            has_marked: false,
+        }
+    }
 }
 
 /// Runs rounds of faults on a server that is empty at first.
-pub(crate) async fn run(
-    fixture: &mut Fixture<impl Server>,
-    seed: u64,
-    rounds: usize,
-    reached: &mut Reached,
-) {
+pub(crate) async fn run(fixture: &mut Fixture<impl Server>, seed: u64, compacted: Compacted) {
     println!("seed {seed}");
     let client = fixture.client.namespaced(NAMESPACE);
     let mut run = Run {
         random: StdRng::seed_from_u64(seed),
+        compacted,
+        program: Program::new(&client, None),
+        client,
         writer: fixture.direct_client().unwrap().namespaced(NAMESPACE),
         history: BTreeMap::new(),
-        follow: client.follow(range()),
+        compact_revision: Revision::ZERO,
+        is_restored: false,
         map: Pairs::new(),
-        position: None,
-        expected_gap: None,
-        reached,
+        saved: None,
+        missing: compacted.situations(),
     };
     run.write_some().await;
     run.catch_up().await;
-    for _ in 0..rounds {
-        let is_away = run.random.random_bool(0.8);
+
+    for round in 1..ROUNDS.end {
+        run.round(fixture).await;
+        if round >= ROUNDS.start && run.missing.is_empty() {
+            return;
+        }
+    }
+    panic!("never reached: {:?}", run.missing);
+}
+
+impl Run {
+    async fn round(&mut self, fixture: &mut Fixture<impl Server>) {
+        let is_away = self.random.random_bool(0.8);
         if is_away {
             fixture.disconnect().await.unwrap();
         }
-        if run.random.random_bool(0.25) {
-            run.restart(&client);
-        }
-        match run.random.random_range(0..4) {
-            // Not together with a compaction, which can hide a restore.
-            0 if is_away => run.restore(fixture).await,
-            1 | 2 => run.compact().await,
-            _ => run.write_some().await,
+        match self.random.random_range(0..4) {
+            0 if is_away => self.restore(fixture).await,
+            1 | 2 => self.compact().await,
+            _ => self.write_some().await,
         }
         fixture.reconnect();
-        run.catch_up().await;
+        self.catch_up().await;
     }
-}
 
-/// Checks that the runs have reached every situation that a server without retained history allows.
-pub(crate) fn check_coverage(reached: &Reached) {
-    for what in [
-        "event",
-        "restart",
-        "compacted gap",
-        "restore gap",
-        "reused revision",
-        "delete in a gap",
-        "put in a gap",
-    ] {
-        assert!(reached.contains_key(what), "no {what} in {reached:?}");
-    }
-}
-
-impl Run<'_> {
-    fn count(&mut self, what: &'static str) {
-        *self.reached.entry(what).or_default() += 1;
+    fn reach(&mut self, situation: &'static str) {
+        self.missing.remove(situation);
     }
 
     fn newest(&self) -> Revision {
@@ -154,9 +199,11 @@ impl Run<'_> {
     async fn compact(&mut self) {
         self.write_some().await;
         self.writer.compact(self.newest()).physical().await.unwrap();
-        self.write_some().await;
-        self.expected_gap = Some(ErrorKind::Compacted);
-        self.count("compaction");
+        self.compact_revision = self.newest();
+        if self.random.random() {
+            self.write_some().await;
+        }
+        self.reach("compaction");
     }
 
     /// Loses the last revisions, and writes others.
@@ -172,105 +219,155 @@ impl Run<'_> {
             self.write(events).await;
         }
         self.write_some().await;
-        self.expected_gap = Some(ErrorKind::HistoryReset);
+        self.compact_revision = Revision::ZERO;
+        self.is_restored = true;
+        self.reach("restore");
         if self.newest() >= seen {
-            self.count("reused revision");
+            self.reach("reused revision");
         }
     }
 
-    fn restart(&mut self, client: &Client) {
-        let saved = self.position.as_ref().unwrap().to_string();
-        let keys = self
-            .map
-            .iter()
-            .map(|(key, (_, revision))| (key.clone(), *revision));
-        self.follow = client.follow(range()).resume(saved.parse().unwrap(), keys);
-        self.count("restart");
+    /// Ends the program, and lets the store move on without it.
+    async fn crash(&mut self) {
+        match &self.program.since_mark {
+            SinceMark::Events(events) if events.is_empty() => {}
+            SinceMark::Events(_) => self.reach("crash among events"),
+            SinceMark::Gap => self.reach("crash in a gap"),
+            SinceMark::Reset { .. } => self.reach("crash in a reset"),
+        }
+        self.program = Program::new(&self.client, self.saved.as_ref());
+
+        match self.random.random_range(0..4) {
+            0 => {}
+            // A compaction can hide a restore.
+            1 | 2 if !self.is_restored => self.compact().await,
+            _ => self.write_some().await,
+        }
     }
 
-    /// Puts a key of the range, and checks all updates up to it.
+    /// Checks updates until the program has saved the position of a put at the newest revision, so that a restore is evident.
     async fn catch_up(&mut self) {
-        let last = (Bytes::from("t/3"), self.value());
-        self.write(vec![last]).await;
-        while self.check_next_mark().await != self.newest() {}
-        assert_ne!(
-            self.expected_gap.take(),
-            Some(ErrorKind::HistoryReset),
-            "the restore went unnoticed"
-        );
+        loop {
+            let last = (Bytes::from("t/3"), self.value());
+            self.write(vec![last]).await;
+            let written = self.newest();
+
+            while self.check_next_update().await != Some(self.newest()) {}
+            if self.newest() == written {
+                return;
+            }
+        }
     }
 
-    async fn check_next_mark(&mut self) -> Revision {
-        let before = self.position.as_ref().map(Position::revision);
-        let mut events = Vec::new();
-        let mut gap: Option<Gap> = None;
-        let position = loop {
-            let update = tokio::time::timeout(Duration::from_secs(120), self.follow.next())
-                .await
-                .expect("an update");
-            match update.unwrap().unwrap() {
-                Update::Put(pair) => {
-                    let new = (pair.value().clone(), pair.mod_revision());
-                    let old = self.map.insert(pair.key().clone(), new.clone());
-                    let is_restored = gap
-                        .as_ref()
-                        .is_some_and(|gap| gap.cause.kind() == ErrorKind::HistoryReset);
-                    assert!(old != Some(new) || is_restored, "{pair:?} is repeated");
-                    events.push((pair.key().clone(), Some(pair.value().clone())));
-                    self.count(if gap.is_some() {
-                        "put in a gap"
-                    } else {
-                        "event"
-                    });
-                }
-                Update::Delete(pair) => {
-                    assert!(
-                        self.map.remove(pair.key()).is_some(),
-                        "{pair:?} is deleted, but unknown"
-                    );
-                    events.push((pair.key().clone(), None));
-                    self.count(if gap.is_some() {
-                        "delete in a gap"
-                    } else {
-                        "event"
-                    });
-                }
-                Update::Gap(found) => {
-                    assert_eq!(events, [], "a gap within a revision");
-                    assert_eq!(
-                        Some(found.cause.kind()),
-                        self.expected_gap.take(),
-                        "{found}"
-                    );
-                    self.count(if found.cause.kind() == ErrorKind::Compacted {
-                        "compacted gap"
-                    } else {
-                        "restore gap"
-                    });
-                    gap = Some(found);
-                }
-                Update::Synced(position) => break position,
+    /// Returns the revision if the update is a mark, and the program has lived to save it.
+    async fn check_next_update(&mut self) -> Option<Revision> {
+        if self.random.random_bool(0.08) {
+            self.crash().await;
+        }
+
+        let next = tokio::time::timeout(Duration::from_secs(120), self.program.follow.next());
+        match next.await.expect("an update").unwrap().unwrap() {
+            Update::Reset(reset) => self.begin_reset(reset),
+            Update::Put(pair) => {
+                let (key, value) = (pair.key().clone(), pair.value().clone());
+                self.map
+                    .insert(key.clone(), (value.clone(), pair.mod_revision()));
+                self.record((key, Some(value)));
             }
-        };
-        let revision = position.revision();
+            Update::Delete(pair) => {
+                self.map.remove(pair.key());
+                self.record((pair.key().clone(), None));
+            }
+            Update::Gap(gap) => {
+                assert_ne!(self.compacted, Compacted::Retained, "{gap}");
+                assert!(gap.after < self.compact_revision, "{gap}");
+                assert!(!matches!(self.program.since_mark, SinceMark::Reset { .. }));
+                self.check_events(gap.after);
+                self.program.since_mark = SinceMark::Gap;
+            }
+            Update::Synced(position) => {
+                self.check_mark(position.revision());
+                if self.random.random_bool(0.95) {
+                    return Some(self.save(position));
+                }
+                self.crash().await;
+            }
+        }
+        None
+    }
+
+    fn save(&mut self, position: Position) -> Revision {
+        self.is_restored = false;
+        self.saved.insert(position).revision()
+    }
+
+    fn record(&mut self, event: Event) {
+        match &mut self.program.since_mark {
+            SinceMark::Events(events) => events.push(event),
+            SinceMark::Gap if event.1.is_none() => self.reach("delete in a gap"),
+            SinceMark::Gap => {}
+            SinceMark::Reset { stale } => {
+                stale.remove(&event.0);
+            }
+        }
+    }
+
+    fn begin_reset(&mut self, reset: Reset) {
+        let saved = self.saved.as_ref().map(Position::revision);
+        match reset.cause.as_ref().map(|cause| cause.kind()) {
+            None => assert_eq!(saved, None),
+            Some(ErrorKind::HistoryReset) => {
+                assert!(self.is_restored || saved == Some(Revision::ZERO), "{reset}");
+            }
+            Some(kind) => {
+                assert_eq!(
+                    (kind, self.compacted),
+                    (ErrorKind::Compacted, Compacted::Lost)
+                );
+                assert!(saved < Some(self.compact_revision), "{reset}");
+                self.reach("reset by compaction");
+            }
+        }
+
+        let stale = self.map.keys().cloned().collect();
+        self.program.since_mark = SinceMark::Reset { stale };
+        // A program needn't save this one.
+        if self.random.random() {
+            self.save(reset.position);
+        }
+    }
+
+    fn check_mark(&mut self, revision: Revision) {
+        self.check_events(revision);
+        let ended = std::mem::replace(&mut self.program.since_mark, SinceMark::Events(Vec::new()));
+        if let SinceMark::Reset { stale } = ended {
+            for key in stale {
+                self.map.remove(&key);
+                self.reach("stale key");
+            }
+        } else {
+            assert!(!self.is_restored, "the restore went unnoticed");
+        }
+
         let mut stored = self.pairs_at(revision);
         stored.retain(|key, _| range().contains(key));
         assert_eq!(self.map, stored, "at revision {revision}");
-        if let Some(gap) = gap {
-            assert_eq!((Some(gap.after), gap.until), (before, revision));
-        } else if let Some(before) = before {
-            let due = self
-                .history
-                .range(before.next()..=revision)
-                .flat_map(|(_, events)| events);
-            assert_eq!(
-                events,
-                due.filter(|(key, _)| range().contains(key))
-                    .cloned()
-                    .collect::<Vec<_>>()
-            );
+        if !std::mem::replace(&mut self.program.has_marked, true) {
+            assert_eq!(revision, self.newest(), "the first mark is behind");
         }
-        self.position = Some(position);
-        revision
+    }
+
+    /// Checks that exactly the events up to a revision have come since the saved position, unless that was announced.
+    fn check_events(&self, until: Revision) {
+        let SinceMark::Events(events) = &self.program.since_mark else {
+            return;
+        };
+        let saved = self.saved.as_ref().expect("a reset").revision();
+        let due = self
+            .history
+            .range(saved.next()..until.next())
+            .flat_map(|(_, events)| events)
+            .filter(|(key, _)| range().contains(key));
+        assert_eq!(*events, due.cloned().collect::<Vec<_>>());
     }
 }

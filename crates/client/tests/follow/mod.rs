@@ -1,6 +1,6 @@
 //! Tests of `follow`.
 
-mod retained;
+mod resume;
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -8,14 +8,17 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use stentor_client::{ErrorKind, Follow, KeyRange, Position, Update};
+use stentor_harness::in_process::Setup;
+use stentor_harness::settings;
 
-use crate::common::model;
+use crate::common::model::{self, Compacted};
 use crate::harness::{TestServer, failed, fixture, soon, until};
 
 const MINUTE: Duration = Duration::from_secs(60);
 const RETENTION: &[&str] = &["--history-retention=24h"];
+const LIKE_ETCD: &[&str] = &["--watch-survives-compaction=false"];
 
-/// Returns the updates before the next mark that follows any, as `key=value`, `-key` or the cause of a gap.
+/// Returns the updates before the next mark that follows any, as `key=value`, `-key`, `gap`, `start` or the cause of a reset.
 async fn until_mark(follow: &mut Follow) -> (Vec<String>, Position) {
     let mut seen = Vec::new();
     loop {
@@ -26,7 +29,11 @@ async fn until_mark(follow: &mut Follow) -> (Vec<String>, Position) {
                 pair.value_str().unwrap()
             )),
             Update::Delete(pair) => seen.push(format!("-{}", pair.key_str().unwrap())),
-            Update::Gap(gap) => seen.push(format!("{:?}", gap.cause.kind())),
+            Update::Gap(_) => seen.push("gap".into()),
+            Update::Reset(reset) => seen.push(match reset.cause {
+                Some(cause) => format!("{:?}", cause.kind()),
+                None => "start".into(),
+            }),
             Update::Synced(_) if seen.is_empty() => {}
             Update::Synced(position) => return (seen, position),
         }
@@ -52,46 +59,50 @@ fn numbered(count: usize) -> impl Iterator<Item = (String, &'static str)> {
     (0..count).map(|n| (format!("{n:05}"), "x"))
 }
 
-#[tokio::test(start_paused = true)]
-async fn updates_add_up_to_the_store_and_miss_nothing_outside_of_gaps() {
-    let mut reached = model::Reached::new();
-    for seed in 0..30 {
-        model::run(&mut fixture(&[]).await, seed, 20, &mut reached).await;
+async fn run_model(flags: &'static [&'static str], compacted: Compacted) {
+    let first = settings::seed(0);
+    for seed in 0..settings::count("STENTOR_SEEDS", settings::quick_or_full(8, 200)) {
+        model::run(
+            &mut fixture(flags).await,
+            first.wrapping_add(seed),
+            compacted,
+        )
+        .await;
     }
-    model::check_coverage(&reached);
 }
 
 #[tokio::test(start_paused = true)]
-async fn with_retained_history_only_restores_cause_gaps() {
-    let mut reached = model::Reached::new();
-    for seed in 0..15 {
-        model::run(&mut fixture(RETENTION).await, seed, 20, &mut reached).await;
-    }
-    assert!(
-        reached["compaction"] > 50 && reached["restore gap"] > 10,
-        "{reached:?}"
-    );
-    assert!(!reached.contains_key("compacted gap"), "{reached:?}");
+async fn a_program_that_crashes_converges_by_net_changes() {
+    run_model(&[], Compacted::NetChanges).await;
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_store_that_went_back_in_time_is_a_gap_if_that_is_evident() {
+async fn a_program_that_crashes_converges_by_lists() {
+    run_model(LIKE_ETCD, Compacted::Lost).await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_program_that_crashes_gets_every_event_of_retained_history() {
+    run_model(RETENTION, Compacted::Retained).await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_store_that_went_back_in_time_is_a_reset_if_that_is_evident() {
     // Both stores begin with `a=1`. What the follower has seen, what the other store has instead, and the next updates.
     for (seen, instead, expected) in [
-        ("b=1", "z=1 z=2", "HistoryReset -b"),
-        ("b=1", "b=2 z=1", "HistoryReset b=2"),
+        ("b=1", "z=1 z=2", "HistoryReset a=1"),
+        ("b=1", "b=2 z=1", "HistoryReset a=1 b=2"),
         ("-a", "z=1 z=2", "HistoryReset a=1"),
-        ("b=1 c=1 -c", "z=1 z=2 z=3 z=4", "HistoryReset -b"),
+        ("b=1 c=1 -c", "z=1 z=2 z=3 z=4", "HistoryReset a=1"),
         // The present contradicts the compacted event.
-        ("b=1", "b=2 c=1 z=1 compact", "HistoryReset b=2 c=1"),
+        ("b=1", "b=2 c=1 z=1 compact", "HistoryReset a=1 b=2 c=1"),
         ("a=2", "z=1 z=2 compact", "HistoryReset a=1"),
         // The key is gone without a delete.
-        ("b=1", "z=1 z=2 z=3 compact", "HistoryReset -b"),
-        // Only the list of keys shows it.
+        ("b=1", "z=1 z=2 z=3 compact", "HistoryReset a=1"),
         (
             "b=1 c=1",
             "b=2 d=1 e=1 z=1 compact",
-            "HistoryReset -c b=2 d=1 e=1",
+            "HistoryReset a=1 b=2 d=1 e=1",
         ),
         // The same history, in which the event can't be checked any more.
         ("b=1", "b=1 b=2 compact", "b=2"),
@@ -104,7 +115,7 @@ async fn a_store_that_went_back_in_time_is_a_gap_if_that_is_evident() {
         play(&old, "a=1").await;
         play(&new, &format!("a=1 {instead}")).await;
         let mut follow = old.client().follow(KeyRange::interval("a", "z"));
-        assert_eq!(next(&mut follow).await, "a=1");
+        assert_eq!(next(&mut follow).await, "start a=1");
         for step in seen.split(' ') {
             play(&old, step).await;
             assert_eq!(next(&mut follow).await, step);
@@ -139,30 +150,22 @@ async fn a_reflector_drops_the_keys_that_an_old_copy_of_the_store_lacks() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_gap_after_a_restart_reports_the_deletion_of_named_keys() {
-    let server = TestServer::start().await;
-    let client = server.client();
-    let keys = [
-        ("a".into(), server.put("a", "1").await),
-        ("b".into(), server.put("b", "1").await),
-    ];
-    let follow = || client.follow(KeyRange::all());
-    let (_, saved) = until_mark(&mut follow()).await;
-    play(&server, "-a c=1").await;
-    assert_eq!(next(&mut follow().resume(saved.clone(), [])).await, "-a");
-    play(&server, "compact").await;
-    assert_eq!(
-        next(&mut follow().resume(saved.clone(), keys)).await,
-        "Compacted -a c=1"
-    );
-    assert_eq!(
-        next(&mut follow().resume(saved.clone(), [])).await,
-        "Compacted b=1 c=1"
-    );
+async fn without_net_changes_a_list_is_a_gap_unless_it_shows_another_history() {
+    for (instead, expected) in [
+        ("a=1 b=1 c=1 -a c=2 compact", "gap -a c=2"),
+        ("a=1 d=1 c=1 -a c=2 compact", "HistoryReset c=2 d=1"),
+    ] {
+        let old = TestServer::of_cluster(1).await;
+        let new = TestServer::new(Setup::new(LIKE_ETCD).with_seed(1).start().await);
+        play(&old, "a=1 b=1 c=1").await;
+        play(&new, instead).await;
+        let mut follow = old.client().follow(KeyRange::all());
+        until_mark(&mut follow).await;
 
-    let mut other = client.follow(KeyRange::key("b")).resume(saved, []);
-    failed(other.next().await.unwrap(), ErrorKind::InvalidArgument);
-    assert!(other.next().await.is_none());
+        old.network.disconnect();
+        old.network.join(new.port());
+        assert_eq!(next(&mut follow).await, expected);
+    }
 }
 
 #[tokio::test(start_paused = true)]
@@ -171,11 +174,9 @@ async fn a_long_list_survives_outages_and_compaction_without_repeating_keys() {
     const KEYS: usize = 20_000;
     let server = TestServer::start().await;
     server.client().put_all(numbered(KEYS)).await.unwrap();
-    for (meanwhile, others) in [
-        ("z=1 -z", &[][..]),
-        ("-00000 compact", &["Compacted", "-00000"]),
-    ] {
+    for (meanwhile, others) in [("z=1 -z", &[][..]), ("-00000 compact", &["-00000"])] {
         let mut follow = server.client().follow(KeyRange::all());
+        assert!(matches!(follow.next().await, Some(Ok(Update::Reset(_)))));
         assert!(matches!(follow.next().await, Some(Ok(Update::Put(_)))));
         server.network.disconnect();
         play(&server, meanwhile).await;
@@ -196,14 +197,14 @@ async fn a_long_list_survives_outages_and_compaction_without_repeating_keys() {
 
 #[tokio::test(start_paused = true)]
 async fn followers_spread_their_lists() {
-    let server = TestServer::start().await;
+    let server = TestServer::with_flags(LIKE_ETCD).await;
     let client = server.client();
     let saved = server.put("a", "1").await;
     play(&server, "a=2 a=2 a=3 compact").await;
     let begun = tokio::time::Instant::now();
     let tenths = (0..100).map(async |_| {
         assert_eq!(
-            next(&mut client.follow(KeyRange::all()).resume(saved.into(), [])).await,
+            next(&mut client.follow(KeyRange::all()).resume(Position::from(saved))).await,
             "Compacted a=3"
         );
         begun.elapsed().as_millis() / 100
@@ -222,7 +223,7 @@ async fn refusals_are_reported_and_lose_nothing() {
     play(&server, "a=1").await;
     let client = route.client();
     let mut follow = client.follow(KeyRange::all());
-    assert_eq!(next(&mut follow).await, "a=1");
+    assert_eq!(next(&mut follow).await, "start a=1");
     is_refused.store(true, Ordering::Relaxed);
     route.cut();
     failed(soon(follow.next()).await.unwrap(), ErrorKind::Other);

@@ -224,6 +224,7 @@ async fn invalid_values_are_errors_and_not_deletions() {
     soon(copy.ready()).await.unwrap();
     let mut follow = jobs.follow();
     let mut next = async || soon(follow.next()).await.unwrap().unwrap();
+    assert!(matches!(next().await, Update::Reset(_)));
     assert!(matches!(next().await, Update::Put(Ok(job)) if job.key() == "a" && job.runs == 1));
     assert!(matches!(next().await, Update::Synced(_)));
     let bad = server.put("/jobs/a", "{").await;

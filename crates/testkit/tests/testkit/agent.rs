@@ -32,21 +32,22 @@ async fn reports(server: &TestServer, away: impl Future<Output = Result>) -> Res
     };
     let script = async {
         assert_eq!(
-            lines_before("start /task/17/withdrawn").await?,
-            ["start /task/17/kept"]
+            lines_before("start withdrawn").await?,
+            ["reset", "start kept"]
         );
         server.unreachable();
         away.await?;
         server.put("/task/17/x", "").await?;
         server.reachable();
-        let mut lines = lines_before("start /task/17/x").await?;
+        let mut lines = lines_before("start x").await?;
         server.put("/task/17/y", "").await?;
-        lines.extend(lines_before("start /task/17/y").await?);
+        lines.extend(lines_before("start y").await?);
         Ok(lines)
     };
     let client = server.client();
+    let dir = tempfile::tempdir()?;
     tokio::select! {
-        ended = example::run(&client, |line| drop(report.send(line))) => Err(format!("it ended: {ended:?}").into()),
+        ended = example::run(&client, dir.path(), |line| drop(report.send(line))) => Err(format!("it ended: {ended:?}").into()),
         lines = script => lines,
     }
 }
@@ -67,13 +68,9 @@ async fn tasks_and_a_compaction(server: &TestServer) -> Result {
 #[tokio::test(start_paused = true)]
 async fn with_retained_history_the_agent_misses_nothing() -> Result {
     let server = TestServer::start_with(&["--history-retention=24h"]).await?;
-    let mut expected = vec!["stop /task/17/withdrawn".to_owned()];
+    let mut expected = vec!["stop withdrawn".to_owned()];
     for n in 0..TASKS {
-        let lines = [
-            "start /task/17/lasting",
-            "start /task/17/short",
-            "stop /task/17/short",
-        ];
+        let lines = ["start lasting", "start short", "stop short"];
         expected.extend(lines.map(|line| format!("{line}-{n:03}")));
     }
     assert_eq!(
@@ -88,16 +85,11 @@ async fn without_retained_history_the_agent_sees_one_gap_and_each_lasting_task_o
     let server = TestServer::start().await?;
     let mut lines = reports(&server, tasks_and_a_compaction(&server)).await?;
     let gap = lines.remove(0);
-    assert!(
-        gap.starts_with(
-            "gap between revisions 3 and 805: history before revision 804 has been compacted"
-        ),
-        "{gap}"
-    );
+    assert!(gap.starts_with("gap after revision 3"), "{gap}");
     let mut expected: Vec<_> = (0..TASKS)
-        .map(|n| format!("start /task/17/lasting-{n:03}"))
+        .map(|n| format!("start lasting-{n:03}"))
         .collect();
-    expected.push("stop /task/17/withdrawn".to_owned());
+    expected.push("stop withdrawn".to_owned());
     lines.sort();
     assert_eq!(lines, expected);
     Ok(())
@@ -109,12 +101,9 @@ async fn after_a_restore_the_agent_stops_the_lost_tasks() -> Result {
     let backup = server.save()?;
     let lines = reports(&server, async { Ok(server.restore(&backup).await?) }).await?;
     assert!(
-        lines[0].starts_with("gap between revisions 3 and 2: the store's history was replaced"),
+        lines[0].starts_with("reset: the store's history was replaced"),
         "{lines:?}"
     );
-    assert_eq!(
-        lines[1..],
-        ["stop /task/17/kept", "stop /task/17/withdrawn"]
-    );
+    assert_eq!(lines[1..], ["stop kept", "stop withdrawn"]);
     Ok(())
 }

@@ -200,22 +200,11 @@ impl Pool {
     /// endpoints are unhealthy, so callers need a deadline. Cancel safe: an attempt to connect continues in the
     /// background.
     pub(crate) async fn connection(&self, purpose: Purpose, avoid: Option<usize>) -> Connection {
-        self.connection_preferring(purpose, None, avoid).await
-    }
-
-    /// Like [`connection`](Self::connection), but tries one endpoint first if it is usable.
-    pub(crate) async fn connection_preferring(
-        &self,
-        purpose: Purpose,
-        prefer: Option<usize>,
-        avoid: Option<usize>,
-    ) -> Connection {
         let mut recoveries = self.0.recoveries.subscribe();
         loop {
             // Marked before the candidates are read, or a recovery in between would leave this waiting.
             recoveries.mark_unchanged();
-            let mut candidates = self.0.candidates(purpose, avoid);
-            candidates.sort_by_key(|&index| Some(index) != prefer);
+            let candidates = self.0.candidates(purpose, avoid);
             if let Some(connection) = candidates
                 .first()
                 .and_then(|&index| self.0.open_connection(index, purpose))

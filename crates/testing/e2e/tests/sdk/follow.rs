@@ -7,20 +7,32 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use anyhow::{Context, Result, ensure};
 use stentor_client::{Client, Follow, KeyRange, Update};
 use stentor_harness::programs::{self, Release};
+use stentor_harness::settings::seed;
 use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _};
 use tokio::net::TcpStream;
 
 use super::process::{Fixture, Process};
 use crate::common::fixture::{TIMEOUT, at, within};
-use crate::common::model;
+use crate::common::model::{self, Compacted};
 
-async fn updates_add_up_to_the_store(binary: &Path) -> Result<()> {
+async fn a_program_that_crashes_converges(binary: &Path) -> Result<()> {
     let mut server = Process::start(binary)?;
     server.save_data().await?;
-    let mut fixture = Fixture::new(server).await?;
-    let mut reached = model::Reached::new();
-    model::run(&mut fixture, 1, 20, &mut reached).await;
-    model::check_coverage(&reached);
+    let compacted = if binary == programs::stentor() {
+        Compacted::NetChanges
+    } else {
+        Compacted::Lost
+    };
+    model::run(&mut Fixture::new(server).await?, seed(1), compacted).await;
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_program_that_crashes_converges_through_a_relay() -> Result<()> {
+    let mut server = Process::start(programs::stentor())?;
+    server.save_data().await?;
+    let mut fixture = Fixture::new(server.behind_relay()?).await?;
+    model::run(&mut fixture, seed(1), Compacted::NetChanges).await;
     Ok(())
 }
 
@@ -68,6 +80,7 @@ async fn count_updates(follow: &mut Follow) -> Result<[usize; 3]> {
             .await?
             .context("it ended")??
         {
+            Update::Reset(reset) => ensure!(reset.cause.is_none(), "{reset}"),
             Update::Gap(_) => gaps += 1,
             Update::Put(_) => puts += 1,
             Update::Delete(_) => deletes += 1,
@@ -123,4 +136,4 @@ async fn a_gap_in_100_000_keys_costs_a_fraction_of_a_list() -> Result<()> {
 }
 
 // Older releases lose a deletion at the compacted revision.
-with_each_server!(updates_add_up_to_the_store since 36, a_gap_costs_a_fraction_of_a_list);
+with_each_server!(a_program_that_crashes_converges since 36, a_gap_costs_a_fraction_of_a_list);

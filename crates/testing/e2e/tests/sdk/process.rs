@@ -7,7 +7,7 @@ use anyhow::{Result, ensure};
 use stentor_client::{Client, ClientBuilder};
 use stentor_harness::network::{Link, Proxy};
 use stentor_harness::process;
-use stentor_harness::programs::Version;
+use stentor_harness::programs::{self, Version};
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::TcpStream;
 use tonic::transport::{Channel, Endpoint};
@@ -28,6 +28,8 @@ impl Fixture {
 pub(crate) struct Process {
     binary: PathBuf,
     pub(crate) process: process::Server,
+    /// If there is a relay, all clients use that.
+    relay: Option<process::Server>,
     pub(crate) proxies: [Proxy; 2],
     endpoint: Endpoint,
 }
@@ -35,11 +37,27 @@ pub(crate) struct Process {
 impl Process {
     pub(crate) fn start(binary: &Path) -> Result<Process> {
         let process = process::Server::start(binary, &[])?;
-        let url = process.endpoint();
+        Process::new(binary, process, None)
+    }
+
+    /// Puts a relay between the proxies and the server.
+    pub(crate) fn behind_relay(self) -> Result<Process> {
+        let source = self.process.endpoint();
+        let relay = process::Server::start_relay(programs::stentor(), &source, &[])?;
+        Process::new(&self.binary, self.process, Some(relay))
+    }
+
+    fn new(
+        binary: &Path,
+        process: process::Server,
+        relay: Option<process::Server>,
+    ) -> Result<Process> {
+        let url = relay.as_ref().unwrap_or(&process).endpoint();
         let proxies = [Proxy::start(&url)?, Proxy::start(&url)?];
         Ok(Process {
             binary: binary.to_owned(),
             process,
+            relay,
             proxies,
             endpoint: url.try_into()?,
         })
@@ -63,7 +81,7 @@ impl Server for Process {
     }
 
     fn direct_builder(&self) -> ClientBuilder {
-        Client::builder([self.process.endpoint()])
+        Client::builder([self.relay.as_ref().unwrap_or(&self.process).endpoint()])
     }
 
     fn channel(&self) -> Channel {
@@ -85,6 +103,9 @@ impl Server for Process {
 
     fn kill(&mut self) {
         self.process.kill();
+        if let Some(relay) = &mut self.relay {
+            relay.kill();
+        }
     }
 
     async fn restart(&mut self, data: Data) -> Result<()> {
@@ -97,7 +118,14 @@ impl Server for Process {
             }
             Data::Lost => std::fs::remove_dir_all(&directory)?,
         }
-        self.process.restart()
+        self.process.restart()?;
+
+        if let Some(relay) = &mut self.relay {
+            // A relay would end the first calls while it replaces an outdated copy.
+            std::fs::remove_dir_all(relay.data_dir())?;
+            relay.restart()?;
+        }
+        Ok(())
     }
 }
 

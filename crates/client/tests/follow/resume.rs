@@ -1,0 +1,200 @@
+//! Tests of a program that continues after a saved position.
+
+use prost::Message as _;
+use stentor_client::{Client, ErrorKind, Follow, KeyRange, Position, Revision, Update};
+use stentor_proto::etcdserverpb::watch_request::RequestUnion;
+use stentor_proto::etcdserverpb::{
+    RangeResponse, ResponseHeader, StatusResponse, WatchRequest, WatchResponse,
+};
+use tokio::time::{Instant, sleep};
+
+use super::{LIKE_ETCD, MINUTE, RETENTION, next, numbered, play, until_mark};
+use crate::harness::{TestServer, failed, over, soon};
+use crate::transport::scripted;
+
+fn range() -> KeyRange {
+    KeyRange::interval("0", "z")
+}
+
+/// Runs steps, and returns the position of a program that has seen them.
+async fn position_after(server: &TestServer, steps: &str) -> Position {
+    play(server, steps).await;
+    until_mark(&mut server.client().follow(range())).await.1
+}
+
+fn resume(client: &Client, saved: &Position) -> Follow {
+    client.follow(range()).resume(saved.clone())
+}
+
+async fn first(follow: &mut Follow) -> Update {
+    soon(follow.next()).await.unwrap().unwrap()
+}
+
+/// Checks that a stream ends before any update.
+async fn assert_refused(mut follow: Follow, kind: ErrorKind) {
+    failed(soon(follow.next()).await.unwrap(), kind);
+    assert!(follow.next().await.is_none());
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_key_that_was_received_just_before_a_crash_is_withdrawn() {
+    for (flags, expected) in [
+        (RETENTION, "c=1 -c"),
+        (&[], "gap -c"),
+        (LIKE_ETCD, "Compacted a=1"),
+    ] {
+        let server = TestServer::with_flags(flags).await;
+        let saved = position_after(&server, "a=1").await;
+        play(&server, "c=1 -c z=1 compact").await;
+        assert_eq!(next(&mut resume(&server.client(), &saved)).await, expected);
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_start_without_a_position_is_a_reset_even_if_the_range_is_empty() {
+    let server = TestServer::start().await;
+    let mut follow = server.client().follow(range()).resume(None);
+    assert_eq!(next(&mut follow).await, "start");
+}
+
+#[tokio::test(start_paused = true)]
+async fn the_first_mark_comes_at_once_on_an_idle_store() {
+    for meanwhile in ["", "z=1", "z=1 z=2 compact"] {
+        let server = TestServer::start().await;
+        let saved = position_after(&server, "a=1").await;
+        play(&server, meanwhile).await;
+
+        let begun = Instant::now();
+        let update = first(&mut resume(&server.client(), &saved)).await;
+        assert!(matches!(update, Update::Synced(at) if at.revision().get() == server.revision()));
+        assert_eq!(begun.elapsed().as_secs(), 0);
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn the_first_mark_comes_without_progress_notifications_but_skips_no_revision() {
+    let header = Some(ResponseHeader {
+        cluster_id: 1,
+        revision: 5,
+        ..Default::default()
+    });
+    let builder = scripted::client(move |asked| {
+        Ok(match asked.path.rsplit('/').next().unwrap() {
+            "Range" => RangeResponse {
+                header,
+                ..Default::default()
+            }
+            .encode_to_vec(),
+            "Watch" => {
+                let request = asked.message::<WatchRequest>().request_union;
+                let created = matches!(request, Some(RequestUnion::CreateRequest(_)));
+                scripted::frames(created.then(|| WatchResponse {
+                    header,
+                    created,
+                    ..Default::default()
+                }))
+            }
+            _ => StatusResponse {
+                header,
+                ..Default::default()
+            }
+            .encode_to_vec(),
+        })
+    });
+
+    let mut follow = resume(&builder.build().unwrap(), &Revision::FIRST.into());
+    let update = first(&mut follow).await;
+    assert!(matches!(update, Update::Synced(at) if at.revision() == Revision::FIRST));
+}
+
+#[tokio::test(start_paused = true)]
+async fn the_position_of_another_range_is_refused() {
+    let server = TestServer::start().await;
+    let client = server.client();
+    let saved = position_after(&server, "a=1").await;
+
+    let wider = client.follow(KeyRange::all()).resume(saved.clone());
+    assert_refused(wider, ErrorKind::InvalidArgument).await;
+    assert_refused(
+        resume(&client.namespaced("n"), &saved),
+        ErrorKind::InvalidArgument,
+    )
+    .await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_foreign_cluster_is_an_error_unless_it_is_accepted() {
+    let own = TestServer::start().await;
+    let saved = position_after(&own, "a=1").await;
+    let other = TestServer::with_flags(&["--cluster-id=99"]).await;
+    play(&other, "b=1").await;
+    let (like_etcd, _listener) = other.proxy(|path| path.starts_with("/stentor."));
+
+    for route in [other.other_network(), like_etcd] {
+        assert_refused(resume(&route.client(), &saved), ErrorKind::OtherCluster).await;
+
+        let accepting = route.builder().accept_replaced_cluster().build().unwrap();
+        assert_eq!(
+            next(&mut resume(&accepting, &saved)).await,
+            "HistoryReset b=1"
+        );
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_restored_cluster_is_a_reset_unless_the_original_still_responds() {
+    let own = TestServer::start().await;
+    play(&own, "a=1").await;
+    let restored = own.restored_as(2).await;
+    let saved = position_after(&own, "b=1").await;
+
+    own.network.disconnect();
+    let routes = [own.network.clone(), restored.network.clone()];
+    let client = over(routes).connect().await.unwrap();
+    assert_eq!(next(&mut resume(&client, &saved)).await, "HistoryReset a=1");
+
+    own.network.join(own.port());
+    assert_refused(resume(&client, &saved), ErrorKind::OtherCluster).await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_reset_is_repeated_after_a_crash_although_its_cause_no_longer_shows() {
+    let old = TestServer::of_cluster(1).await;
+    let saved = position_after(&old, "a=1 z=1 z=2").await;
+    let new = TestServer::of_cluster(1).await;
+    play(&new, "a=1 b=1").await;
+
+    let Update::Reset(reset) = first(&mut resume(&new.client(), &saved)).await else {
+        panic!("the lower revision went unnoticed");
+    };
+    play(&new, "-b").await;
+    let mut follow = resume(&new.client(), &reset.position);
+    assert_eq!(next(&mut follow).await, "HistoryReset a=1");
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_gap_that_exceeds_the_buffers_waits_for_the_program_and_starts_again_after_a_break() {
+    const KEYS: usize = 300;
+    let server = TestServer::start().await;
+    let client = server.client();
+    let saved = position_after(&server, "a=1").await;
+    let value = bytes::Bytes::from("x".repeat(100_000));
+    let pairs = numbered(KEYS).map(|(key, _)| (key, value.clone()));
+    client.put_all(pairs).await.unwrap();
+    play(&server, "-a z=1 compact").await;
+
+    let mut follow = resume(&client, &saved);
+    assert!(matches!(first(&mut follow).await, Update::Gap(_)));
+    sleep(MINUTE).await;
+    server.network.cut();
+
+    let (seen, _) = until_mark(&mut follow).await;
+    let gaps: Vec<_> = seen
+        .split(|update| update == "gap")
+        .map(<[_]>::len)
+        .collect();
+    assert!(
+        matches!(gaps[..], [1..KEYS, whole] if whole == KEYS + 1),
+        "{gaps:?}"
+    );
+}
