@@ -51,6 +51,9 @@ pub(crate) async fn run(client: &Client, dir: &Path, report: impl Fn(String)) ->
                 save(dir, &position)?;
             }
         }
+        if let Some(position) = updates.checkpoint() {
+            save(dir, position)?;
+        }
     }
     Ok(())
 }

@@ -9,7 +9,8 @@ use crate::feed::Feed;
 use crate::follow::known::Known;
 use crate::follow::list::{List, Opening};
 use crate::follow::task::{Report, Step, Task};
-use crate::{Client, Error, KeyRange, KeyValue, Position, Prev, Result, Update};
+use crate::follow::update::Details;
+use crate::{Client, Error, KeyRange, KeyValue, Position, Result, Update};
 
 /// Number of pages or watch responses that are read ahead, so that a slow program rarely lets compaction overtake a list.
 const READ_AHEAD: usize = 16;
@@ -27,8 +28,8 @@ pub struct Follow<V = KeyValue> {
     saved: Option<Position>,
     prev_kv: bool,
     reports: Option<Feed<Report>>,
-    updates: std::vec::IntoIter<(Update, Prev)>,
-    prev: Prev,
+    updates: std::vec::IntoIter<(Update, Details)>,
+    details: Details,
     retries: RetryPolicy,
 }
 
@@ -101,7 +102,7 @@ impl<V> Follow<V> {
             prev_kv: false,
             reports: None,
             updates: Default::default(),
-            prev: Prev::NotAsked,
+            details: Details::NONE,
             retries: RetryPolicy::Starting,
         }
     }
@@ -109,7 +110,8 @@ impl<V> Follow<V> {
     /// Begins with what has changed since a saved position, instead of with all keys. `None` is for the first run.
     ///
     /// Save the position of a [`Synced`](Update::Synced) after you have handled the updates before it. The program may then
-    /// crash at any moment, and still ends up with the store's keys. Updates since that position can come again.
+    /// crash at any moment, and still ends up with the store's keys. Updates since that position can come again; see
+    /// also [`checkpoint`](Self::checkpoint).
     ///
     /// The position of another range is an [`InvalidArgument`](crate::ErrorKind::InvalidArgument). A cluster that is neither
     /// the position's nor restored from it is an [`OtherCluster`](crate::ErrorKind::OtherCluster), unless you
@@ -159,6 +161,14 @@ impl<V> Follow<V> {
         StreamExt::next(self).await
     }
 
+    /// Returns a position to save after handling the last update, if that has completed a revision of a backlog.
+    ///
+    /// No [`Synced`](Update::Synced) comes until the program has caught up. Save these positions too, and a crash doesn't
+    /// make it start a long backlog again.
+    pub fn checkpoint(&self) -> Option<&Position> {
+        self.details.checkpoint.as_ref()
+    }
+
     /// Requests the pair that each change has replaced, for [`prev`](Self::prev). Call it before the first update.
     #[cfg(feature = "raw")]
     pub fn prev_kv(self) -> Self {
@@ -170,8 +180,8 @@ impl<V> Follow<V> {
 
     /// Returns the pair that the last update has replaced. Listed keys and net changes have none.
     #[cfg(feature = "raw")]
-    pub fn prev(&self) -> &Prev {
-        &self.prev
+    pub fn prev(&self) -> &crate::Prev {
+        &self.details.prev
     }
 
     /// Passes on the updates before the first mark. From then on, only permanent errors are yielded.
@@ -225,8 +235,8 @@ impl<V> Stream for Follow<V> {
 
     fn poll_next(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<Self::Item>> {
         loop {
-            if let Some((update, prev)) = self.updates.next() {
-                self.prev = prev;
+            if let Some((update, details)) = self.updates.next() {
+                self.details = details;
                 return Poll::Ready(Some(Ok(match update {
                     Update::Reset(reset) => Update::Reset(reset),
                     Update::Put(pair) => Update::Put((self.convert)(pair)),

@@ -7,10 +7,11 @@ use stentor_proto::mvccpb;
 
 use crate::follow::position::{Change, digest_of};
 use crate::follow::tracker::Tracker;
+use crate::follow::update::Details;
 use crate::keyspace::Namespace;
 use crate::kv::ReadPoint;
 use crate::{
-    Error, Gap, KeyRange, KeyValue, Position, Prev, Reset, Result, Revision, Update, WatchEvent,
+    Error, Gap, KeyRange, KeyValue, Position, Reset, Result, Revision, Update, WatchEvent,
 };
 
 /// The keys that the program has. Each change to them queues an update, so the two can't disagree, wherever a read fails.
@@ -26,7 +27,7 @@ pub(super) struct Known {
     /// before a crash or from an interrupted gap, so an earlier mark could be false.
     target: Option<Revision>,
     /// Updates that have not been sent yet.
-    pub(super) updates: Vec<(Update, Prev)>,
+    pub(super) updates: Vec<(Update, Details)>,
 }
 
 #[derive(Clone, Copy, PartialEq)]
@@ -68,7 +69,7 @@ impl Known {
     }
 
     fn queue(&mut self, update: Update) {
-        self.updates.push((update, Prev::NotAsked));
+        self.updates.push((update, Details::NONE));
     }
 
     pub(super) fn begin_reset(&mut self, cause: Option<Error>, cluster_id: u64) {
@@ -126,7 +127,10 @@ impl Known {
         let key = event.kv().key();
         let absolute = self.namespace.absolute(key);
         let revision = event.revision();
-        let prev = event.prev().clone();
+        let details = Details {
+            prev: event.prev().clone(),
+            checkpoint: None,
+        };
 
         if event.is_put() {
             let digest = digest_of(event.kv());
@@ -137,11 +141,12 @@ impl Known {
             }
             self.tracker
                 .record(&absolute, revision, Change::Put(digest));
-            self.updates.push((Update::Put(event.into_kv()), prev));
+            self.updates.push((Update::Put(event.into_kv()), details));
         } else if event.is_delete() {
             self.keys.remove(&key[..]);
             self.tracker.record(&absolute, revision, Change::Deleted);
-            self.updates.push((Update::Delete(event.into_kv()), prev));
+            self.updates
+                .push((Update::Delete(event.into_kv()), details));
         }
     }
 
@@ -151,6 +156,8 @@ impl Known {
         self.tracker.reached(revision);
         if revision >= due {
             self.mark();
+        } else if let Some((_, details)) = self.updates.last_mut() {
+            details.checkpoint = Some(self.tracker.position());
         }
     }
 

@@ -19,11 +19,12 @@ use crate::feed::Output;
 use crate::follow::known::Known;
 use crate::follow::list::{List, Opening};
 use crate::follow::reads::Reads;
+use crate::follow::update::Details;
 use crate::keyspace::KnownCluster;
 use crate::watch::WatchBuilder;
 use crate::{
-    Backoff, Client, Error, ErrorKind, Interruption, KeyRange, Prev, Result, Revision, Update,
-    Watch, WatchControl, WatchItem,
+    Backoff, Client, Error, ErrorKind, Interruption, KeyRange, Result, Revision, Update, Watch,
+    WatchControl, WatchItem,
 };
 
 /// Maximum delay after a failure, and before a list.
@@ -42,7 +43,7 @@ const LONG_SILENCE: Duration = Duration::from_secs(2);
 
 /// A message from the task to its handle.
 pub(crate) enum Report {
-    Updates(Vec<(Update, Prev)>),
+    Updates(Vec<(Update, Details)>),
     /// Changes arrive as they happen.
     Watching(WatchControl),
     /// Changes have stopped arriving, and will resume without anybody's help.

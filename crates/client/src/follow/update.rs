@@ -1,6 +1,6 @@
 use std::fmt;
 
-use crate::{Error, KeyValue, Position, Revision};
+use crate::{Error, KeyValue, Position, Prev, Revision};
 
 /// Item of a [`Follow`](crate::Follow).
 ///
@@ -26,6 +26,20 @@ pub enum Update<V = KeyValue> {
     /// The first one comes when the program has caught up. After that, one follows the changes of each revision, and ends
     /// each reset and gap. It also comes now and then while only other ranges change.
     Synced(Position),
+}
+
+/// What a [`Follow`](crate::Follow) tells on request about its last update.
+pub(crate) struct Details {
+    #[cfg_attr(not(feature = "raw"), allow(dead_code))]
+    pub(super) prev: Prev,
+    pub(super) checkpoint: Option<Position>,
+}
+
+impl Details {
+    pub(super) const NONE: Details = Details {
+        prev: Prev::NotAsked,
+        checkpoint: None,
+    };
 }
 
 /// The start of a complete set of keys; see [`Update::Reset`].

@@ -30,6 +30,7 @@ impl Compacted {
             "crash among events",
             "crash in a reset",
             "stale key",
+            "checkpoint",
             "restore",
             "compaction",
         ];
@@ -292,6 +293,16 @@ impl Run {
                 }
                 self.crash().await;
             }
+        }
+
+        // Without these, a backlog could grow faster than a program that keeps crashing gets through it.
+        if let Some(checkpoint) = self.program.follow.checkpoint().cloned()
+            && self.random.random()
+        {
+            self.check_events(checkpoint.revision());
+            self.program.since_mark = SinceMark::Events(Vec::new());
+            self.saved = Some(checkpoint);
+            self.reach("checkpoint");
         }
         None
     }

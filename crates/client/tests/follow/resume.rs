@@ -108,6 +108,22 @@ async fn the_first_mark_comes_without_progress_notifications_but_skips_no_revisi
 }
 
 #[tokio::test(start_paused = true)]
+async fn a_backlog_has_a_checkpoint_after_each_revision_and_one_mark() {
+    let server = TestServer::start().await;
+    let client = server.client();
+    let saved = position_after(&server, "a=1").await;
+    client.put_all(numbered(2)).await.unwrap();
+    play(&server, "b=1 c=1").await;
+
+    let mut follow = resume(&client, &saved);
+    assert!(matches!(first(&mut follow).await, Update::Put(_)));
+    assert_eq!(follow.checkpoint(), None);
+    assert!(matches!(first(&mut follow).await, Update::Put(_)));
+    let checkpoint = follow.checkpoint().unwrap();
+    assert_eq!(next(&mut resume(&client, checkpoint)).await, "b=1 c=1");
+}
+
+#[tokio::test(start_paused = true)]
 async fn the_position_of_another_range_is_refused() {
     let server = TestServer::start().await;
     let client = server.client();
