@@ -187,10 +187,7 @@ fn a_compacted_watch_names_the_remedy_which_survives_compaction() {
     );
     watch.signal(stentor_harness::process::Signal::TERM);
     let warnings = watch.end().err;
-    assert!(
-        warnings.contains("gap after revision 7"),
-        "{warnings}"
-    );
+    assert!(warnings.contains("gap after revision 7"), "{warnings}");
 
     let refused = run("watch w --rev=8").err;
     assert!(

@@ -37,20 +37,15 @@ impl Copied {
         self.list += 1;
     }
 
-    /// Returns the pairs of a page that differ from the destination.
-    pub(super) fn differing(&mut self, page: &[KeyValue]) -> Vec<Change> {
-        let mut changes = Vec::new();
-        for pair in page {
-            match self.keys.get_mut(pair.key()) {
-                Some(known) if known.revision == pair.mod_revision() => known.list = self.list,
-                _ => changes.push(Change {
-                    key: pair.key().clone(),
-                    value: Some(pair.value().clone()),
-                    revision: pair.mod_revision(),
-                }),
+    /// Returns whether the destination already has a listed pair, and if so records that it was listed.
+    pub(super) fn confirm(&mut self, pair: &KeyValue) -> bool {
+        match self.keys.get_mut(pair.key()) {
+            Some(known) if known.revision == pair.mod_revision() => {
+                known.list = self.list;
+                true
             }
+            _ => false,
         }
-        changes
     }
 
     /// Returns deletions for copied keys that are missing from the complete list.

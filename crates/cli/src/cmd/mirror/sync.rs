@@ -1,5 +1,5 @@
 //! Maintains a copy of some keys in another cluster. The mirror copies a complete list first, and then each change. If
-//! history was compacted before all changes were copied, it lists the keys again and copies the differences. If the
+//! history was compacted before all changes were copied, it copies the net changes. If the
 //! source was replaced by another store or restored from a backup, the mirror stops and preserves the copy, because it
 //! may contain data that no longer exists elsewhere.
 
@@ -12,10 +12,9 @@ use std::convert::Infallible;
 use std::time::Duration;
 
 use bytes::Bytes;
-use stentor_client::request::WatchBuilder;
 use stentor_client::txn::{Op, delete, put};
 use stentor_client::{
-    Batch, Client, Error, ErrorKind, EventKind, KeyRange, Result, Revision, WatchItem,
+    Client, Error, ErrorKind, KeyRange, KeyValue, Position, Result, Revision, Update,
 };
 
 use super::copied::{Change, Copied};
@@ -34,14 +33,28 @@ pub(super) struct Mirror<'a> {
     prefixes: Prefixes,
     max_txn_ops: usize,
     copied: Copied,
-    /// The destination has all changes up to this revision. Zero until the first list is complete.
+    /// The destination has all changes up to this revision. Zero during a list or a gap, when it mixes revisions.
     seen: Revision,
+    phase: Phase,
+    /// Changes that have not been written yet. A transaction may write each key only once.
+    pending: BTreeMap<Bytes, Change>,
     /// Number of puts and deletions written to the destination.
     written: &'a Cell<u64>,
 }
 
+/// What the changes since the last position are part of.
+#[derive(Clone, Copy, PartialEq)]
+enum Phase {
+    Revision,
+    Gap,
+    List,
+}
+
 /// Maximum size of the keys and values in a transaction, in bytes. Matches the default request limit of servers.
 const BATCH_BYTES: usize = 3 << 19;
+
+/// Maximum number of changes of a list or a gap that wait in memory, however many a transaction may have.
+const MAX_PENDING: usize = 1000;
 
 /// Pause before a failed operation is repeated. The client has already retried it for some time.
 const PAUSE: Duration = Duration::from_secs(1);
@@ -63,6 +76,8 @@ impl<'a> Mirror<'a> {
             max_txn_ops,
             copied,
             seen,
+            phase: Phase::Revision,
+            pending: BTreeMap::new(),
             written,
         }
     }
@@ -70,25 +85,16 @@ impl<'a> Mirror<'a> {
     /// Copies until an error occurs that retries can't solve. With `from`, it copies only changes from that revision
     /// on, so the destination must have all earlier ones.
     pub(super) async fn run(&mut self, from: Option<Revision>) -> Result<Infallible> {
-        let mut watch = match from {
-            Some(from) => {
-                self.seen = from.previous();
-                self.mark_copied(from).await?;
-                self.source.watch(self.range()).after(self.seen)
-            }
-            None => self.list().await?,
-        };
-        loop {
-            let gap = self.follow(watch).await?;
-            eprintln!("some changes are no longer available ({gap}); listing all keys again");
-            // While it is listed, the copy mixes two revisions, so an interrupted run must not suggest a `--rev`.
-            self.seen = Revision::ZERO;
-            watch = self.list().await?;
+        let after = from.map(Revision::previous);
+        if let Some(from) = from {
+            self.seen = from.previous();
+            self.mark_copied(from).await?;
         }
+        self.follow(after.map(Position::from)).await
     }
 
     /// Returns the revision from which another run can continue: the destination has all earlier changes. `None` while
-    /// a list is being copied.
+    /// a list or a gap is being copied.
     pub(super) fn next(&self) -> Option<Revision> {
         (self.seen > Revision::ZERO).then(|| self.seen.next())
     }
@@ -115,78 +121,75 @@ impl<'a> Mirror<'a> {
         Ok(())
     }
 
-    /// Copies the differences from a new list. Returns a watch that continues after it.
-    async fn list(&mut self) -> Result<WatchBuilder> {
-        let mut is_reported = false;
-        loop {
-            match self.list_once().await {
-                // The list was overtaken by a compaction. The next attempt has fewer differences to copy.
-                Err(error) if error.kind() == ErrorKind::Compacted => {}
-                Err(error) if is_temporary(&error) => pause(&error, &mut is_reported).await,
-                other => return other,
+    async fn follow(&mut self, after: Option<Position>) -> Result<Infallible> {
+        let mut updates = self.source.follow(self.range()).resume(after);
+        while let Some(update) = updates.next().await {
+            match update? {
+                Update::Reset(reset) => {
+                    self.begin(Phase::List, reset.cause).await?;
+                    self.copied.begin_list();
+                }
+                Update::Gap(gap) => self.begin(Phase::Gap, Some(gap.cause)).await?,
+                Update::Put(pair) if self.phase == Phase::List && self.copied.confirm(&pair) => {}
+                Update::Put(pair) => self.stage(&pair, Some(pair.value().clone())).await?,
+                Update::Delete(pair) => self.stage(&pair, None).await?,
+                Update::Synced(position) => self.reach(position.revision()).await?,
+            }
+            if let Some(position) = updates.checkpoint() {
+                self.reach(position.revision()).await?;
             }
         }
+        // The stream ends only after an error.
+        std::future::pending().await
     }
 
-    async fn list_once(&mut self) -> Result<WatchBuilder> {
-        self.copied.begin_list();
-        let mut pages = self.source.list(self.range()).pages();
-        while let Some(page) = pages.next().await {
-            let changes = self.copied.differing(&page?);
-            self.write(&changes).await?;
+    /// Begins a list or a gap, unless the source has another history.
+    async fn begin(&mut self, phase: Phase, cause: Option<Error>) -> Result<()> {
+        if let Some(cause) = cause {
+            if !matches!(cause.kind(), ErrorKind::Compacted | ErrorKind::TooLarge) {
+                return Err(cause);
+            }
+            eprintln!("some changes are no longer available ({cause}); copying the difference");
         }
-        // Delete last: only the complete list shows which keys are gone.
-        self.write(&self.copied.unlisted(pages.revision())).await?;
-        self.seen = pages.revision();
-        Ok(self.source.watch(self.range()).after(&pages))
+
+        self.phase = phase;
+        self.seen = Revision::ZERO;
+        self.flush().await
     }
 
-    /// Copies changes until a new list is needed. Returns the reason for that.
-    async fn follow(&mut self, watch: WatchBuilder) -> Result<Error> {
-        let mut watch = match watch.progress().ready_timeout(None).await {
-            Ok(watch) => watch,
-            Err(error) => return needs_list(error),
+    /// Collects a change, so that a revision is copied atomically if the destination accepts it as one transaction.
+    async fn stage(&mut self, pair: &KeyValue, value: Option<Bytes>) -> Result<()> {
+        let change = Change {
+            key: pair.key().clone(),
+            value,
+            revision: pair.mod_revision(),
         };
-        loop {
-            match watch.next().await {
-                Some(Ok(WatchItem::Events(batch))) => self.copy_batch(&batch).await?,
-                Some(Ok(WatchItem::Progress(revision))) => self.seen = revision,
-                Some(Ok(_)) => {}
-                Some(Err(error)) => return needs_list(error),
-                // The watch ends with an error, which was already taken.
-                None => std::future::pending().await,
-            }
-        }
-    }
+        self.pending.insert(change.key.clone(), change);
 
-    /// Copies a batch atomically, if the destination accepts it as one transaction.
-    async fn copy_batch(&mut self, batch: &Batch) -> Result<()> {
-        for (revision, events) in batch.revisions() {
-            // A transaction may write each key only once, so keep the last of several changes.
-            let mut changes = BTreeMap::new();
-            for event in events {
-                let key = event.kv().key();
-                let value = event.kv().value();
-                let value = match event.kind() {
-                    EventKind::Put => Some(value.clone()),
-                    EventKind::Delete => None,
-                    _ => continue,
-                };
-                changes.insert(
-                    key,
-                    Change {
-                        key: key.clone(),
-                        value,
-                        revision,
-                    },
-                );
-            }
-            self.write(&changes.into_values().collect::<Vec<_>>())
-                .await?;
-            // Only after the write, or a run that continues from `next` would skip this revision.
-            self.seen = revision;
+        if self.phase != Phase::Revision && self.pending.len() >= self.max_txn_ops.min(MAX_PENDING)
+        {
+            self.flush().await?;
         }
         Ok(())
+    }
+
+    /// Brings the destination to a revision whose changes have all arrived.
+    async fn reach(&mut self, revision: Revision) -> Result<()> {
+        self.flush().await?;
+        if self.phase == Phase::List {
+            // Delete last: only the complete list shows which keys are gone.
+            self.write(&self.copied.unlisted(revision)).await?;
+        }
+
+        // Only after the writes, or a run that continues from `next` would skip this revision.
+        self.seen = revision;
+        self.phase = Phase::Revision;
+        Ok(())
+    }
+
+    async fn flush(&mut self) -> Result<()> {
+        let changes: Vec<_> = std::mem::take(&mut self.pending).into_values().collect();
+        self.write(&changes).await
     }
 
     /// Writes changes of different keys in as few transactions as possible. Retries while the destination is
@@ -245,14 +248,6 @@ fn fitting_changes(changes: &[Change], most: usize) -> usize {
         bytes <= BATCH_BYTES
     };
     changes.iter().take(most).take_while(fits).count().max(1)
-}
-
-/// Returns the reason why a watch ended if a new list is sufficient to continue.
-fn needs_list(error: Error) -> Result<Error> {
-    match error.kind() {
-        ErrorKind::Compacted | ErrorKind::TooLarge => Ok(error),
-        _ => Err(error),
-    }
 }
 
 fn is_too_much(error: &Error) -> bool {

@@ -80,7 +80,7 @@ async fn existing_keys_are_copied_before_changes() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn changes_lost_to_compaction_are_recovered_from_a_new_list() {
+async fn changes_lost_to_compaction_are_recovered() {
     let (source, destination) = servers().await;
     for key in ["/a/gone", "/a/kept", "/a/new-value"] {
         source.put(key, "1").await.unwrap();
@@ -147,15 +147,19 @@ async fn changes_at_the_start_revision_are_copied_even_if_compacted() {
     mirror.mark_copied(from).await.unwrap();
     // None of these changes was copied before they were compacted.
     source.compact().await.unwrap();
-    drop(mirror.list().await.unwrap());
-    has(&destination, &[("/b/1", "2"), ("/b/2", "1")]).await;
+    tokio::select! {
+        ended = mirror.follow(None) => panic!("{ended:?}"),
+        () = has(&destination, &[("/b/1", "2"), ("/b/2", "1")]) => {}
+    }
     // History can also begin at the revision itself.
     let from = source.put("/a/1", "3").await.unwrap();
     source.compact().await.unwrap();
     let mut mirror = Mirror::new(source.client(), destination.client(), NAMES, 2, &written);
     mirror.mark_copied(from).await.unwrap();
-    drop(mirror.list().await.unwrap());
-    has(&destination, &[("/b/1", "3"), ("/b/2", "1")]).await;
+    tokio::select! {
+        ended = mirror.follow(None) => panic!("{ended:?}"),
+        () = has(&destination, &[("/b/1", "3"), ("/b/2", "1")]) => {}
+    }
 }
 
 #[tokio::test(start_paused = true)]
@@ -190,7 +194,10 @@ async fn a_future_start_revision_waits() {
 
 #[tokio::test(start_paused = true)]
 async fn a_start_revision_skips_the_initial_copy() {
-    let (source, destination) = servers().await;
+    // Without net changes, only the mirror knows which keys to delete.
+    let flags = ["--watch-survives-compaction=false"];
+    let source = TestServer::start_with(&flags).await.unwrap();
+    let destination = TestServer::start().await.unwrap();
     source.put("/a/before", "1").await.unwrap();
     let deleted = source.put("/a/deleted", "1").await.unwrap();
     destination.put("/b/deleted", "1").await.unwrap();
@@ -199,6 +206,7 @@ async fn a_start_revision_skips_the_initial_copy() {
         has(&destination, &[("/b/after", "1"), ("/b/deleted", "1")]).await;
         source.unreachable();
         source.delete("/a/deleted").await.unwrap();
+        source.put("/other", "1").await.unwrap();
         source.compact().await.unwrap();
         source.reachable();
         has(&destination, &[("/b/after", "1")]).await;
