@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
 use anyhow::{Context, Result, ensure};
-use stentor_client::{Client, Follow, KeyRange, Update};
+use stentor_client::{Client, Follow, KeyRange, Position, Update};
 use stentor_harness::programs::{self, Release};
 use stentor_harness::settings::seed;
 use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _};
@@ -33,6 +33,21 @@ async fn a_program_that_crashes_converges_through_a_relay() -> Result<()> {
     server.save_data().await?;
     let mut fixture = Fixture::new(server.behind_relay()?).await?;
     model::run(&mut fixture, seed(1), Compacted::NetChanges).await;
+    Ok(())
+}
+
+/// Old releases of etcd have no reliable response to a progress request.
+async fn a_resumed_program_gets_a_mark_on_an_idle_store(binary: &Path) -> Result<()> {
+    let mut fixture = Fixture::start(binary).await?;
+    let first = fixture.put("k", "1").await?;
+    fixture.put("k", "2").await?;
+    let last = fixture.put("other", "1").await?;
+
+    for (saved, puts) in [(first, 1), (last, 0)] {
+        let follow = fixture.client.follow(KeyRange::key("k"));
+        let mut follow = follow.resume(Position::from(at(saved)));
+        assert_eq!(count_updates(&mut follow).await?, [0, puts, 0]);
+    }
     Ok(())
 }
 
@@ -136,4 +151,8 @@ async fn a_gap_in_100_000_keys_costs_a_fraction_of_a_list() -> Result<()> {
 }
 
 // Older releases lose a deletion at the compacted revision.
-with_each_server!(a_program_that_crashes_converges since 36, a_gap_costs_a_fraction_of_a_list);
+with_each_server!(
+    a_program_that_crashes_converges since 36,
+    a_resumed_program_gets_a_mark_on_an_idle_store,
+    a_gap_costs_a_fraction_of_a_list,
+);
