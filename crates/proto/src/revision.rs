@@ -42,6 +42,21 @@ impl Revision {
     }
 }
 
+#[cfg(feature = "serde-revision")]
+impl serde::Serialize for Revision {
+    fn serialize<S: serde::Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
+        serializer.serialize_i64(self.0)
+    }
+}
+
+#[cfg(feature = "serde-revision")]
+impl<'de> serde::Deserialize<'de> for Revision {
+    fn deserialize<D: serde::Deserializer<'de>>(deserializer: D) -> Result<Revision, D::Error> {
+        Revision::new(i64::deserialize(deserializer)?)
+            .ok_or_else(|| serde::de::Error::custom("a revision must not be negative"))
+    }
+}
+
 impl fmt::Display for Revision {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         self.0.fmt(f)

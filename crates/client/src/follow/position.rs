@@ -213,6 +213,16 @@ mod tests {
         assert_eq!(digest(b"foo", b"bar"), 0x8594_4171_f739_67e8);
     }
 
+    #[cfg(feature = "json")]
+    #[test]
+    fn serde_has_positions_as_text_and_revisions_as_numbers() {
+        let json = format!("[{:?},7]", SAVED[2]);
+        let both: (Position, Revision) = serde_json::from_str(&json).unwrap();
+        assert_eq!(both.0.revision(), both.1);
+        assert_eq!(serde_json::to_string(&both).unwrap(), json);
+        assert!(serde_json::from_str::<Revision>("-1").is_err());
+    }
+
     #[test]
     fn damaged_positions_are_refused() {
         for text in SAVED {
