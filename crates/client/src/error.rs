@@ -138,9 +138,9 @@ pub enum ErrorKind {
     /// The revision of a time is not reliable, so nothing was changed. Look at
     /// the history, and choose a revision instead.
     UnreliableTime,
-    /// An update would drop a field of the stored value that the program's type doesn't know. Nothing was changed. See
-    /// `Collection::dropping_unknown_fields`.
-    UnknownField,
+    /// An update would lose or change a part of the stored value, such as an unknown field. Nothing was changed. See
+    /// `Collection::allow_lossy_updates`.
+    LossyUpdate,
     /// Every endpoint leads to another cluster than the client's, which isn't known to be restored from it. The same goes
     /// for the cluster of a [`Position`](crate::Position). Nothing was changed. See [`ClientBuilder::accept_replaced_cluster`](crate::ClientBuilder::accept_replaced_cluster).
     OtherCluster,
@@ -499,7 +499,7 @@ impl fmt::Display for ErrorKind {
             ErrorKind::UnreliableTime => {
                 "the revision of that time is uncertain: choose a revision instead"
             }
-            ErrorKind::UnknownField => "the write would drop an unknown field",
+            ErrorKind::LossyUpdate => "the update would lose a part of the stored value",
             ErrorKind::OtherCluster => "another cluster has taken the place of this client's",
         })
     }

@@ -58,7 +58,7 @@
 //! | task | types |
 //! |---|---|
 //! | connect | [`Client`], [`ClientBuilder`], [`Endpoint`], `Tls`, [`Secret`], [`Backoff`] |
-//! | name keys and revisions | [`KeyRange`], [`KeyValue`], [`Revision`], [`LeaseId`], [`IntoBytes`] |
+//! | name keys and revisions | [`KeyRange`], [`KeyValue`], [`Revision`], [`LeaseId`], [`Bytes`], [`IntoBytes`] |
 //! | read and write | [`Listing`], [`Pages`], [`Written`], [`Deleted`], [`Swap`] |
 //! | follow | [`Follow`], [`Update`], [`Reset`], [`Gap`], [`Position`] |
 //! | watch | [`Watch`], [`WatchItem`], [`Batch`], [`WatchEvent`], [`EventKind`], [`Prev`], [`WatchEvents`], [`WatchControl`], [`Interruption`] |
@@ -224,6 +224,8 @@ mod watch;
 #[cfg(feature = "controller")]
 mod writes;
 
+#[doc(no_inline)]
+pub use bytes::Bytes;
 pub use client::{Client, ClientBuilder};
 #[cfg(feature = "coordination")]
 pub use coordination::{

@@ -10,7 +10,7 @@ use crate::reason::BoxError;
 /// ```no_run
 /// use std::error::Error;
 ///
-/// use bytes::Bytes;
+/// use stentor_client::Bytes;
 /// use stentor_client::typed::Codec;
 ///
 /// struct Protobuf;
@@ -49,12 +49,28 @@ pub trait Codec<T>: Send + Sync + 'static {
     /// Returns an error for invalid data.
     fn decode(&self, bytes: &[u8]) -> Result<T, BoxError>;
 
-    /// Checks that `T` knows every field of a stored value that is about to be updated. By default nothing is checked, so
-    /// an update drops whatever [`decode`](Self::decode) ignores.
+    /// Checks that an update loses nothing of a stored value. It is called if decoding and encoding `stored` has resulted
+    /// in other bytes, `encoded`.
+    ///
+    /// By default, only the order of the bytes may differ, as it does for hash maps. Override this if the encoding can
+    /// spell a value in several ways, or adds fields with defaults.
     ///
     /// # Errors
-    /// Returns an error that names a field which would be lost.
-    fn check_known(&self, _stored: &[u8]) -> Result<(), BoxError> {
-        Ok(())
+    /// Returns an error that says what is lost or changed.
+    fn check_round_trip(&self, stored: &[u8], encoded: &[u8]) -> Result<(), BoxError> {
+        if has_same_bytes(stored, encoded) {
+            Ok(())
+        } else {
+            Err("the codec writes it back with other bytes".into())
+        }
     }
+}
+
+/// Returns whether two encodings differ only in the order of their bytes.
+pub(super) fn has_same_bytes(one: &[u8], other: &[u8]) -> bool {
+    let mut one = one.to_vec();
+    let mut other = other.to_vec();
+    one.sort_unstable();
+    other.sort_unstable();
+    one == other
 }

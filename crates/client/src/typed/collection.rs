@@ -10,7 +10,7 @@ use crate::reflector::{Latest, ReflectBuilder};
 use crate::transport::runtime;
 use crate::txn::stm::Transaction;
 use crate::txn::{delete, key, put};
-use crate::typed::Codec;
+use crate::typed::codec::{Codec, has_same_bytes};
 use crate::{
     Client, DecodeError, Entry, Error, ErrorKind, Follow, IntoBytes, KeyRange, KeyValue, LeaseId,
     Result, Revision, Snapshot, Swap,
@@ -25,14 +25,14 @@ pub struct Collection<T> {
     codec: Arc<dyn Codec<T>>,
     /// Lease for new and changed keys.
     lease: Option<LeaseId>,
-    unknown_fields: UnknownFields,
+    lossy_updates: LossyUpdates,
 }
 
-/// Determines how an update treats a stored value with fields that the type doesn't know.
+/// Determines how an update treats a stored value that the type doesn't write back in full.
 #[derive(Clone, Copy, PartialEq)]
-enum UnknownFields {
+enum LossyUpdates {
     Refuse,
-    Drop,
+    Allow,
 }
 
 impl Client {
@@ -47,7 +47,7 @@ impl Client {
             client: self.namespaced(prefix),
             codec: Arc::new(codec),
             lease: None,
-            unknown_fields: UnknownFields::Refuse,
+            lossy_updates: LossyUpdates::Refuse,
         }
     }
 }
@@ -75,12 +75,12 @@ impl<T: Send + Sync + 'static> Collection<T> {
         }
     }
 
-    /// Returns a collection of the same keys whose updates discard the stored fields that `T` doesn't know, instead of
-    /// failing with [`UnknownField`](ErrorKind::UnknownField). Use it once no program needs those fields any more.
+    /// Returns a collection of the same keys whose updates discard whatever `T` doesn't write back, instead of
+    /// failing with [`LossyUpdate`](ErrorKind::LossyUpdate). Use it once no program needs that any more.
     #[must_use]
-    pub fn dropping_unknown_fields(&self) -> Collection<T> {
+    pub fn allow_lossy_updates(&self) -> Collection<T> {
         Collection {
-            unknown_fields: UnknownFields::Drop,
+            lossy_updates: LossyUpdates::Allow,
             ..self.clone()
         }
     }
@@ -156,7 +156,7 @@ impl<T: Send + Sync + 'static> Collection<T> {
     /// ```
     ///
     /// # Errors
-    /// Returns [`UnknownField`](ErrorKind::UnknownField) if the stored value has a field that `T` doesn't know, and the
+    /// Returns [`LossyUpdate`](ErrorKind::LossyUpdate) if `T` loses or changes a part of the stored value, and the
     /// errors of [`put`](Self::put).
     ///
     /// # Cancel safety
@@ -164,7 +164,7 @@ impl<T: Send + Sync + 'static> Collection<T> {
     pub async fn replace(&self, entry: &Entry<T>, value: &T) -> Result<Option<Revision>> {
         let pair = &entry.pair;
         let lease = self.lease.or(entry.pair.lease());
-        self.check_known(pair)?;
+        self.check_round_trip(pair)?;
         self.swap(
             pair.key().clone(),
             self.encode(value)?,
@@ -225,7 +225,7 @@ impl<T: Send + Sync + 'static> Collection<T> {
     /// [`update_or_insert`](Self::update_or_insert).
     /// Returns [`InvalidValue`](ErrorKind::InvalidValue) if its value can't be decoded,
     /// [`InvalidArgument`](ErrorKind::InvalidArgument) if the new one can't be encoded,
-    /// [`UnknownField`](ErrorKind::UnknownField) if the write would drop a field that `T` doesn't know, and the errors of
+    /// [`LossyUpdate`](ErrorKind::LossyUpdate) if `T` loses or changes a part of the stored value, and the errors of
     /// [`Client::stm`], including [`Conflict`](ErrorKind::Conflict) if other clients were faster in each of
     /// 64 attempts.
     ///
@@ -320,7 +320,7 @@ impl<T: Send + Sync + 'static> Collection<T> {
                 let encoded = self.encode(&value)?;
                 let is_same = |old: T| {
                     self.encode(&old).is_ok_and(|it| {
-                        it == encoded || (old == value && unordered(&it) == unordered(&encoded))
+                        it == encoded || (old == value && is_reordered(&it, &encoded))
                     })
                 };
                 let is_unchanged = current()?.is_some_and(is_same);
@@ -329,7 +329,7 @@ impl<T: Send + Sync + 'static> Collection<T> {
                         return Ok((pair, None, value));
                     }
                     Some(stored) if is_unchanged => stored.value().clone(),
-                    Some(stored) => self.check_known(stored).map(|()| encoded)?,
+                    Some(stored) => self.check_round_trip(stored).map(|()| encoded)?,
                     None => encoded,
                 };
                 match lease {
@@ -455,18 +455,26 @@ impl<T: Send + Sync + 'static> Collection<T> {
         self.codec.encode(value).map_err(not_encodable)
     }
 
-    fn check_known(&self, stored: &KeyValue) -> Result<()> {
-        if self.unknown_fields == UnknownFields::Drop {
+    /// Fails if decoding and encoding a stored value loses or changes any of it.
+    fn check_round_trip(&self, stored: &KeyValue) -> Result<()> {
+        if self.lossy_updates == LossyUpdates::Allow {
             return Ok(());
         }
-        self.codec.check_known(stored.value()).map_err(|error| {
+
+        let encoded = self.encode(self.decode(stored.clone())?.value())?;
+        if encoded == stored.value() {
+            return Ok(());
+        }
+
+        let checked = self.codec.check_round_trip(stored.value(), &encoded);
+        checked.map_err(|error| {
             // The codec's error is the message rather than its source, since it names the field.
             let key = stored.key().escape_ascii();
             let text = format!(
-                "{key}: {}; to discard the field, use `dropping_unknown_fields`",
+                "{key}: {}; to accept the loss, use `allow_lossy_updates`",
                 describe(&*error)
             );
-            Error::with(ErrorKind::UnknownField, text)
+            Error::with(ErrorKind::LossyUpdate, text)
         })
     }
 
@@ -475,15 +483,13 @@ impl<T: Send + Sync + 'static> Collection<T> {
     }
 }
 
-/// Returns bytes that are the same for any order of an encoding's parts.
-fn unordered(encoded: &[u8]) -> Vec<u8> {
+/// Returns whether two encodings differ only in the order of their parts.
+fn is_reordered(one: &[u8], other: &[u8]) -> bool {
     #[cfg(feature = "json")]
-    if let [b'{', .., b'}'] | [b'[', .., b']'] = encoded {
-        return super::unknown::sorted(encoded);
+    if let [b'{', .., b'}'] | [b'[', .., b']'] = one {
+        return super::round_trip::is_reordered(one, other);
     }
-    let mut bytes = encoded.to_vec();
-    bytes.sort_unstable();
-    bytes
+    has_same_bytes(one, other)
 }
 
 fn not_encodable(error: BoxError) -> Error {

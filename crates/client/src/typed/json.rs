@@ -3,16 +3,18 @@ use serde::Serialize;
 use serde::de::DeserializeOwned;
 
 use crate::reason::BoxError;
-use crate::typed::{Codec, Collection, unknown};
+use crate::typed::{Codec, Collection, round_trip};
 use crate::{Client, IntoBytes};
 
 /// JSON encoding of any type that implements the traits of serde; see [`Client::json`].
 ///
-/// # Unknown fields
+/// # Lossy updates
 ///
-/// An older version of a program must not erase what a newer one has written. So [`Collection::update`] and
-/// [`Collection::replace`] fail with [`UnknownField`](crate::ErrorKind::UnknownField) if the stored value has a field, at
-/// any depth, that the type doesn't know. To keep such fields, give each struct a place for them:
+/// [`Collection::update`] and [`Collection::replace`] fail with [`LossyUpdate`](crate::ErrorKind::LossyUpdate) unless the
+/// type writes back all that is stored. It doesn't if a field is unknown, skipped or read by an alias, if a variant becomes
+/// the one marked `#[serde(other)]`, or if a number is rounded. Spelling, order and added fields don't matter.
+///
+/// To keep unknown fields, give each struct a place for them:
 ///
 /// ```
 /// #[derive(PartialEq, serde::Serialize, serde::Deserialize)]
@@ -23,10 +25,7 @@ use crate::{Client, IntoBytes};
 /// }
 /// ```
 ///
-/// To discard them, use [`Collection::dropping_unknown_fields`].
-///
-/// The value is decoded once more for each field that the type doesn't write back, such as an alias. If that adds up to
-/// more than 256 MiB, the write fails in the same way.
+/// To accept the loss, use [`Collection::allow_lossy_updates`].
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Json;
 
@@ -39,9 +38,8 @@ impl<T: Serialize + DeserializeOwned> Codec<T> for Json {
         Ok(serde_json::from_slice(bytes)?)
     }
 
-    fn check_known(&self, stored: &[u8]) -> Result<(), BoxError> {
-        let reread = |text: &[u8]| serde_json::to_string(&serde_json::from_slice::<T>(text)?);
-        Ok(unknown::check(stored, &reread, unknown::BUDGET_BYTES)?)
+    fn check_round_trip(&self, stored: &[u8], encoded: &[u8]) -> Result<(), BoxError> {
+        Ok(round_trip::check(stored, encoded)?)
     }
 }
 

@@ -29,13 +29,15 @@
 //! | write only if a key has not changed since I read it | [`replace`](Collection::replace), [`delete_unchanged`](Collection::delete_unchanged) |
 //! | write only while I hold a lock or leadership | [`fenced`](Collection::fenced) |
 //!
-//! With JSON, `update` and `replace` refuse to drop fields that the type doesn't know. `put` replaces the whole value.
+//! An older version of a program must not erase what a newer one has written. So `update` and `replace` fail if decoding
+//! and encoding the stored value loses or changes any of it, unless you [allow that](Collection::allow_lossy_updates).
+//! `put` replaces the whole value.
 
 // | module | purpose |
 // |---|---|
 // | `codec` | the encoding of values |
 // | `json` | JSON, by serde |
-// | `unknown` | finds the JSON fields that a type lacks |
+// | `round_trip` | finds what a type loses of a JSON value |
 // | `collection` | reads and writes |
 
 mod codec;
@@ -43,7 +45,7 @@ mod collection;
 #[cfg(feature = "json")]
 mod json;
 #[cfg(feature = "json")]
-mod unknown;
+mod round_trip;
 
 pub use codec::Codec;
 pub use collection::Collection;

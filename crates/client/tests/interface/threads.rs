@@ -340,6 +340,7 @@ fn typed_futures_are_moved(
         Controller<'_, u32>,
         Next,
         dyn Codec<u32>,
+        stentor_client::Bytes,
         Collection<u32>,
         Json,
         Register,
