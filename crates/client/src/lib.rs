@@ -170,7 +170,6 @@
 // | `transport` | calls: endpoints, connections, retries, authentication |
 // | `watch` | watches that resume after interruptions |
 // | `client` | the client and its configuration |
-// | `writes` | records the writes that a future makes |
 // | `txn` | transactions |
 // | `kv` | reads and writes of keys |
 // | `feed` | a task that produces the items of a stream |
@@ -221,8 +220,6 @@ pub mod txn;
 #[cfg(feature = "typed")]
 pub mod typed;
 mod watch;
-#[cfg(feature = "controller")]
-mod writes;
 
 #[doc(no_inline)]
 pub use bytes::Bytes;

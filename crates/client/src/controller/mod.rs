@@ -110,11 +110,11 @@
 //!
 //! # Own writes
 //!
-//! A key isn't run again for what its own run has written, whether to itself or to an owned or watched key. So a handler
-//! may write a status with the time. To go on with a next step, return [`Next::after`].
+//! A handler's writes are changes like any other: if it writes its key, or an owned or watched one, it runs again. So a
+//! state machine can take one step in each run. A run may begin before the last one's write has reached the controller.
 //!
-//! This covers the writes that the handler awaits, through the client of the changed collection or a clone of it. Writes
-//! of a task that it spawns, and those with an unknown outcome, count as somebody else's.
+//! A handler must therefore stop writing once there is nothing left to do. [`Collection::update`] doesn't write an equal
+//! value, but a status with the current time is never equal. The controller warns about a key that keeps triggering itself.
 //!
 //! # Deleted keys
 //!
@@ -179,12 +179,10 @@
 // |---|---|
 // | `builder` | the options |
 // | `related` | runs keys again when other collections change |
-// | `own_writes` | recognizes the changes that a key's own runs have made; free of I/O and clocks |
 // | `schedule` | decides which key is run next; free of I/O, clocks and randomness |
 // | `run` | feeds the schedule with changes, and runs the handlers |
 
 mod builder;
-mod own_writes;
 mod related;
 mod run;
 mod schedule;

@@ -11,18 +11,12 @@ use futures_util::TryStreamExt as _;
 use crate::controller::builder::Controller;
 use crate::transport::caught_call;
 use crate::typed::Collection;
-use crate::writes::WriteId;
-use crate::{
-    Client, DecodeError, Entry, Follow, IntoBytes, KeyRange, KeyValue, Reflector, Result, Update,
-};
+use crate::{DecodeError, Entry, Follow, IntoBytes, KeyRange, KeyValue, Reflector, Result, Update};
 
 /// Keys that must be run again.
 pub(super) enum Rerun {
     All,
-    /// All keys, because changes were missed. The difference lacks a key that a handler created and somebody else deleted.
-    Gap,
-    /// These, unless they have made the write themselves.
-    Keys(Vec<Bytes>, WriteId),
+    Keys(Vec<Bytes>),
 }
 
 /// Has an item whenever keys must be run again. An error ends the controller.
@@ -37,7 +31,7 @@ impl<'a, T: Send + Sync + 'static, S> Controller<'a, T, S> {
     /// The key `blog` owns the key `blog` of the other collection, and those that begin with `blog/`. For other
     /// relations, use [`watches`](Self::watches).
     ///
-    /// A key's [own writes](crate::controller#own-writes) don't count, nor does a put that changes neither the value nor
+    /// That includes the key's [own writes](crate::controller#own-writes), but no put that changes neither the value nor
     /// the lease.
     ///
     /// Owned keys are not deleted with their owner: do that in the [cleanup](Self::run_with_cleanup) and at the
@@ -52,7 +46,7 @@ impl<'a, T: Send + Sync + 'static, S> Controller<'a, T, S> {
                 value: (),
             })
         });
-        self.related(owned.client.clone(), updates, |entry, _| {
+        self.related(updates, |entry, _| {
             let key = entry.key();
             let ends = key
                 .iter()
@@ -98,7 +92,7 @@ impl<'a, T: Send + Sync + 'static, S> Controller<'a, T, S> {
         F: Fn(&Entry<U>, &Reflector<Entry<T>>) -> K + Send + Sync + 'a,
         K: IntoIterator<Item: IntoBytes>,
     {
-        self.related(other.client.clone(), other.follow(), move |entry, own| {
+        self.related(other.follow(), move |entry, own| {
             keys(entry, own)
                 .into_iter()
                 .map(IntoBytes::into_bytes)
@@ -108,14 +102,12 @@ impl<'a, T: Send + Sync + 'static, S> Controller<'a, T, S> {
 
     fn related<U: Send + 'static>(
         mut self,
-        client: Client,
         mut updates: Follow<Decoded<U>>,
         keys: impl Fn(&Entry<U>, &Reflector<Entry<T>>) -> Vec<Bytes> + Send + Sync + 'a,
     ) -> Self {
         self.related.push(Box::new(move |own| {
             Box::pin(async move {
                 let mut other = OtherKeys {
-                    client,
                     entries: HashMap::new(),
                 };
                 updates
@@ -134,7 +126,6 @@ type Decoded<U> = std::result::Result<Entry<U>, DecodeError>;
 
 /// The last good entries of a related collection.
 struct OtherKeys<U> {
-    client: Client,
     entries: HashMap<Bytes, Entry<U>>,
 }
 
@@ -174,12 +165,13 @@ impl<U> OtherKeys<U> {
                 self.entries.clear();
                 return Some(Rerun::All);
             }
-            Update::Gap(_) => return Some(Rerun::Gap),
+            // The difference lacks a key that a handler created and somebody else deleted.
+            Update::Gap(_) => return Some(Rerun::All),
             Update::Synced(_) => return None,
         };
         let entries = old.iter().chain(self.entries.get(pair.key()));
         match caught_call(|| entries.flat_map(keys).collect()) {
-            Ok(keys) => Some(Rerun::Keys(keys, self.client.write_id(pair.mod_revision()))),
+            Ok(keys) => Some(Rerun::Keys(keys)),
             Err(error) => {
                 tracing::warn!(%error, "the keys for a related change are unknown, so all are run");
                 Some(Rerun::All)

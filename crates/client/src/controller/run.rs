@@ -5,10 +5,9 @@ use bytes::Bytes;
 use futures_util::stream::FuturesUnordered;
 use futures_util::{FutureExt as _, StreamExt as _};
 use stentor_proto::debug_fields;
-use tokio::time::{Instant, sleep, timeout};
+use tokio::time::{Instant, sleep};
 
 use crate::controller::builder::{OnStart, Reruns, Shutdown};
-use crate::controller::own_writes::OwnWrites;
 use crate::controller::related::{Related, Rerun};
 use crate::controller::schedule::{Outcome, Run, Schedule};
 use crate::controller::{Controller, RunResult};
@@ -17,13 +16,9 @@ use crate::reason::{BoxError, describe};
 use crate::reflector::Changed;
 use crate::transport::{Random, bounded, caught, runtime, sleep_until};
 use crate::typed::Collection;
-use crate::writes::{self, Write};
 use crate::{
     Backoff, Client, Entry, Error, ErrorKind, Leadership, Reflector, Result, Snapshot, Subscription,
 };
-
-/// Maximum time for which a run waits until the copy has its write.
-const OWN_WRITE_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Time in which the copy usually catches up after an election.
 const CATCH_UP_TIME: Duration = Duration::from_secs(1);
@@ -367,14 +362,19 @@ impl<T: Send + Sync + 'static> Term<T> {
                 .map(|entry| (entry.pair().key().clone(), entry.clone())),
         );
         let mut runs = FuturesUnordered::new();
-        let mut own = OwnWrites::default();
         // Result of the controller, once it has stopped starting runs.
         let mut ending = (&mut *shutdown).now_or_never().map(Ok);
         loop {
             if ending.is_none() {
                 while let Some(run) = schedule.next_run(Instant::now()) {
-                    own.started(run.key.clone());
-                    runs.push(self.record(client, execute(run, self.leadership())));
+                    if schedule.begins_to_loop(&run.key) {
+                        tracing::warn!(
+                            key = client.namespace.text(&run.key),
+                            "a key changes with each of its runs: unless others keep writing it, the handler \
+                             triggers itself, and should write only what differs"
+                        );
+                    }
+                    runs.push(execute(run, self.leadership()));
                 }
             } else if let Some(result) = ending.take_if(|_| runs.is_empty()) {
                 return End::Final(result);
@@ -384,28 +384,21 @@ impl<T: Send + Sync + 'static> Term<T> {
                 // Cancels all runs, since another leader may start.
                 () = &mut lost => return ending.map_or(End::Lost, End::Final),
                 () = &mut *shutdown, if ending.is_none() => ending = Some(Ok(())),
-                Some((key, outcome, writes)) = runs.next(), if !runs.is_empty() => {
-                    // The next run may start at once, and needs the value that this one wrote.
-                    if let Some(Ok(changed)) = changes.take().now_or_never() {
-                        apply(schedule, &mut own, client, changed);
-                    }
-                    if own.finished(&key, writes.iter().map(|write| write.id), Instant::now()) {
-                        schedule.rerun(&key, Instant::now());
+                Some((key, outcome)) = runs.next(), if !runs.is_empty() => {
+                    // The next run may start at once, and should get the newest value.
+                    if let Some(Ok(changed)) = changes.changed().now_or_never() {
+                        apply(schedule, changed);
                     }
                     schedule.finished(&key, outcome, Instant::now(), random);
                 }
-                changed = changes.take(), if ending.is_none() => match changed {
-                    Ok(changed) => apply(schedule, &mut own, client, changed),
+                changed = changes.changed(), if ending.is_none() => match changed {
+                    Ok(changed) => apply(schedule, changed),
                     Err(error) => ending = Some(Err(error)),
                 },
                 Some(rerun) = reruns.next(), if ending.is_none() => match rerun {
                     Ok(Rerun::All) => schedule.rerun_all(Instant::now()),
-                    Ok(Rerun::Gap) => {
-                        own.forget();
-                        schedule.rerun_all(Instant::now());
-                    }
-                    Ok(Rerun::Keys(keys, write)) => {
-                        for key in keys.iter().filter(|key| own.changed(key, write)) {
+                    Ok(Rerun::Keys(keys)) => {
+                        for key in &keys {
                             schedule.rerun(key, Instant::now());
                         }
                     }
@@ -414,35 +407,6 @@ impl<T: Send + Sync + 'static> Term<T> {
                 () = sleep_until(schedule.wake()), if ending.is_none() => {}
             }
         }
-    }
-
-    /// Adds its writes to the result of a run. If it has written its own key, waits until the copy has that. Otherwise the
-    /// next run could get the old value, lose a conditional write, and wait for a change that is ignored.
-    async fn record(
-        &self,
-        client: &Client,
-        run: impl Future<Output = (Bytes, Outcome)>,
-    ) -> (Bytes, Outcome, Vec<Write>) {
-        let ((key, outcome), mut writes) = writes::recorded(run).await;
-        let stored = client.namespace.absolute(&key);
-        let is_to_key = |write: &Write| {
-            write.id == client.write_id(write.id.revision) && write.keys.contains(&stored)
-        };
-        let newest = writes
-            .iter()
-            .filter(|write| is_to_key(write))
-            .map(|write| write.id.revision)
-            .max();
-        if let Some(revision) = newest
-            && !matches!(
-                timeout(OWN_WRITE_TIMEOUT, self.copy.wait_for(revision)).await,
-                Ok(Ok(()))
-            )
-        {
-            // The key runs again when the change arrives.
-            writes.retain(|write| !is_to_key(write));
-        }
-        (key, outcome, writes)
     }
 
     /// Calls the program's function for the start until it succeeds. Returns the content that it has seen, and all later
@@ -539,29 +503,15 @@ async fn compare<V>(copy: &Reflector<V>) {
     }
 }
 
-fn apply<V>(
-    schedule: &mut Schedule<Arc<V>>,
-    own: &mut OwnWrites,
-    client: &Client,
-    changed: Changed<V>,
-) {
+fn apply<V>(schedule: &mut Schedule<Arc<V>>, changed: Changed<V>) {
     let now = Instant::now();
-    let mut values = Vec::from_iter(changed.values);
+    let mut values = Vec::from_iter(changed);
     // Deletions come first, because new keys may depend on their cleanup.
     values.sort_by_key(|(_, value)| value.is_some());
     for (key, value) in values {
         match value {
             None => schedule.removed(&key, now),
-            Some(value) if changed.writes.is_some() => schedule.refresh(key, value, now),
             Some(value) => schedule.changed(key, value, now),
-        }
-    }
-    let Some(writes) = changed.writes else {
-        return own.forget();
-    };
-    for (key, revision) in writes {
-        if own.changed(&key, client.write_id(revision)) {
-            schedule.rerun(&key, now);
         }
     }
 }

@@ -13,6 +13,12 @@ use crate::transport::{Backoff, Pauses, Random};
 /// fails would run in a tight loop.
 const CHANGE_DELAY: Duration = Duration::from_millis(100);
 
+/// Time after a run in which a change may be its *echo*: the event of a write that the run has made.
+const ECHO_TIME: Duration = Duration::from_millis(100);
+
+/// Number of runs in a row, each caused by an echo, that suggests a loop. State machines rarely have that many steps.
+const LOOP_RUNS: u32 = 50;
+
 /// Keys with their newest values, and when each is run. `V` is the value of a key.
 pub(super) struct Schedule<V> {
     keys: BTreeMap<Bytes, Slot<V>>,
@@ -37,6 +43,17 @@ struct Slot<V> {
     failures: u32,
     /// Delays between retries; `None` without failures.
     pauses: Option<Box<Pauses>>,
+    echo: Echo,
+    /// Number of runs in a row that an echo has caused.
+    echoed_runs: u32,
+}
+
+/// Whether a key has changed during its last run or just after it.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Echo {
+    None,
+    PossibleUntil(Instant),
+    Seen,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -131,14 +148,6 @@ impl<V: Clone> Schedule<V> {
         }
     }
 
-    /// Records a new value without running the key again. A new key is run in any case.
-    pub(super) fn refresh(&mut self, key: Bytes, value: V, now: Instant) {
-        match self.keys.get_mut(&key) {
-            Some(slot) if slot.exists => slot.value = value,
-            _ => self.changed(key, value, now),
-        }
-    }
-
     /// Records that a key was deleted.
     pub(super) fn removed(&mut self, key: &Bytes, now: Instant) {
         let Some(slot) = self.keys.get_mut(key) else {
@@ -192,6 +201,10 @@ impl<V: Clone> Schedule<V> {
             changed: false,
         };
         slot.handled = true;
+        slot.echoed_runs = match std::mem::replace(&mut slot.echo, Echo::None) {
+            Echo::Seen => slot.echoed_runs.saturating_add(1),
+            Echo::None | Echo::PossibleUntil(_) => 0,
+        };
         self.running += 1;
         Some(Run {
             value: slot.value.clone(),
@@ -199,6 +212,13 @@ impl<V: Clone> Schedule<V> {
             failures: slot.failures,
             key,
         })
+    }
+
+    /// Returns whether the current run of a key is the first that looks like part of a loop.
+    pub(super) fn begins_to_loop(&self, key: &Bytes) -> bool {
+        self.keys
+            .get(key)
+            .is_some_and(|slot| slot.echoed_runs == LOOP_RUNS)
     }
 
     /// Records the end of a run.
@@ -218,6 +238,12 @@ impl<V: Clone> Schedule<V> {
             return;
         };
         self.running -= 1;
+        slot.echo = if changed {
+            Echo::Seen
+        } else {
+            Echo::PossibleUntil(now + ECHO_TIME)
+        };
+
         if outcome == Outcome::Failed {
             slot.failures = slot.failures.saturating_add(1);
             let pause = slot
@@ -254,6 +280,8 @@ impl<V: Clone> Schedule<V> {
             phase: Phase::Idle,
             failures: 0,
             pauses: None,
+            echo: Echo::None,
+            echoed_runs: 0,
         };
         self.keys.insert(key.clone(), slot);
         self.make_ready(&key);
@@ -264,6 +292,10 @@ impl<V: Clone> Schedule<V> {
         let Some(slot) = self.keys.get_mut(key) else {
             return;
         };
+        if matches!(slot.echo, Echo::PossibleUntil(until) if now <= until) {
+            slot.echo = Echo::Seen;
+        }
+
         match slot.phase {
             Phase::Idle => self.make_ready(key),
             Phase::Ready { .. } => {}
@@ -365,6 +397,22 @@ mod tests {
         assert_eq!(test.start(), run("a", 3, true));
         test.finish("a", Outcome::Done);
         assert_eq!((test.start(), test.schedule.wake()), (None, None));
+    }
+
+    #[test]
+    fn only_changes_right_after_each_run_look_like_a_loop() {
+        for (delay, expected) in [(ECHO_TIME, 1), (SECOND, 0)] {
+            let mut test = Test::new(1, 1);
+            let mut warnings = 0;
+            for value in 0..3 * LOOP_RUNS {
+                test.change("a", value.into());
+                test.start().unwrap();
+                warnings += u32::from(test.schedule.begins_to_loop(&"a".into()));
+                test.finish("a", Outcome::Done);
+                test.now += delay;
+            }
+            assert_eq!(warnings, expected);
+        }
     }
 
     #[test]

@@ -220,13 +220,9 @@ impl PutPrev {
     async fn send(self) -> Result<Written> {
         let Put { client, op } = self.0;
         let request = client.namespace.put(op)?;
-        #[cfg(feature = "controller")]
-        let key = request.key.clone();
         let response = client.core.write(request).await?.response;
         let revision = revision(response.header.unwrap_or_default().revision);
         client.core.newest_revision.observe(revision);
-        #[cfg(feature = "controller")]
-        client.record_write(revision, [key]);
         Ok(Written {
             revision,
             prev: response.prev_kv.map(|pair| client.namespace.pair(pair)),
@@ -260,10 +256,6 @@ impl Delete {
                 .response;
             let deleted = client.namespace.deleted(response);
             client.core.newest_revision.observe(deleted.revision);
-            #[cfg(feature = "controller")]
-            if deleted.count > 0 {
-                client.record_write(deleted.revision, []);
-            }
             return Ok(deleted);
         }
         // A segment consists of two intervals. A transaction deletes them atomically.

@@ -9,9 +9,6 @@ use bytes::Bytes;
 
 use crate::{DecodeError, Error, KeyValue, Result, Revision, Snapshot};
 
-/// Maximum number of single writes that are kept for a subscriber.
-const WRITES: usize = 1024;
-
 /// Content of a range at one revision.
 pub(super) struct Store<V> {
     /// The last good value of each key.
@@ -35,29 +32,15 @@ pub(super) enum Op<V> {
     Delete(Bytes),
 }
 
-/// The source of changes.
-#[derive(Clone, Copy, PartialEq)]
-pub(super) enum Source {
-    Revision,
-    List,
-}
-
 #[derive(Default)]
 struct Subscriber {
     /// Keys that have changed, and whether the subscriber has them. Bounded by its keys plus those of the copy.
     changed: BTreeMap<Bytes, bool>,
-    writes: Vec<(Bytes, Revision)>,
-    has_missed_writes: bool,
     waker: Option<Waker>,
 }
 
-/// The changes that a subscriber has not taken yet.
-pub(crate) struct Changed<V> {
-    /// The current values; `None` for deleted keys.
-    pub(crate) values: BTreeMap<Bytes, Option<Arc<V>>>,
-    /// The writes that led to them; `None` after a gap, or if there were too many.
-    pub(crate) writes: Option<Vec<(Bytes, Revision)>>,
-}
+/// The current values of the keys that have changed for a subscriber; `None` for deleted keys.
+pub(crate) type Changed<V> = BTreeMap<Bytes, Option<Arc<V>>>;
 
 impl<V> Store<V> {
     pub(super) fn new(pair: fn(&V) -> &KeyValue) -> Store<V> {
@@ -73,7 +56,7 @@ impl<V> Store<V> {
     }
 
     /// Moves the copy to a revision, which is a lower one if the store went back in time.
-    pub(super) fn apply(&mut self, ops: Vec<Op<V>>, revision: Revision, source: Source) {
+    pub(super) fn apply(&mut self, ops: Vec<Op<V>>, revision: Revision) {
         self.revision = revision;
         for op in ops {
             match op {
@@ -83,9 +66,6 @@ impl<V> Store<V> {
                 Op::Invalid(error) => drop(self.invalid.insert(error.pair().key().clone(), error)),
                 Op::Delete(key) => self.set(key, None),
             }
-        }
-        for subscriber in self.subscribers.values_mut() {
-            subscriber.has_missed_writes |= source == Source::List;
         }
         self.wake();
     }
@@ -98,11 +78,6 @@ impl<V> Store<V> {
             let has_key = *subscriber.changed.entry(key.clone()).or_insert(existed);
             if !has_key && value.is_none() {
                 subscriber.changed.remove(&key);
-            }
-            if subscriber.writes.len() < WRITES {
-                subscriber.writes.push((key.clone(), self.revision));
-            } else {
-                subscriber.has_missed_writes = true;
             }
         }
         self.values.extend(value.map(|value| (key, value)));
@@ -139,13 +114,8 @@ impl<V> Store<V> {
         cx: &Context<'_>,
     ) -> Poll<Result<Changed<V>>> {
         let subscriber = self.subscribers.entry(id).or_default();
-        let Subscriber {
-            changed,
-            writes,
-            has_missed_writes,
-            ..
-        } = std::mem::take(subscriber);
-        if changed.is_empty() && !has_missed_writes {
+        let changed = std::mem::take(&mut subscriber.changed);
+        if changed.is_empty() {
             subscriber.waker = Some(cx.waker().clone());
             return self
                 .ended
@@ -156,10 +126,7 @@ impl<V> Store<V> {
             .keys()
             .map(|key| (key.clone(), self.get(key).cloned()))
             .collect();
-        Poll::Ready(Ok(Changed {
-            values,
-            writes: (!has_missed_writes).then_some(writes),
-        }))
+        Poll::Ready(Ok(values))
     }
 
     pub(super) fn revision(&self) -> Revision {

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 use stentor_proto::debug_fields;
 
-use crate::reflector::store::{Changed, SubscriberId};
+use crate::reflector::store::SubscriberId;
 use crate::{KeyValue, Reflector, Result, Snapshot};
 
 /// Tells which keys of a [`Reflector`]'s copy have changed; see [`Reflector::subscribe`]. It keeps the reflector running.
@@ -43,15 +43,6 @@ impl<V> Subscription<V> {
     /// # Cancel safety
     /// This method is cancel safe.
     pub async fn changed(&mut self) -> Result<BTreeMap<Bytes, Option<Arc<V>>>> {
-        loop {
-            let values = self.take().await?.values;
-            if !values.is_empty() {
-                return Ok(values);
-            }
-        }
-    }
-
-    pub(crate) async fn take(&mut self) -> Result<Changed<V>> {
         poll_fn(|cx| self.reflector.shared().write().poll_take(self.id, cx)).await
     }
 }

@@ -14,7 +14,7 @@ use crate::reason::describe;
 use crate::reflector::ReflectBuilder;
 use crate::reflector::shared::SharedCopy;
 use crate::reflector::status::SyncState;
-use crate::reflector::store::{Op, Source};
+use crate::reflector::store::Op;
 use crate::transport::sleep_until;
 use crate::{Error, KeyValue, Result, Update, WatchControl};
 
@@ -31,6 +31,13 @@ pub(super) struct Task<V> {
     stale: BTreeSet<Bytes>,
     source: Source,
     watch: Option<WatchControl>,
+}
+
+/// The source of the staged changes.
+#[derive(Clone, Copy, PartialEq)]
+enum Source {
+    Revision,
+    List,
 }
 
 impl<V> Task<V> {
@@ -110,11 +117,9 @@ impl<V> Task<V> {
                 self.staged.extend(gone.into_iter().map(Op::Delete));
 
                 let source = std::mem::replace(&mut self.source, Source::Revision);
-                self.shared.write().apply(
-                    std::mem::take(&mut self.staged),
-                    position.revision(),
-                    source,
-                );
+                self.shared
+                    .write()
+                    .apply(std::mem::take(&mut self.staged), position.revision());
                 if source == Source::List {
                     self.shared.publish(SyncState::listed);
                 }

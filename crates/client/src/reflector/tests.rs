@@ -8,7 +8,7 @@ use stentor_proto::mvccpb;
 
 use crate::keyspace::{Namespace, revision};
 use crate::reflector::status::SyncState;
-use crate::reflector::store::{Op, Source, Store};
+use crate::reflector::store::{Op, Store};
 use crate::transport::Random;
 use crate::{DecodeError, Error, ErrorKind, KeyValue};
 
@@ -29,7 +29,6 @@ fn the_copy_and_its_subscribers_follow_the_store() {
     let mut good = BTreeMap::new();
     let mut subscribers =
         [1, 30, 2500].map(|interval| (interval, store.subscribe().0, BTreeMap::new()));
-    let mut overflows = 0;
     for at in 1..=10_000 {
         let pair = pair((random.next() % 20).to_string(), at);
         let key = pair.key().clone();
@@ -46,7 +45,7 @@ fn the_copy_and_its_subscribers_follow_the_store() {
                 Op::Put(pair)
             }
         };
-        store.apply(vec![op], revision(at), Source::Revision);
+        store.apply(vec![op], revision(at));
         let snapshot = store.snapshot();
         assert!(snapshot.iter().map(|pair| &**pair).eq(good.values()));
         let invalid = stored
@@ -61,19 +60,11 @@ fn the_copy_and_its_subscribers_follow_the_store() {
         {
             if let Poll::Ready(changed) = store.poll_take(*id, &Context::from_waker(Waker::noop()))
             {
-                let changed = changed.unwrap();
-                overflows += usize::from(changed.writes.is_none());
-                for (key, value) in changed.values {
+                for (key, value) in changed.unwrap() {
                     assert_ne!(
                         has.remove(&key).as_ref(),
                         value.as_deref(),
                         "{key:?} has not changed"
-                    );
-                    assert!(
-                        changed
-                            .writes
-                            .as_ref()
-                            .is_none_or(|writes| writes.iter().any(|write| write.0 == key))
                     );
                     has.extend(value.map(|value| (key, (*value).clone())));
                 }
@@ -81,7 +72,6 @@ fn the_copy_and_its_subscribers_follow_the_store() {
             assert_eq!(*has, good);
         }
     }
-    assert_eq!(overflows, 4, "each time for the slowest subscriber");
 }
 
 #[test]
@@ -92,7 +82,6 @@ fn ranges_select_the_keys_between_their_bounds() {
             .map(|key| Op::Put(pair(key, 1)))
             .into(),
         revision(1),
-        Source::List,
     );
     let keys = |range: (Bound<&str>, Bound<&str>)| {
         store

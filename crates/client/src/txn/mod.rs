@@ -183,8 +183,6 @@ impl Txn {
         if is_fenced {
             request = fence::wrap(request, &self.client.fences)?;
         }
-        #[cfg(feature = "controller")]
-        let keys = crate::writes::put_keys(&request);
         let completed = self.client.core.call(Purpose::Call, retry, request).await?;
         let Completed {
             response,
@@ -218,10 +216,6 @@ impl Txn {
             });
         };
         self.client.core.newest_revision.observe(outcome.revision);
-        #[cfg(feature = "controller")]
-        if crate::writes::has_written(&outcome) {
-            self.client.record_write(outcome.revision, keys);
-        }
         Ok(CompletedTxn {
             outcome,
             maybe_applied_before,

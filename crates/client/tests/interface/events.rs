@@ -113,3 +113,23 @@ async fn failed_runs_are_logged_with_their_causes() {
         () = until(|| log.contains("error=starting the job: disk full")) => {}
     }
 }
+
+#[tokio::test(start_paused = true)]
+async fn a_key_that_keeps_triggering_itself_is_logged_once() {
+    let (log, _listening) = listen();
+    let server = TestServer::start().await;
+    server.put("/jobs/a", "1").await;
+    let jobs = server.client().json::<u32>("/jobs/");
+
+    let controller = jobs.controller().run(async |_, _| -> RunResult {
+        jobs.update("a", |runs| *runs = (*runs + 1).min(60)).await?;
+        Ok(Next::on_change())
+    });
+    tokio::select! {
+        ended = controller => panic!("{ended:?}"),
+        () = until(|| server.revision() > 60) => {}
+    }
+
+    let warning = "triggers itself, and should write only what differs key=\"/jobs/a\"";
+    assert_eq!(log.0.lock().unwrap().matches(warning).count(), 1);
+}

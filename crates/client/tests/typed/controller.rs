@@ -140,7 +140,7 @@ async fn the_example_repairs_its_routes_and_is_fenced() {
         is("http://a:1", server.delete("/routes/blog").await).await;
         is("http://a:1", server.put("/routes/blog", "typo").await).await;
 
-        // The controller's own writes cause no further runs.
+        // Writing the same route again causes no further run.
         tokio::time::sleep(Duration::from_secs(1)).await;
         let settled = server.revision();
         tokio::time::sleep(Duration::from_secs(1)).await;
@@ -212,11 +212,10 @@ async fn related_keys_run_the_keys_that_they_belong_to() {
     }
 }
 
-/// Runs a controller of `/jobs/` that owns `/parts/`, and returns the values of all runs. `others` runs once it is idle.
+/// Runs a controller of `/jobs/` that owns `/parts/`, and returns the values of all runs.
 async fn runs_of(
     server: &TestServer,
     handler: impl Fn(Client, u32) -> futures_util::future::BoxFuture<'static, RunResult> + Sync,
-    others: impl Future,
 ) -> Vec<u32> {
     server.put("/jobs/a", "1").await;
     let client = server.client();
@@ -231,92 +230,36 @@ async fn runs_of(
         assert!(runs.lock().unwrap().len() < 10);
         handler(client.clone(), **job)
     });
-    let script = async {
-        tokio::time::sleep(Duration::from_secs(100)).await;
-        others.await;
-        tokio::time::sleep(Duration::from_secs(100)).await;
-    };
     tokio::select! {
         ended = controller => panic!("{ended:?}"),
-        () = script => runs.lock().unwrap().clone(),
+        () = tokio::time::sleep(Duration::from_secs(100)) => runs.lock().unwrap().clone(),
     }
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_key_is_not_run_again_for_its_own_writes() {
-    let server = TestServer::start().await;
-    let handler = async |client: Client, job: u32| -> RunResult {
-        // Equal sets have different encodings.
-        client
-            .json::<HashSet<u32>>("/parts/")
-            .put("a", &(0..50).collect())
-            .await?;
-        client
-            .txn()
-            .then(txn::nested().then(txn::put("/parts/a/job", job.to_string())))
-            .await?;
-        client.delete("/parts/a/job").await?;
-        client
-            .json::<u32>("/jobs/")
-            .update("a", |job| *job += 1)
-            .await?;
+async fn a_state_machine_advances_by_its_own_writes() {
+    async fn step(client: Client, job: u32) -> RunResult {
+        if job < 4 {
+            client.put("/jobs/a", (job + 1).to_string()).await?;
+        }
         Ok(Next::on_change())
-    };
-    assert_eq!(
-        runs_of(
-            &server,
-            |client, job| Box::pin(handler(client, job)),
-            server.delete("/parts/a")
-        )
-        .await,
-        [1, 2]
-    );
-}
-
-#[tokio::test(start_paused = true)]
-async fn own_writes_do_not_hide_those_of_others() {
-    for key in ["/jobs/a", "/parts/a"] {
-        let server = TestServer::start().await;
-        let other = server.client();
-        let handler =
-            async |client: Client, other: Client, key: &'static str, job: u32| -> RunResult {
-                if job == 1 {
-                    other.put(key, "2").await?;
-                    // These change nothing, so their responses have the revision of the other's write.
-                    client.delete("/parts/none").await?;
-                    client.create(key, "0").await?;
-                    client.put("/jobs/a", "3").await?;
-                }
-                Ok(Next::on_change())
-            };
-        let runs = runs_of(
-            &server,
-            |client, job| Box::pin(handler(client, other.clone(), key, job)),
-            async {},
-        )
-        .await;
-        assert_eq!(runs, [1, 3], "{key}");
     }
+    let server = TestServer::start().await;
+
+    let runs = runs_of(&server, |client, job| Box::pin(step(client, job))).await;
+    assert_eq!(runs, [1, 2, 3, 4]);
 }
 
 #[tokio::test(start_paused = true)]
-async fn the_next_run_gets_the_value_that_the_last_one_wrote() {
+async fn a_handler_that_updates_an_owned_key_comes_to_rest() {
+    async fn update(client: Client) -> RunResult {
+        // Equal sets have different encodings.
+        let parts = client.json::<HashSet<u32>>("/parts/");
+        parts.update_or_insert("a", |_| (0..50).collect()).await?;
+        Ok(Next::on_change())
+    }
     let server = TestServer::start().await;
-    let handler = async |client: Client, job: u32| -> RunResult {
-        client.put("/jobs/a", (job + 1).to_string()).await?;
-        Ok(if job < 3 {
-            Next::after(Duration::ZERO)
-        } else {
-            Next::on_change()
-        })
-    };
-    assert_eq!(
-        runs_of(
-            &server,
-            |client, job| Box::pin(handler(client, job)),
-            async {}
-        )
-        .await,
-        [1, 2, 3]
-    );
+
+    let runs = runs_of(&server, |client, _| Box::pin(update(client))).await;
+    assert_eq!(runs, [1, 1]);
 }
