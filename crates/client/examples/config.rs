@@ -33,7 +33,7 @@ pub(crate) async fn run(
     loop {
         let current = settings
             .borrow_and_update()
-            .as_ref()
+            .clone()?
             .map(|settings| settings.value().clone());
         apply(current.unwrap_or_default());
         if settings.changed().await.is_err() {

@@ -25,7 +25,7 @@ pub(crate) struct Site {
 
 struct State {
     routes: Collection<String>,
-    scheme: watch::Receiver<Option<Arc<Entry<String>>>>,
+    scheme: watch::Receiver<Result<Option<Arc<Entry<String>>>>>,
 }
 
 /// Runs until `shutdown` completes. Of several programs, one does the work, and another one takes over if it dies.
@@ -55,7 +55,7 @@ async fn route(site: Arc<Entry<Site>>, context: Context<State>) -> Result<Next> 
     let State { routes, scheme } = context.state();
     let scheme = scheme
         .borrow()
-        .as_ref()
+        .clone()?
         .map_or_else(|| "http".to_owned(), |scheme| scheme.value().clone());
     // The server refuses this write if another program has become the leader, however late it arrives.
     context

@@ -25,14 +25,17 @@ pub(crate) async fn run(
     mut show: impl FnMut(Vec<String>),
 ) -> stentor_client::Result<()> {
     // Registers the instance again if its lease has expired during an outage.
-    let _registration = client
+    let registration = client
         .register(format!("{INSTANCES}{name}"), address)
         .ttl(TTL)
         .await?;
     let instances = client.reflect(KeyRange::prefix(INSTANCES)).start();
     let (_, mut changes) = instances.subscribe();
     loop {
-        changes.changed().await?;
+        tokio::select! {
+            changed = changes.changed() => changed?,
+            error = registration.failed() => return Err(error),
+        };
         show(
             instances
                 .snapshot()

@@ -513,6 +513,13 @@ debug_fields!(Error {
     attempts: 0.attempts,
 });
 
+/// Lets generic code treat it like `anyhow::Error` and boxed errors.
+impl AsRef<dyn std::error::Error + Send + Sync> for Error {
+    fn as_ref(&self) -> &(dyn std::error::Error + Send + Sync + 'static) {
+        self
+    }
+}
+
 impl std::error::Error for Error {
     fn source(&self) -> Option<&(dyn std::error::Error + 'static)> {
         self.0

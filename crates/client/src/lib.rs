@@ -88,6 +88,26 @@
 //! **How do I test my program?** The crate `stentor-testkit` runs a server inside a test. It can disconnect clients,
 //! lose responses, expire leases and compact history, and with tokio's paused clock timeouts take no time.
 //!
+//! # Errors in the background
+//!
+//! Whatever keeps running retries by itself, and logs its failures. An error that *needs an operator* also reaches your program:
+//!
+//! | error | at the start | later |
+//! |---|---|---|
+//! | an outage, a full store | never | never |
+//! | a refused certificate, or a refused token from [`credentials_from`](ClientBuilder::credentials_from) | at once | never: the client waits for a new one |
+//! | [`PermissionDenied`](ErrorKind::PermissionDenied), [`OtherCluster`](ErrorKind::OtherCluster) | at once | if it lasts 10 s |
+//! | a wrong fixed password or token, an invalid request | at once | at once |
+//! | any other | if it lasts 10 s | if it lasts 10 s |
+//!
+//! | what runs | reports it | and then |
+//! |---|---|---|
+//! | [`follow`](Client::follow), `observe` | as an item | keeps trying |
+//! | a [`Reflector`] | from [`failed`](Reflector::failed), [`Subscription::changed`], and calls that wait | keeps trying |
+//! | [`latest`](Client::latest) | in place of the value | keeps trying |
+//! | a `Registration` | from `failed` | keeps trying |
+//! | a controller, `lead` | as its result | resigns |
+//!
 //! # Features
 //!
 //! No feature is enabled by default.
@@ -165,6 +185,7 @@
 // | `endpoint` | the address of a member |
 // | `reason` | descriptions of failures that keep their cause |
 // | `fault`, `error` | the failure of one attempt, and how to react to it; the error of a call |
+// | `error_policy` | decides which failures of background work reach the program |
 // | `awaitable` | requests that are sent by awaiting them |
 // | `keyspace` | keys, values, ranges and revisions |
 // | `transport` | calls: endpoints, connections, retries, authentication |
@@ -201,6 +222,7 @@ pub mod discovery;
 mod endpoint;
 mod entry;
 mod error;
+mod error_policy;
 // Public only as the error type of `raw`.
 #[cfg_attr(not(feature = "raw"), allow(dead_code))]
 mod fault;

@@ -160,7 +160,7 @@ impl<'a, T, S> Controller<'a, T, S> {
     /// let limit = client.json::<u32>("/config/").latest("limit").await?;
     /// let controller = client.json::<u32>("/jobs/").controller().rerun_when_changed(&limit);
     /// let run = controller.run(async |job, _| -> stentor_client::Result<Next> {
-    ///     let limit = limit.borrow().as_ref().map_or(10, |limit| *limit.value());
+    ///     let limit = limit.borrow().clone()?.map_or(10, |limit| *limit.value());
     ///     println!("{:?} gets {}", job.key_str(), limit.min(*job.value()));
     ///     Ok(Next::on_change())
     /// });

@@ -11,7 +11,8 @@ use crate::controller::builder::{OnStart, Reruns, Shutdown};
 use crate::controller::related::{Related, Rerun};
 use crate::controller::schedule::{Outcome, Run, Schedule};
 use crate::controller::{Controller, RunResult};
-use crate::coordination::{self, Campaign, is_final};
+use crate::coordination::{self, Campaign};
+use crate::error_policy::ErrorPolicy;
 use crate::reason::{BoxError, describe};
 use crate::reflector::Changed;
 use crate::transport::{Random, bounded, caught, runtime, sleep_until};
@@ -145,8 +146,9 @@ impl<T: Send + Sync + 'static, S: Send + Sync> Controller<'_, T, S> {
     /// in the handler for long computations.
     ///
     /// # Errors
-    /// Returns [`Closed`](ErrorKind::Closed) if the client was closed, [`PermissionDenied`](ErrorKind::PermissionDenied)
-    /// and other permanent errors. Returns [`LeaseLost`](ErrorKind::LeaseLost) if the candidacy is attached to an
+    /// Returns [`Closed`](ErrorKind::Closed) if the client was closed, and an error of a collection or of the election that
+    /// [needs an operator](crate#errors-in-the-background), after the current runs have ended.
+    /// Returns [`LeaseLost`](ErrorKind::LeaseLost) if the candidacy is attached to an
     /// [existing lease](Campaign::lease) and that is lost. Outages and errors of the handler are logged and retried.
     ///
     /// # Cancel safety
@@ -252,11 +254,16 @@ impl<T: Send + Sync + 'static, S: Send + Sync> Controller<'_, T, S> {
             () = &mut work.shutdown => return Ok(()),
             started = start_related(related, &copy, &mut work.reruns) => started?,
         }
+
+        let mut election = campaign
+            .as_ref()
+            .map(|campaign| (campaign, campaign.error_policy()));
         loop {
             let term = tokio::select! {
                 biased;
                 () = &mut work.shutdown => return Ok(()),
-                term = Term::begin(&copy, campaign.as_ref(), &mut work.random) => term?,
+                error = copy.failed() => return Err(error),
+                term = Term::begin(&copy, election.as_mut()) => term?,
                 error = skip(&mut work.reruns) => return Err(error),
             };
             if let End::Final(result) = term.run(&mut work, &execute).await {
@@ -293,33 +300,11 @@ impl<T: Send + Sync + 'static> Term<T> {
     /// Waits until the copy is complete and, if there is an election, until it is won.
     async fn begin(
         copy: &Reflector<Entry<T>>,
-        campaign: Option<&Campaign>,
-        random: &mut Random,
+        election: Option<&mut (&Campaign, ErrorPolicy)>,
     ) -> Result<Term<T>> {
-        let mut pauses = Backoff::default().start();
-        loop {
-            let error = match Term::try_begin(copy, campaign).await {
-                Ok(term) => return Ok(term),
-                Err(error) => error,
-            };
-            if is_final(&error) || campaign.is_some_and(|campaign| campaign.is_ended_by(&error)) {
-                return Err(error);
-            }
-            tracing::warn!(
-                error = format_args!("{error:#}"),
-                "the controller can't start yet, and tries again"
-            );
-            sleep(pauses.after_failure(random)).await;
-        }
-    }
-
-    async fn try_begin(copy: &Reflector<Entry<T>>, campaign: Option<&Campaign>) -> Result<Term<T>> {
         copy.ready().await?;
-        let leadership = match campaign {
-            Some(campaign) => Some(coordination::Term::begin(
-                campaign,
-                lead(copy, campaign).await?,
-            )),
+        let leadership = match election {
+            Some((campaign, errors)) => Some(campaign.win(errors, || lead(copy, campaign)).await?),
             None => None,
         };
         Ok(Term {
@@ -418,7 +403,7 @@ impl<T: Send + Sync + 'static> Term<T> {
         let mut failures = 0_u32;
         let mut pauses = work.backoff.start();
         loop {
-            let (content, mut changes) = self.copy.subscribe();
+            let (content, changes) = self.copy.subscribe();
             let Some(on_start) = &work.on_start else {
                 return Ok((content, changes));
             };
@@ -438,7 +423,7 @@ impl<T: Send + Sync + 'static> Term<T> {
             tokio::select! {
                 biased;
                 () = &mut work.shutdown => return Err(End::Final(Ok(()))),
-                error = ended(&mut changes) => return Err(End::Final(Err(error))),
+                error = self.copy.failed() => return Err(End::Final(Err(error))),
                 () = sleep(pauses.after_failure(&mut work.random)) => {}
             }
         }
@@ -459,15 +444,6 @@ impl<T: Send + Sync + 'static> Term<T> {
     async fn resign(self) {
         if let Some(leadership) = self.leadership {
             leadership.resign().await;
-        }
-    }
-}
-
-/// Waits until the copy has ended, and returns the reason.
-async fn ended<V>(changes: &mut Subscription<V>) -> Error {
-    loop {
-        if let Err(error) = changes.changed().await {
-            return error;
         }
     }
 }
@@ -494,7 +470,7 @@ async fn compare<V>(copy: &Reflector<V>) {
         sleep(CATCH_UP_TIME).await;
         match copy.matches_store().await {
             Ok(()) => return,
-            // Permanent errors also end the copy.
+            // The copy reports errors that need an operator.
             Err(error) => tracing::debug!(
                 error = format_args!("{error:#}"),
                 "the controller can't compare its copy"

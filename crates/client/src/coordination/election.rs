@@ -6,7 +6,7 @@ use std::pin::Pin;
 use std::task::{Context, Poll};
 use std::time::Duration;
 
-use async_stream::try_stream;
+use async_stream::stream;
 use bytes::Bytes;
 use futures_core::Stream;
 use futures_util::StreamExt;
@@ -212,7 +212,7 @@ impl Leadership {
 }
 
 impl Observation {
-    /// Returns the current leader first, then each change. An error is the last item.
+    /// Returns the current leader first, then each change. Errors are those of [`Follow::next`].
     ///
     /// # Cancel safety
     /// This method is cancel safe.
@@ -249,17 +249,18 @@ fn leaders(
             .min_by_key(|pair| pair.create_revision())
             .cloned()
     };
-    try_stream! {
+    stream! {
         let mut leader = first(&candidates);
-        yield leader.clone();
+        yield Ok(leader.clone());
         while let Some(update) = updates.next().await {
-            match update? {
+            match update {
                 // The whole pair is compared: revisions alone are ambiguous if the store was replaced.
-                Update::Synced(_) if first(&candidates) != leader => {
+                Ok(Update::Synced(_)) if first(&candidates) != leader => {
                     leader = first(&candidates);
-                    yield leader.clone();
+                    yield Ok(leader.clone());
                 }
-                update => apply(&mut candidates, update),
+                Ok(update) => apply(&mut candidates, update),
+                Err(error) => yield Err(error),
             }
         }
     }

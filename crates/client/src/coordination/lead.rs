@@ -1,9 +1,14 @@
 //! Leads whenever the election is won, for tasks that campaign again after a loss.
 
+use std::error::Error as StdError;
 use std::sync::Arc;
 use std::time::Duration;
 
+use tokio::time::Instant;
+
 use crate::coordination::election::Campaign;
+use crate::error_policy::ErrorPolicy;
+use crate::reason::{chain, describe};
 use crate::{Client, Error, ErrorKind, Leadership, Result};
 
 /// Maximum time to wait for a resignation. It continues in the background, and `Client::close` waits for it, so both
@@ -52,15 +57,17 @@ impl Campaign {
     /// clone of the [`Leadership`] doesn't keep it.
     ///
     /// # Errors
-    /// Returns errors of the candidacy that need a change of the configuration, such as
-    /// [`PermissionDenied`](ErrorKind::PermissionDenied), and [`Closed`](ErrorKind::Closed). Returns
+    /// Returns an error of the candidacy that [needs an operator](crate#errors-in-the-background),
+    /// and [`Closed`](ErrorKind::Closed). Returns
     /// [`LeaseLost`](ErrorKind::LeaseLost) if the candidacy is attached to an [existing lease](Self::lease) and that is
     /// lost. All others are retried with backoff.
     ///
     /// If the function fails with an error that is [retryable](Error::is_retryable) or
     /// [ambiguous](Error::may_have_applied), or with [`LeaseLost`](ErrorKind::LeaseLost), this resigns and campaigns
-    /// again. Other errors of the function are returned. To return errors of your own, let the function return
-    /// `Ok(Err(error))`.
+    /// again. That also holds for an error that has one of these among its causes. Other errors are returned.
+    ///
+    /// The function's error type may be [`Error`], `anyhow::Error`, `Box<dyn Error + Send + Sync>`, or your own with
+    /// the two conversions that these have.
     ///
     /// # Cancel safety
     /// If the future is dropped, the function is cancelled, and the leadership or candidacy ends in the background.
@@ -68,51 +75,78 @@ impl Campaign {
         clippy::manual_async_fn,
         reason = "the future is `Send` whatever the function borrows"
     )]
-    pub fn lead<W, F, R>(self, work: W) -> impl Future<Output = Result<R>> + Send
+    pub fn lead<W, F, R, E>(self, work: W) -> impl Future<Output = std::result::Result<R, E>> + Send
     where
         W: Fn(Arc<Leadership>) -> F + Send + Sync,
-        F: Future<Output = Result<R>> + Send,
+        F: Future<Output = std::result::Result<R, E>> + Send,
         R: Send,
+        // Converting an `anyhow::Error` into a box would hide the type of the error in it.
+        E: From<Error> + AsRef<dyn StdError + Send + Sync> + Send,
     {
         async move {
-            let mut pauses = self.election.client.core.backoff.start();
+            let client = &self.election.client;
+            let mut pauses = client.core.backoff.start();
+            let mut errors = self.error_policy();
             loop {
-                let error = match self.clone().await {
-                    Ok(leadership) => {
-                        let term = Term::begin(&self, leadership);
-                        let worked = tokio::select! {
-                            biased;
-                            () = term.lost() => continue,
-                            worked = work(term.leadership.clone()) => worked,
-                        };
-                        term.resign().await;
-                        match worked {
-                            Err(error) if may_succeed_later(&error) => error,
-                            worked => return worked,
-                        }
-                    }
-                    Err(error) if self.is_ended_by(&error) => return Err(error),
-                    Err(error) => error,
+                let term = self.win(&mut errors, || self.clone().into_future()).await?;
+                let worked = tokio::select! {
+                    biased;
+                    () = term.lost() => continue,
+                    worked = work(term.leadership.clone()) => worked,
                 };
-                let election = self.election.client.namespace.text(&self.election.name);
-                tracing::warn!(
-                    election,
-                    error = format_args!("{error:#}"),
-                    "campaigning again"
-                );
-                self.election.client.core.back_off(&mut pauses).await;
+                term.resign().await;
+
+                match worked {
+                    Err(error) if may_succeed_later(error.as_ref()) => tracing::warn!(
+                        election = client.namespace.text(&self.election.name),
+                        error = %describe(error.as_ref()),
+                        "campaigning again"
+                    ),
+                    worked => return worked,
+                }
+                client.core.back_off(&mut pauses).await;
             }
         }
     }
 
-    /// Returns whether another attempt can't succeed after this error.
-    pub(crate) fn is_ended_by(&self, error: &Error) -> bool {
-        is_final(error) || (error.kind() == ErrorKind::LeaseLost && self.session.is_over())
+    pub(crate) fn error_policy(&self) -> ErrorPolicy {
+        let election = self.election.client.namespace.text(&self.election.name);
+        ErrorPolicy::new(format!("campaigning for {election}"))
+    }
+
+    /// Repeats an attempt to win the election, until it succeeds or its error must reach the program.
+    pub(crate) async fn win<F>(
+        &self,
+        errors: &mut ErrorPolicy,
+        attempt: impl Fn() -> F,
+    ) -> Result<Term>
+    where
+        F: Future<Output = Result<Leadership>>,
+    {
+        let core = &self.election.client.core;
+        let mut pauses = core.backoff.start();
+        loop {
+            let begun = Instant::now();
+            match attempt().await {
+                Ok(leadership) => {
+                    errors.succeeded();
+                    return Ok(Term::begin(self, leadership));
+                }
+                Err(error) if error.kind() == ErrorKind::LeaseLost && self.session.is_over() => {
+                    return Err(error);
+                }
+                Err(error) => {
+                    errors.waited(begun.elapsed());
+                    errors.failed(&error, Instant::now())?;
+                }
+            }
+            core.back_off(&mut pauses).await;
+        }
     }
 }
 
 impl Term {
-    pub(crate) fn begin(campaign: &Campaign, leadership: Leadership) -> Term {
+    fn begin(campaign: &Campaign, leadership: Leadership) -> Term {
         let client = campaign.election.client.clone();
         let election = client.namespace.text(&campaign.election.name);
         tracing::info!(election, "elected");
@@ -161,12 +195,10 @@ impl Drop for Term {
     }
 }
 
-/// Returns whether an error of a candidacy can't resolve itself, unlike, for example, a full disk.
-pub(crate) fn is_final(error: &Error) -> bool {
-    error.is_final() || (error.kind() == ErrorKind::PermissionDenied && !error.is_recoverable())
-}
-
 /// Returns whether another call of the program's function may succeed, here or in another program.
-fn may_succeed_later(error: &Error) -> bool {
-    error.is_recoverable() || error.may_have_applied() || error.kind() == ErrorKind::LeaseLost
+fn may_succeed_later(error: &(dyn StdError + 'static)) -> bool {
+    let cause = chain(error).find_map(|cause| cause.downcast_ref::<Error>());
+    cause.is_some_and(|error| {
+        error.is_recoverable() || error.may_have_applied() || error.kind() == ErrorKind::LeaseLost
+    })
 }

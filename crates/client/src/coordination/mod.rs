@@ -23,7 +23,7 @@ mod queue_key;
 mod registration;
 
 pub use election::{Campaign, Election, Leadership, Observation, Observe};
-pub(crate) use lead::{Term, is_final};
+pub(crate) use lead::Term;
 pub use lock::{Lock, LockGuard};
 pub use loss::OwnershipLoss;
 pub use ownership::Ownership;

@@ -4,11 +4,13 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use stentor_proto::debug_fields;
-use tokio::sync::oneshot;
+use tokio::sync::{oneshot, watch};
+use tokio::time::Instant;
 use tokio_util::task::AbortOnDropHandle;
 
 use crate::awaitable::awaitable;
 use crate::coordination::loss::key_deleted;
+use crate::error_policy::ErrorPolicy;
 use crate::txn::{get, key, put};
 use crate::{
     Backoff, Client, Error, ErrorKind, IntoBytes, Lease, LeaseLoss, LeaseState, Result, Revision,
@@ -41,6 +43,8 @@ pub struct Registration {
     /// Aborting it drops the lease, which is then revoked.
     task: AbortOnDropHandle<Result<()>>,
     close: oneshot::Sender<()>,
+    /// The error that needs an operator, until an attempt succeeds.
+    refusal: watch::Receiver<Option<Error>>,
 }
 
 impl Client {
@@ -88,15 +92,17 @@ impl Register {
             .lease(&lease)
             .await?;
         let (close, closed) = oneshot::channel();
+        let (report, refusal) = watch::channel(None);
         let task = self
             .client
             .core
             .runtime()
-            .spawn(self.clone().keep(lease, written, closed));
+            .spawn(self.clone().keep(lease, written, closed, report));
         Ok(Registration {
             key: self.key,
             task: AbortOnDropHandle::new(task),
             close,
+            refusal,
         })
     }
 }
@@ -105,6 +111,20 @@ impl Registration {
     /// Returns the registered key.
     pub fn key(&self) -> &Bytes {
         &self.key
+    }
+
+    /// Waits until the key can't be kept in the store, because of an error that
+    /// [needs an operator](crate#errors-in-the-background) or because the client was closed. Unless it was, the
+    /// registration keeps trying.
+    ///
+    /// # Cancel safety
+    /// The future is cancel safe.
+    pub async fn failed(&self) -> Error {
+        let mut refusal = self.refusal.clone();
+        let refused = refusal.wait_for(Option::is_some).await.ok();
+        refused
+            .and_then(|error| error.clone())
+            .unwrap_or_else(Error::closed)
     }
 
     /// Deletes the key, and waits for it.
@@ -128,7 +148,12 @@ impl Register {
         mut lease: Lease,
         mut seen: Revision,
         mut closed: oneshot::Receiver<()>,
+        refusal: watch::Sender<Option<Error>>,
     ) -> Result<()> {
+        let key = self.client.namespace.text(&self.key);
+        let mut errors = ErrorPolicy::new(format!("registering {key}"));
+        errors.succeeded();
+
         let mut pauses = Backoff::default().start();
         loop {
             let error = tokio::select! {
@@ -138,6 +163,8 @@ impl Register {
                     Ok(revision) => {
                         seen = revision;
                         pauses.reset();
+                        errors.succeeded();
+                        refusal.send_replace(None);
                         continue;
                     }
                     Err(error) => error,
@@ -146,7 +173,10 @@ impl Register {
             if error.kind() == ErrorKind::Closed {
                 return Ok(());
             }
-            tracing::warn!(key = ?self.key, error = format_args!("{error:#}"), "not registered, and trying again");
+            if let Err(error) = errors.failed(&error, Instant::now()) {
+                refusal.send_replace(Some(error));
+            }
+
             // Checks the key without waiting for a change.
             seen = Revision::ZERO;
             tokio::select! {

@@ -21,6 +21,8 @@
 //! - If the store can't be reached, or the client is closed, the channel keeps the last known instances. It also keeps
 //!   them if all registrations disappear within these seconds, for example because all leases have expired during an
 //!   outage, until there is a new one.
+//! - The channel also keeps its instances after an error that [needs an operator](crate#errors-in-the-background). That is
+//!   logged; to handle it, use [`channel_from`].
 //! - An instance that dies remains registered until its TTL ends. Calls to it fail with `Unavailable` and should be
 //!   retried. If its host dies or is disconnected, calls in progress fail within 35 seconds; see [`channel`].
 //! - Before the first instance is registered, calls wait. Set a timeout for them.
@@ -114,14 +116,42 @@ where
         .reflect(KeyRange::prefix(prefix))
         .decode(endpoint)
         .start();
+    channel_from(&registered).await
+}
+
+/// Like [`channel`], for the instances in a reflector, which tells when they are no longer updated.
+///
+/// ```no_run
+/// # async fn example(client: stentor_client::Client) -> stentor_client::Result<()> {
+/// # async fn work(_: tonic::transport::Channel) {}
+/// use stentor_client::{KeyRange, discovery};
+///
+/// let instances = client.reflect(KeyRange::prefix("/services/greeter/")).decode(discovery::endpoint).start();
+/// let channel = discovery::channel_from(&instances).await?;
+/// tokio::select! {
+///     () = work(channel) => Ok(()),
+///     error = instances.failed() => Err(error),
+/// }
+/// # }
+/// ```
+///
+/// # Errors
+/// Returns the errors of [`channel`].
+///
+/// # Cancel safety
+/// The same as for [`channel`].
+pub async fn channel_from(registered: &Reflector<Entry<Endpoint>>) -> Result<Channel> {
     registered.ready().await?;
     let (channel, changes) = Channel::balance_channel(QUEUED_CHANGES);
-    tokio::spawn(forward(registered, changes));
+    tokio::spawn(forward(registered.clone(), changes));
     Ok(channel)
 }
 
-/// Creates the endpoint of an instance with its address as the value.
-fn endpoint(instance: &KeyValue) -> std::result::Result<Endpoint, BoxError> {
+/// Creates the endpoint of an instance with its address as the value, as [`channel`] does.
+///
+/// # Errors
+/// Returns an error if the value is neither `host:port` nor a URL.
+pub fn endpoint(instance: &KeyValue) -> std::result::Result<Endpoint, BoxError> {
     let address = std::str::from_utf8(instance.value())?.trim();
     let url = if address.contains("://") {
         address.to_owned()
@@ -151,7 +181,7 @@ async fn forward(registered: Reflector<Entry<Endpoint>>, channel: Sender<Change<
         tokio::select! {
             () = channel.closed() => return,
             () = sleep_until(instances.removal_due()) => {}
-            changed = changes.changed() => if let Err(error) = changed {
+            changed = changes.changed() => if let Err(error) = changed && registered.status().ended {
                 return tracing::warn!(error = format_args!("{error:#}"), "the instances of a service are no longer updated");
             }
         }

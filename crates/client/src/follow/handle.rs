@@ -5,6 +5,7 @@ use futures_core::Stream;
 use futures_util::StreamExt;
 use stentor_proto::debug_fields;
 
+use crate::error_policy::ErrorPolicy;
 use crate::feed::Feed;
 use crate::follow::known::Known;
 use crate::follow::list::{List, Opening};
@@ -30,18 +31,6 @@ pub struct Follow<V = KeyValue> {
     reports: Option<Feed<Report>>,
     updates: std::vec::IntoIter<(Update, Details)>,
     details: Details,
-    retries: RetryPolicy,
-}
-
-/// The failures that are retried without telling the caller.
-#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-enum RetryPolicy {
-    /// Only outages are retried, so that a program with wrong settings fails at its start.
-    Starting,
-    /// The failures that a watch retries too.
-    Running,
-    /// All failures.
-    Unlimited,
 }
 
 impl Client {
@@ -103,7 +92,6 @@ impl<V> Follow<V> {
             reports: None,
             updates: Default::default(),
             details: Details::NONE,
-            retries: RetryPolicy::Starting,
         }
     }
 
@@ -149,7 +137,7 @@ impl<V> Follow<V> {
     /// Returns the next update. Without a server, it waits indefinitely.
     ///
     /// # Errors
-    /// Returns errors that need an operator, such as [`PermissionDenied`](crate::ErrorKind::PermissionDenied). The
+    /// Returns errors that [need an operator](crate#errors-in-the-background), such as a revoked permission. The
     /// stream keeps its position and retries with backoff, so you may log the error and go on.
     ///
     /// It ends only after a permanent error: a closed client, a wrong password, an invalid range, or the position of
@@ -184,16 +172,14 @@ impl<V> Follow<V> {
         &self.details.prev
     }
 
-    /// Passes on the updates before the first mark. From then on, only permanent errors are yielded.
+    /// Passes on the updates before the first mark.
     pub(crate) async fn existing(&mut self, mut take: impl FnMut(Update<V>)) -> Result<()> {
         loop {
             match self.next().await.ok_or_else(Error::closed)?? {
-                Update::Synced(_) => break,
+                Update::Synced(_) => return Ok(()),
                 update => take(update),
             }
         }
-        self.retries = RetryPolicy::Unlimited;
-        Ok(())
     }
 
     /// Returns the reports of the task, and starts it the first time.
@@ -219,12 +205,14 @@ fn spawn(client: Client, range: KeyRange, prev_kv: bool, saved: Option<Position>
 
     Feed::spawn(&runtime, READ_AHEAD, |output| async move {
         let known = Known::new(client.namespace.clone(), &range, saved)?;
+        let start = client.namespace.text(range.covering().start());
         let task = Task {
             client,
             range,
             prev_kv,
             known,
             output,
+            errors: ErrorPolicy::new(format!("following {start}")),
         };
         task.run(first).await
     })
@@ -248,21 +236,8 @@ impl<V> Stream for Follow<V> {
             match ready!(self.reports().poll_next(cx)?) {
                 None => return Poll::Ready(None),
                 Some(Report::Updates(updates)) => self.updates = updates.into_iter(),
-                Some(Report::Watching(_)) => self.retries = self.retries.max(RetryPolicy::Running),
-                Some(Report::Interrupted { .. }) => {}
-                Some(Report::Failed(error)) => match self.retries {
-                    _ if error.is_retryable() => {}
-                    RetryPolicy::Running if error.is_recoverable() => {}
-                    RetryPolicy::Unlimited => {
-                        tracing::warn!(
-                            error = format_args!("{error:#}"),
-                            "can't follow a range, and tries again"
-                        )
-                    }
-                    RetryPolicy::Starting | RetryPolicy::Running => {
-                        return Poll::Ready(Some(Err(error)));
-                    }
-                },
+                Some(Report::Watching(_) | Report::Interrupted { .. }) => {}
+                Some(Report::Failed(error)) => return Poll::Ready(Some(Err(error))),
             }
         }
     }

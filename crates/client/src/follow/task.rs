@@ -15,6 +15,7 @@ use std::time::Duration;
 use stentor_proto::introspectionpb::DescentRequest;
 use tokio::time::{Instant, sleep, timeout};
 
+use crate::error_policy::ErrorPolicy;
 use crate::feed::Output;
 use crate::follow::known::Known;
 use crate::follow::list::{List, Opening};
@@ -51,7 +52,7 @@ pub(crate) enum Report {
         error: Option<Error>,
         since: Instant,
     },
-    /// A call has failed, and will be repeated.
+    /// An error needs an operator. The task keeps trying.
     Failed(Error),
 }
 
@@ -61,6 +62,7 @@ pub(super) struct Task {
     pub(super) prev_kv: bool,
     pub(super) known: Known,
     pub(super) output: Output<Report>,
+    pub(super) errors: ErrorPolicy,
 }
 
 /// What the task does next.
@@ -94,10 +96,13 @@ impl Task {
 
             match result {
                 Ok(next) => step = next,
-                Err(error) if error.is_final() => return Err(error),
+                Err(error) if error.is_final() => {
+                    return self.errors.failed(&error, Instant::now());
+                }
                 Err(error) => {
                     self.recover(&mut step, error).await?;
-                    sleep(self.client.core.pause(&mut pauses)).await;
+                    let pause = self.client.core.pause(&mut pauses);
+                    sleep(self.errors.limit_pause(pause, Instant::now())).await;
                 }
             }
         }
@@ -122,7 +127,7 @@ impl Task {
             ) => {
                 *step = Step::List(List::new(Opening::Reset(Some(cause))));
             }
-            _ => return self.output.send(Report::Failed(error)).await,
+            _ => return self.failed(error).await,
         }
         self.interrupted(Some(error), Instant::now()).await?;
 
@@ -220,6 +225,8 @@ impl Task {
     /// Delivers changes as they happen, until an error.
     async fn watch(&mut self) -> Result<Step> {
         let mut watch = self.start(self.watch_request()).await?;
+        self.errors.succeeded();
+
         // A program that has missed nothing still waits for its first mark.
         self.known.reached(self.known.tracker.revision());
         self.flush().await?;
@@ -285,6 +292,14 @@ impl Task {
 
     fn reads(&self) -> Reads {
         Reads::new(&self.client, self.known.tracker.point().cluster)
+    }
+
+    async fn failed(&mut self, error: Error) -> Result<()> {
+        let now = Instant::now();
+        match self.errors.failed(&error, now) {
+            Ok(()) => self.interrupted(Some(error), now).await,
+            Err(error) => self.output.send(Report::Failed(error)).await,
+        }
     }
 
     async fn interrupted(&self, error: Option<Error>, since: Instant) -> Result<()> {

@@ -7,6 +7,7 @@ use futures_util::future::{BoxFuture, OptionFuture};
 use tokio::sync::watch;
 use tokio::time::Instant;
 
+use crate::error_policy::ErrorPolicy;
 use crate::lease::calls::Renewed;
 use crate::lease::renewal::{Renewal, Validity};
 use crate::transport::{Core, LeaseGuard, Limit, Pauses, Timeouts, sleep_until};
@@ -18,6 +19,7 @@ pub(super) struct Keeper {
     id: LeaseId,
     timeouts: Timeouts,
     pauses: Pauses,
+    errors: ErrorPolicy,
     renewal: Renewal,
     validity: watch::Sender<Validity>,
     /// True once the lease should be revoked; closed when the last handle is dropped.
@@ -67,6 +69,7 @@ impl Keeper {
                 id: granted.id,
                 timeouts,
                 pauses,
+                errors: ErrorPolicy::new(format!("renewing lease {}", granted.id)),
                 renewal,
                 validity,
                 revoke_requested,
@@ -121,13 +124,15 @@ impl Keeper {
         match renewed {
             Ok(Renewed { ttl, sent }) => {
                 self.pauses.reset();
+                self.errors.succeeded();
                 self.renewal.confirmed(sent, ttl);
             }
             Err(error) if error.kind() == ErrorKind::LeaseNotFound => {
                 self.renewal.lost(LeaseLoss::Gone)
             }
             Err(error) => {
-                tracing::debug!(lease = %self.id, error = format_args!("{error:#}"), "lease not renewed");
+                // Whatever the cause, the program learns that the lease is doubtful.
+                self.errors.failed(&error, Instant::now()).ok();
                 let pause = self.core.pause(&mut self.pauses);
                 self.renewal.failed(Instant::now(), pause);
             }

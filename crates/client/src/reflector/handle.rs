@@ -8,7 +8,7 @@ use tokio_util::task::AbortOnDropHandle;
 use crate::reflector::ReflectBuilder;
 use crate::reflector::shared::SharedCopy;
 use crate::reflector::task::Task;
-use crate::{DecodeError, KeyValue, ReflectorStatus, Result, Revision, Snapshot};
+use crate::{DecodeError, Error, KeyValue, ReflectorStatus, Result, Revision, Snapshot};
 
 /// In-memory copy of a range of keys, in key order; see [`Client::reflect`](crate::Client::reflect).
 ///
@@ -20,8 +20,8 @@ use crate::{DecodeError, KeyValue, ReflectorStatus, Result, Revision, Snapshot};
 ///   atomically, and unchanged pairs are not reported again. Until then the old copy remains available.
 /// - It lags behind the store by the time changes take to arrive, and longer during an outage; see
 ///   [`status`](Self::status). [`wait_for`](Self::wait_for) waits until it has caught up.
-/// - Errors that may be temporary, including a denied permission, are reported and retried with exponential backoff. A
-///   wrong password, an empty range and a closed client are permanent.
+/// - It stays readable after an error that [needs an operator](crate#errors-in-the-background), so await
+///   [`failed`](Self::failed) beside your work. A wrong password, an empty range and a closed client end it for good.
 /// - It uses memory for the pairs and a second copy of their keys, and during a gap for the pairs that differ.
 pub struct Reflector<V = KeyValue>(Arc<Owner<V>>);
 
@@ -61,7 +61,7 @@ impl<V> Reflector<V> {
     /// Waits until the copy is complete for the first time.
     ///
     /// # Errors
-    /// Returns [`PermissionDenied`](crate::ErrorKind::PermissionDenied) and other errors that are not retryable. The reflector
+    /// Returns an error that [needs an operator](crate#errors-in-the-background). The reflector
     /// continues to try unless [`status`](Self::status) reports that it has ended. Without a server, this waits
     /// indefinitely: use `tokio::time::timeout`, and find the cause in the status.
     ///
@@ -90,6 +90,15 @@ impl<V> Reflector<V> {
         self.shared()
             .until(|state, _| state.is_complete() && state.revision >= revision)
             .await
+    }
+
+    /// Waits until the copy is no longer updated, because of an error that [needs an operator](crate#errors-in-the-background)
+    /// or because the client was closed. The reflector continues to try, as described for [`ready`](Self::ready).
+    ///
+    /// # Cancel safety
+    /// The future is cancel safe.
+    pub async fn failed(&self) -> Error {
+        self.shared().find(|state| state.refusal().cloned()).await
     }
 
     /// Returns one key from the copy.

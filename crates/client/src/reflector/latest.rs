@@ -9,13 +9,13 @@ use tokio::sync::watch;
 use crate::reason::BoxError;
 use crate::reflector::builder::ReflectBuilder;
 use crate::transport::runtime;
-use crate::{Client, Entry, IntoBytes, KeyRange, KeyValue, Result};
+use crate::{Client, Entry, ErrorKind, IntoBytes, KeyRange, KeyValue, Reflector, Result};
 
 /// Request for the latest value of a key; see [`Client::latest`]. Await it to read the current value. Without a server, this
 /// waits indefinitely; use `tokio::time::timeout` to set a limit.
 ///
 /// # Errors
-/// Returns the errors of [`Reflector::ready`](crate::Reflector::ready), and [`InvalidValue`](crate::ErrorKind::InvalidValue) if the current value can't
+/// Returns the errors of [`Reflector::ready`], and [`InvalidValue`](crate::ErrorKind::InvalidValue) if the current value can't
 /// be decoded. To start nevertheless, use [`allow_invalid`](Self::allow_invalid).
 ///
 /// # Cancel safety
@@ -28,16 +28,16 @@ pub struct Latest<V = KeyValue> {
 
 impl Client {
     /// Tracks the value of a key. The returned [`Receiver`](watch::Receiver) contains the latest value, or `None` while
-    /// the key doesn't exist. It is kept up to date in the background, like a [`Reflector`](crate::Reflector), until all receivers are
+    /// the key doesn't exist. It is kept up to date in the background, like a [`Reflector`], until all receivers are
     /// dropped.
     ///
     /// ```no_run
     /// # async fn example(client: stentor_client::Client) -> stentor_client::Result<()> {
     /// let limit = client.latest("/config/limit");
     /// let mut limit = limit.decode(|pair| pair.value_str().unwrap_or_default().parse::<u32>()).await?;
-    /// println!("the limit is {}", limit.borrow().as_ref().map_or(100, |limit| *limit.value()));
+    /// println!("the limit is {}", limit.borrow().clone()?.map_or(100, |limit| *limit.value()));
     /// while limit.changed().await.is_ok() {
-    ///     println!("it is now {}", limit.borrow_and_update().as_ref().map_or(100, |limit| *limit.value()));
+    ///     println!("it is now {}", limit.borrow_and_update().clone()?.map_or(100, |limit| *limit.value()));
     /// }
     /// # Ok(())
     /// # }
@@ -46,7 +46,8 @@ impl Client {
     /// With [`decode`](Latest::decode), the request fails if the current value is invalid, unless
     /// [`allow_invalid`](Latest::allow_invalid) is set. A later invalid value is logged, and the last good one remains.
     ///
-    /// If the client is closed or reading is refused permanently, the receiver keeps the last value, and
+    /// The receiver keeps the last value during an outage. An error that [needs an operator](crate#errors-in-the-background)
+    /// takes its place until the key can be read again. If the client is closed, the value remains, and
     /// [`changed`](watch::Receiver::changed) returns an error.
     pub fn latest(&self, key: impl IntoBytes) -> Latest {
         Latest {
@@ -78,32 +79,58 @@ impl<V: Send + Sync + 'static> Latest<V> {
         self
     }
 
-    async fn start(self) -> Result<watch::Receiver<Option<Arc<V>>>> {
+    async fn start(self) -> Result<watch::Receiver<Result<Option<Arc<V>>>>> {
         runtime::current()?;
         let copy = self.copy.start();
         copy.ready().await?;
-        let (now, mut changes) = copy.subscribe();
+        let now = copy.snapshot();
         if let Some(error) = now.invalid().first().filter(|_| !self.allow_invalid) {
             return Err(error.clone().into());
         }
-        let (sender, receiver) = watch::channel(now.iter().next().cloned());
-        copy.options().client.core.runtime().clone().spawn(async move {
-            loop {
-                tokio::select! {
-                    () = sender.closed() => return,
-                    changed = changes.changed() => match changed {
-                        Ok(values) => drop(sender.send_replace(values.into_values().next().flatten())),
-                        Err(_) => return,
-                    }
-                }
+
+        let (sender, receiver) = watch::channel(Ok(now.iter().next().cloned()));
+        let runtime = copy.options().client.core.runtime().clone();
+        runtime.spawn(async move {
+            tokio::select! {
+                () = sender.closed() => {}
+                () = forward(&copy, &sender) => {}
             }
         });
         Ok(receiver)
     }
 }
 
+type Current<V> = Result<Option<Arc<V>>>;
+
+/// Keeps a channel up to date until the copy has ended.
+async fn forward<V>(copy: &Reflector<V>, sender: &watch::Sender<Current<V>>) {
+    loop {
+        let sent = sender.borrow().clone();
+        let next = copy.shared().find(|state| {
+            let current = match state.refusal() {
+                Some(error) if error.kind() != ErrorKind::Closed => Err(error.clone()),
+                _ => Ok(copy.snapshot().iter().next().cloned()),
+            };
+            (state.ended.is_some() || !is_same(&current, &sent)).then_some(current)
+        });
+
+        let current = next.await;
+        if is_same(&current, &sent) || sender.send(current).is_err() {
+            return;
+        }
+    }
+}
+
+fn is_same<V>(one: &Current<V>, other: &Current<V>) -> bool {
+    match (one, other) {
+        (Ok(one), Ok(other)) => one.as_ref().map(Arc::as_ptr) == other.as_ref().map(Arc::as_ptr),
+        (Err(one), Err(other)) => one.kind() == other.kind(),
+        _ => false,
+    }
+}
+
 impl<V: Send + Sync + 'static> IntoFuture for Latest<V> {
-    type Output = Result<watch::Receiver<Option<Arc<V>>>>;
+    type Output = Result<watch::Receiver<Result<Option<Arc<V>>>>>;
     type IntoFuture = Pin<Box<dyn Future<Output = Self::Output> + Send>>;
 
     fn into_future(self) -> Self::IntoFuture {

@@ -68,18 +68,23 @@ impl<V> SharedCopy<V> {
         });
     }
 
-    /// Waits until a condition holds. Fails if there is an error that is not temporary.
+    /// Waits until a condition holds. Fails if there is an error that needs an operator.
     pub(super) async fn until(&self, done: impl Fn(&SyncState, &Store<V>) -> bool) -> Result<()> {
+        self.find(|state| {
+            if done(state, &self.read()) {
+                return Some(Ok(()));
+            }
+            state.refusal().cloned().map(Err)
+        })
+        .await
+    }
+
+    /// Waits until a function finds something in the state.
+    pub(super) async fn find<T>(&self, look: impl Fn(&SyncState) -> Option<T>) -> T {
         let mut state = self.state.subscribe();
         loop {
-            {
-                let state = state.borrow_and_update();
-                if done(&state, &self.read()) {
-                    return Ok(());
-                }
-                if let Some(error) = state.refusal() {
-                    return Err(error.clone());
-                }
+            if let Some(found) = look(&state.borrow_and_update()) {
+                return found;
             }
             // The sender is in `self`, so this can't fail.
             state.changed().await.ok();

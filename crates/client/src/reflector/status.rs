@@ -32,25 +32,19 @@ pub(super) struct SyncState {
     pub(super) len: usize,
     pub(super) invalid: usize,
     pub(super) lists: u64,
-    pub(super) outage: Option<Outage>,
+    out_of_sync_since: Option<Instant>,
+    /// The error that needs an operator, until an attempt succeeds.
+    refusal: Option<Error>,
+    /// Number of attempts that have ended in such an error.
+    pub(super) refusals: u64,
     pub(super) last_error: Option<Error>,
     pub(super) ended: Option<Error>,
-}
-
-#[derive(Debug)]
-pub(super) struct Outage {
-    since: Instant,
-    /// The last failure, unless it may pass by itself.
-    refusal: Option<Error>,
 }
 
 impl SyncState {
     pub(super) fn new(now: Instant) -> SyncState {
         SyncState {
-            outage: Some(Outage {
-                since: now,
-                refusal: None,
-            }),
+            out_of_sync_since: Some(now),
             ..SyncState::default()
         }
     }
@@ -63,37 +57,32 @@ impl SyncState {
     /// Records a complete list.
     pub(super) fn listed(&mut self) {
         self.lists += 1;
-        if let Some(outage) = &mut self.outage {
-            outage.refusal = None;
-        }
+        self.refusal = None;
+    }
+
+    /// Records that changes arrive as they happen.
+    pub(super) fn watching(&mut self) {
+        self.out_of_sync_since = None;
+        self.refusal = None;
     }
 
     /// Records that updates stopped arriving at `since`, and will resume by themselves.
     pub(super) fn interrupted(&mut self, error: Option<Error>, since: Instant) {
-        let since = self.outage.take().map_or(since, |outage| outage.since);
-        self.outage = Some(Outage {
-            since,
-            refusal: None,
-        });
+        self.out_of_sync_since.get_or_insert(since);
         self.last_error = error.or(self.last_error.take());
     }
 
-    /// Records that a call has failed.
+    /// Records an error that needs an operator.
     pub(super) fn failed(&mut self, error: Error, now: Instant) {
-        let since = self.outage.take().map_or(now, |outage| outage.since);
-        self.outage = Some(Outage {
-            since,
-            refusal: (!error.is_retryable()).then(|| error.clone()),
-        });
+        self.out_of_sync_since.get_or_insert(now);
+        self.refusal = Some(error.clone());
+        self.refusals += 1;
         self.last_error = Some(error);
     }
 
-    /// Returns the error that callers waiting for the copy should receive: the reflector has ended, or lacks a
-    /// permission. Temporary failures don't count.
+    /// Returns the error that callers waiting for the copy should receive: the reflector has ended, or needs an operator.
     pub(super) fn refusal(&self) -> Option<&Error> {
-        self.ended
-            .as_ref()
-            .or_else(|| self.outage.as_ref()?.refusal.as_ref())
+        self.ended.as_ref().or(self.refusal.as_ref())
     }
 
     pub(super) fn status(&self, now: Instant) -> ReflectorStatus {
@@ -102,9 +91,8 @@ impl SyncState {
             len: self.len,
             invalid: self.invalid,
             out_of_sync: self
-                .outage
-                .as_ref()
-                .map(|outage| now.saturating_duration_since(outage.since)),
+                .out_of_sync_since
+                .map(|since| now.saturating_duration_since(since)),
             last_error: self.last_error.clone(),
             lists: self.lists,
             ended: self.ended.is_some(),

@@ -16,6 +16,8 @@ use crate::{KeyValue, Reflector, Result, Snapshot};
 pub struct Subscription<V = KeyValue> {
     id: SubscriberId,
     reflector: Reflector<V>,
+    /// The reflector's number of refusals when the last one was returned.
+    refusals: u64,
 }
 
 impl<V> Reflector<V> {
@@ -28,6 +30,7 @@ impl<V> Reflector<V> {
             Subscription {
                 id,
                 reflector: self.clone(),
+                refusals: 0,
             },
         )
     }
@@ -38,12 +41,26 @@ impl<V> Subscription<V> {
     /// for deleted keys. A value that can't be decoded is no change.
     ///
     /// # Errors
-    /// Returns the error with which the reflector has ended.
+    /// Returns an error that [needs an operator](crate#errors-in-the-background), once for each failed attempt, so you may
+    /// log it and go on. If the reflector has [ended](crate::ReflectorStatus::ended), every call returns the reason.
     ///
     /// # Cancel safety
     /// This method is cancel safe.
     pub async fn changed(&mut self) -> Result<BTreeMap<Bytes, Option<Arc<V>>>> {
-        poll_fn(|cx| self.reflector.shared().write().poll_take(self.id, cx)).await
+        let shared = self.reflector.shared();
+        let refused = shared.find(|state| {
+            let error = state.refusal()?;
+            (state.refusals > self.refusals).then(|| (state.refusals, error.clone()))
+        });
+
+        tokio::select! {
+            biased;
+            changed = poll_fn(|cx| shared.write().poll_take(self.id, cx)) => changed,
+            (refusals, error) = refused => {
+                self.refusals = refusals;
+                Err(error)
+            }
+        }
     }
 }
 

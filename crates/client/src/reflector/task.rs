@@ -82,7 +82,7 @@ impl<V> Task<V> {
             }
             Report::Watching(watch) => {
                 self.watch = Some(watch);
-                self.shared.publish(|state| state.outage = None);
+                self.shared.publish(SyncState::watching);
             }
             Report::Interrupted { error, since } => {
                 self.watch = None;

@@ -111,11 +111,12 @@ fn permission_errors_are_reported_until_they_are_resolved() {
         "the reflector has only just started"
     );
     for passes in [ErrorKind::Unavailable, ErrorKind::Busy] {
-        state.failed(Error::new(passes), now);
+        state.interrupted(Some(Error::new(passes)), now);
         assert!(state.refusal().is_none());
     }
     let later = now + Duration::from_secs(5);
     state.failed(Error::new(ErrorKind::PermissionDenied), later);
+    state.interrupted(None, later);
     assert_eq!(
         state.refusal().map(Error::kind),
         Some(ErrorKind::PermissionDenied)

@@ -235,7 +235,7 @@ async fn lead_resigns_although_a_task_keeps_the_leadership() {
         let (keep, mut kept) = tokio::sync::mpsc::unbounded_channel();
         let work = campaign.clone().lead(async |leadership| {
             keep.send(leadership).unwrap();
-            Ok(())
+            anyhow::Ok(())
         });
         soon(work).await.unwrap();
         assert_eq!(election.leader().await.unwrap(), None);
@@ -263,4 +263,23 @@ async fn lead_resigns_although_a_task_keeps_the_leadership() {
         );
         third.resign().await.unwrap();
     }
+}
+
+#[tokio::test(start_paused = true)]
+async fn lead_finds_outages_within_errors_of_anyhow() {
+    let server = TestServer::start().await;
+    let unreachable = crate::harness::Route::default().client();
+    let calls = AtomicUsize::new(0);
+
+    let campaign = server.client().election("/lead").campaign("one");
+    let work = campaign.lead(async |_| -> anyhow::Result<()> {
+        let outage = anyhow::Error::from(unreachable.get("a").await.unwrap_err());
+        match calls.fetch_add(1, Ordering::Relaxed) {
+            0 => Err(outage),
+            1 => Err(outage.context("reading the settings")),
+            _ => Err(std::fmt::Error.into()),
+        }
+    });
+
+    assert!(soon(work).await.unwrap_err().is::<std::fmt::Error>());
 }

@@ -70,7 +70,7 @@ async fn leaderships_and_invalid_values_are_logged_with_full_keys() {
         .latest("größe")
         .allow_invalid();
     let size = soon(size).await.unwrap();
-    assert!(size.borrow().is_none());
+    assert!(matches!(*size.borrow(), Ok(None)));
     assert!(
         log.contains("WARN message=can't decode a value key=\"/app/config/größe\""),
         "{}",

@@ -296,7 +296,8 @@ async fn refusals_are_reported_and_retried() {
     // During a quiet period the server is asked again with increasing intervals.
     let (_, mut changes) = copy.subscribe();
     let before = calls.load(Ordering::Relaxed);
-    tokio::time::timeout(Duration::from_secs(600), changes.changed())
+    let refused = async { while changes.changed().await.is_err() {} };
+    tokio::time::timeout(Duration::from_secs(600), refused)
         .await
         .unwrap_err();
     let asked = calls.load(Ordering::Relaxed) - before;
@@ -404,11 +405,11 @@ async fn a_followed_key_keeps_its_last_good_value() {
         ErrorKind::InvalidValue
     );
     let mut limit = follow.clone().allow_invalid().await.unwrap();
-    assert!(limit.borrow().is_none());
+    assert!(matches!(*limit.borrow(), Ok(None)));
     member.put("limit", "10").await;
     soon(limit.changed()).await.unwrap();
     assert_eq!(
-        limit.borrow().as_ref().map(|entry| *entry.value()),
+        limit.borrow().clone().unwrap().map(|entry| *entry.value()),
         Some(10)
     );
     member.delete("limit").await;
@@ -419,7 +420,8 @@ async fn a_followed_key_keeps_its_last_good_value() {
         Some(
             limit
                 .borrow_and_update()
-                .as_ref()
+                .clone()
+                .unwrap()
                 .map(|entry| *entry.value()),
         )
     };
@@ -435,7 +437,10 @@ async fn a_followed_key_keeps_its_last_good_value() {
     assert_eq!(next().await, Some(Some(3)));
     soon(client.close()).await.unwrap();
     assert_eq!(next().await, None);
-    assert_eq!(limit.borrow().as_ref().map(|entry| *entry.value()), Some(3));
+    assert_eq!(
+        limit.borrow().clone().unwrap().map(|entry| *entry.value()),
+        Some(3)
+    );
 }
 
 #[tokio::test(start_paused = true)]
@@ -447,7 +452,7 @@ async fn following_a_key_ends_with_the_last_receiver() {
     let other = value.clone();
     drop(value);
     member.put("a", "1").await;
-    until(|| other.borrow().is_some()).await;
+    until(|| matches!(*other.borrow(), Ok(Some(_)))).await;
     drop(other);
     until(|| client.status().watchers == 0).await;
 }

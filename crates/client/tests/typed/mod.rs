@@ -1,6 +1,7 @@
 //! Tests of collections with typed values.
 
 mod controller;
+mod refusals;
 mod turns;
 mod unknown;
 

@@ -573,7 +573,7 @@ async fn all_keys_run_again_when_the_configuration_changes() -> Result {
     let log = Log::default();
     let factor = client.json::<u32>("/config/").latest("factor").await?;
     let handler = async |job: Arc<stentor_client::Entry<u32>>, _| -> Result<Next> {
-        let factor = factor.borrow().as_ref().map_or(1, |factor| *factor.value());
+        let factor = factor.borrow().clone()?.map_or(1, |factor| *factor.value());
         log.add((job.value() * factor).to_string());
         Ok(Next::on_change())
     };
