@@ -25,3 +25,11 @@ pub(crate) fn stdout() -> io::Result<File> {
         .try_clone_to_owned()
         .map(File::from);
 }
+
+/// Creates a file that disappears when it is closed. On Linux, it needs no writable directory.
+pub(crate) fn unnamed_file() -> io::Result<File> {
+    #[cfg(target_os = "linux")]
+    return Ok(rustix::fs::memfd_create("stentorctl", rustix::fs::MemfdFlags::CLOEXEC)?.into());
+    #[cfg(not(target_os = "linux"))]
+    return tempfile::tempfile();
+}

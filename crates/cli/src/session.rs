@@ -402,6 +402,12 @@ impl Session {
 
     /// Like [`client`](Self::client), but reports on standard error when an endpoint fails.
     pub(crate) fn client_reporting_outages(&self) -> Result<stentor_client::Client> {
+        self.builder_reporting_outages()?
+            .build()
+            .map_err(Failure::args)
+    }
+
+    pub(crate) fn builder_reporting_outages(&self) -> Result<ClientBuilder> {
         let outage = Outage::default();
         let builder = self
             .builder(self.given_endpoints()?)
@@ -410,7 +416,7 @@ impl Session {
                     eprintln!("{line}; retrying");
                 }
             });
-        builder.build().map_err(Failure::args)
+        Ok(builder)
     }
 
     /// Creates a client that has reached a server.

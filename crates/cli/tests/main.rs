@@ -8,6 +8,7 @@
 mod accounts;
 mod compare;
 mod failover;
+mod follow;
 mod guesses;
 mod guide;
 mod harness;

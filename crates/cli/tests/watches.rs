@@ -4,7 +4,7 @@ use stentor_harness::network::{Mode, Proxy};
 use stentor_harness::process::{Run, Running, Server};
 
 use crate::compare::{Ignored, normal};
-use crate::harness::{Tool, any_server, available_etcdctls, etcd_or_skip};
+use crate::harness::{Tool, available_etcdctls, etcd_or_skip, stentor};
 
 fn history(server: &Server) {
     for args in [
@@ -168,7 +168,15 @@ fn interactive_input_is_parsed_like_etcdctl() {
 
 #[test]
 fn a_compacted_watch_names_the_remedy_which_survives_compaction() {
-    let server = any_server();
+    for server in [Some(stentor(&[])), etcd_or_skip(&[])]
+        .into_iter()
+        .flatten()
+    {
+        follow_across_a_compaction(server);
+    }
+}
+
+fn follow_across_a_compaction(server: Server) {
     let run =
         |line: &str| Tool::ours().run(&server.address(), &line.split(' ').collect::<Vec<_>>(), "");
     history(&server);
@@ -177,7 +185,7 @@ fn a_compacted_watch_names_the_remedy_which_survives_compaction() {
     let existing = "PUT\nw\n3\nPUT\nx\n<&>\nPUT\nzz\nend\n";
     assert_eq!(watch.until("end\n"), existing);
     proxy.set(Mode::Down);
-    for line in ["del x", "put w 4", "put w last", "compaction 10"] {
+    for line in ["put x 4", "del x", "put w last", "compaction 10"] {
         assert_eq!(run(line).code, 0);
     }
     proxy.set(Mode::Open);
@@ -189,11 +197,14 @@ fn a_compacted_watch_names_the_remedy_which_survives_compaction() {
     let warnings = watch.end().err;
     assert!(warnings.contains("gap after revision 7"), "{warnings}");
 
-    let refused = run("watch w --rev=8").err;
+    let refused = run("watch w y --rev=8").err;
     assert!(
         refused.contains("History before revision 10 is compacted. Add --follow"),
         "{refused}"
     );
-    let mut remedy = Tool::ours().start(&server.address(), &["watch", "w", "--rev=8", "--follow"]);
-    assert_eq!(remedy.until("last\n"), "PUT\nw\nlast\n");
+    let mut remedy = Tool::ours().start(
+        &server.address(),
+        &["watch", "w", "y", "--rev=8", "--follow"],
+    );
+    assert!(remedy.until("last\n").ends_with("PUT\nw\nlast\n"));
 }

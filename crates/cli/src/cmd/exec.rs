@@ -1,13 +1,11 @@
 //! Runs a command for each event of a watch, or while a lock is held.
 
 use std::ffi::OsString;
+use std::io;
 use std::process::{Command, ExitStatus, Stdio};
 
-use stentor_proto::etcdserverpb::WatchResponse;
-
-use crate::failure::{Exit, Failure, Result, io_text};
+use crate::failure::io_text;
 use crate::go;
-use crate::print::event_type;
 
 /// A program and its arguments.
 #[derive(Clone, Debug)]
@@ -26,40 +24,24 @@ impl Exec {
         })
     }
 
-    /// Runs the program once per event, which is described in its environment. Returns an error after the first
-    /// failure.
-    pub(crate) async fn run(&self, response: &WatchResponse) -> Result<()> {
-        let revision = response.header.as_ref().map_or(0, |h| h.revision);
-        for event in &response.events {
-            let kv = event.kv.clone().unwrap_or_default();
-            let env = vec![
-                ("ETCD_WATCH_REVISION", revision.to_string().into()),
-                ("ETCD_WATCH_EVENT_TYPE", go::quote(event_type(event)).into()),
-                ("ETCD_WATCH_KEY", go::quote(&kv.key).into()),
-                ("ETCD_WATCH_VALUE", go::quote(&kv.value).into()),
-            ];
-            let cause = match self.status(env).await {
-                Ok(status) if status.success() => continue,
-                Ok(status) => ended(status),
-                Err(cause) => cause,
-            };
-            eprintln!("command [{}] error ({cause})", self.quoted());
-            return Err(Failure::silent(Exit::Error));
-        }
-        Ok(())
-    }
-
     /// Runs the program with these environment variables and waits for its end. Fails if it can't be started.
     pub(crate) async fn status(&self, env: Vec<(&str, OsString)>) -> Result<ExitStatus, String> {
-        let mut command = Command::new(&self.program);
-        command.args(&self.args).stdin(Stdio::null()).envs(env);
-        match tokio::task::spawn_blocking(move || command.status()).await {
-            Ok(status) => status.map_err(|error| self.not_started(&error)),
-            Err(_) => Err("interrupted".to_owned()),
-        }
+        let status = self.run(env, Stdio::null()).await;
+        status.map_err(|error| self.not_started(&error))
     }
 
-    fn quoted(&self) -> String {
+    /// Like [`status`](Self::status), with an input, and with the error of the operating system.
+    pub(crate) async fn run(
+        &self,
+        env: Vec<(&str, OsString)>,
+        input: Stdio,
+    ) -> io::Result<ExitStatus> {
+        let mut command = Command::new(&self.program);
+        command.args(&self.args).stdin(input).envs(env);
+        tokio::task::spawn_blocking(move || command.status()).await?
+    }
+
+    pub(crate) fn quoted(&self) -> String {
         let words = std::iter::once(&self.program).chain(&self.args);
         words
             .map(|w| go::quote(w.as_encoded_bytes()))
@@ -67,10 +49,15 @@ impl Exec {
             .join(" ")
     }
 
-    fn not_started(&self, error: &std::io::Error) -> String {
+    pub(crate) fn not_started(&self, error: &io::Error) -> String {
         let program = self.program.to_string_lossy();
         let cause = io_text(error);
-        if program.contains('/') {
+        // Go's search skips the files that it may not execute.
+        let is_missing = matches!(
+            error.kind(),
+            io::ErrorKind::NotFound | io::ErrorKind::PermissionDenied
+        );
+        if program.contains('/') || !is_missing {
             format!("fork/exec {program}: {cause}")
         } else {
             format!(

@@ -23,7 +23,7 @@ pub(crate) use history::{
 pub(crate) use kv::Show;
 pub(crate) use members::MemberChange;
 pub(crate) use search::search_json;
-pub(crate) use watch::event_type;
+pub(crate) use watch::{Mark, event_type};
 pub(crate) use watchers::WatcherList;
 
 use std::io::{IsTerminal as _, Write as _};

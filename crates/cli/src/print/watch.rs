@@ -17,7 +17,45 @@ pub(crate) fn event_type(event: &Event) -> String {
     }
 }
 
+/// An update of `watch --follow` that is not an event.
+#[derive(Serialize)]
+#[serde(
+    tag = "Mark",
+    rename_all = "lowercase",
+    rename_all_fields = "PascalCase"
+)]
+pub(crate) enum Mark {
+    Reset { cause: Option<String> },
+    Gap { cause: String },
+    Synced { position: String },
+}
+
+impl Mark {
+    pub(crate) fn name(&self) -> &'static str {
+        match self {
+            Mark::Reset { .. } => "reset",
+            Mark::Gap { .. } => "gap",
+            Mark::Synced { .. } => "synced",
+        }
+    }
+}
+
 impl Printer {
+    /// Formats a mark as a response without events, which scripts for etcdctl skip. Only JSON has room for it.
+    pub(crate) fn mark(&self, mark: &Mark, revision: i64) -> String {
+        if self.format != Format::Json {
+            return String::new();
+        }
+        json::line(WatchJson {
+            header: ResponseHeader {
+                revision,
+                ..Default::default()
+            },
+            mark: Some(mark),
+            ..Default::default()
+        })
+    }
+
     pub(crate) fn watch(&self, response: &WatchResponse) -> Vec<u8> {
         match self.format {
             Format::Json => json::line(WatchJson {
@@ -26,6 +64,7 @@ impl Printer {
                 compact_revision: response.compact_revision,
                 canceled: response.canceled,
                 created: response.created,
+                mark: None,
             })
             .into(),
             Format::Fields => self.fields(|f| {
@@ -59,7 +98,7 @@ impl Printer {
     }
 }
 
-#[derive(Serialize)]
+#[derive(Default, Serialize)]
 #[serde(rename_all = "PascalCase")]
 struct WatchJson<'a> {
     header: ResponseHeader,
@@ -67,4 +106,6 @@ struct WatchJson<'a> {
     compact_revision: i64,
     canceled: bool,
     created: bool,
+    #[serde(flatten)]
+    mark: Option<&'a Mark>,
 }

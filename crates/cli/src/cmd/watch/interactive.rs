@@ -46,6 +46,7 @@ pub(crate) async fn run(session: &Session, env: &[OsString]) -> Result<()> {
                 }
             }
             Ok(Line::Watch(args)) => {
+                args.check_interactive()?;
                 let watcher = args.watcher(env)?;
                 let (asks, asked) = mpsc::channel(1);
                 progress.push(asks);

@@ -1,13 +1,17 @@
 mod follow;
+mod handler;
 mod interactive;
+mod state;
 mod watcher;
 
 use std::ffi::OsString;
+use std::path::PathBuf;
 
 use bytes::Bytes;
 use stentor_client::history::Moment;
 use tokio::sync::mpsc;
 
+use self::handler::Handler;
 use self::watcher::Watcher;
 use super::exec::Exec;
 use super::{ADD_PREFIX, bytes, client_range, key_range, lacks_prefix, refuse_with};
@@ -20,18 +24,27 @@ use crate::session::Session;
 /// Print the changes of a key or a range of keys
 #[derive(Clone, Debug, clap::Args)]
 #[command(after_help = "\
-The command after -- runs for each event, with the environment variables ETCD_WATCH_REVISION,
-ETCD_WATCH_EVENT_TYPE, ETCD_WATCH_KEY and ETCD_WATCH_VALUE. If KEY is missing, ETCDCTL_WATCH_KEY and
-ETCDCTL_WATCH_RANGE_END are used. If the connection breaks, the watch resumes without missing an event.
+If KEY is missing, ETCDCTL_WATCH_KEY and ETCDCTL_WATCH_RANGE_END are used. If the connection breaks, the watch
+resumes without missing an event.
 
-With --follow, it also survives compactions and restores. If the server no longer has the missed changes, it warns
-of the gap and prints their net difference. That includes the deletion of each key that it has printed before.
+The command after -- runs for each event, and ends the watch if it fails. It gets STENTOR_WATCH_EVENT (put or
+delete), STENTOR_WATCH_KEY (unless that has a NUL byte) and STENTOR_WATCH_MOD_REVISION. It also gets etcdctl's quoted
+ETCD_WATCH_EVENT_TYPE, ETCD_WATCH_KEY and ETCD_WATCH_VALUE, and ETCD_WATCH_REVISION. That revision may be ahead
+of the event, so don't resume from it: use --follow --state.
+
+With --follow, the watch survives compactions and restores, and the command gets the value on standard input. It also
+runs for these marks, which -w json prints as \"Mark\":
+  reset   All keys follow. Those that are missing at the next `synced` are gone.
+  gap     Changes were compacted. The last change of each key follows, including deletes.
+  synced  You are in step with the store.
+ETCD_WATCH_REVISION is then the last revision that the command has handled completely, which is where --state
+resumes. Kill the whole process group before a restart, or an old command may overwrite the work of a new one.
 
 Examples:
   stentorctl watch hello
   stentorctl watch hello --rev=1 -w json
   stentorctl watch --prefix /services/ --prev-kv
-  stentorctl watch --prefix /task/17/ --follow
+  stentorctl watch --prefix /task/17/ --follow --state position -- ./handler
   stentorctl watch --prefix /app/ --since 10m
   stentorctl watch hello -- sh -c 'echo \"$ETCD_WATCH_KEY is $ETCD_WATCH_VALUE\"'
   stentorctl watch -i
@@ -56,6 +69,12 @@ pub(crate) struct Args {
     /// Go on after a compaction; begin with the existing keys, unless --rev or --since is set
     #[arg(long)]
     follow: bool,
+    /// With --follow, save the position in FILE; if that exists, continue from there instead of --rev or --since
+    #[arg(long, value_name = "FILE")]
+    state: Option<PathBuf>,
+    /// With --follow, go on with a reset even if the cluster isn't known to be restored from the previous one
+    #[arg(long)]
+    accept_replaced_cluster: bool,
     /// Print the previous pair of each event
     #[arg(long)]
     prev_kv: bool,
@@ -93,6 +112,10 @@ impl Args {
         }
         if self.follow {
             refuse_with("--follow", &[("--progress-notify", self.progress_notify)])?;
+        } else if self.state.is_some() || self.accept_replaced_cluster {
+            return Err(Failure::args(
+                "`--state` and `--accept-replaced-cluster` need `--follow`",
+            ));
         }
         let keys = match (&self.key_and_end[..], env) {
             (keys, []) | ([], keys) => keys,
@@ -131,8 +154,20 @@ impl Args {
             progress_notify: self.progress_notify,
             since: self.since,
             follow: self.follow,
-            exec: Exec::new(&self.exec),
+            state: self.state,
+            handler: Exec::new(&self.exec).map(Handler),
         })
+    }
+
+    /// Refuses the flags that don't work for watches that share a client and a thread.
+    fn check_interactive(&self) -> Result<()> {
+        refuse_with(
+            "--interactive",
+            &[
+                ("--state", self.state.is_some()),
+                ("--accept-replaced-cluster", self.accept_replaced_cluster),
+            ],
+        )
     }
 
     pub(crate) async fn run(self, session: &Session) -> Result<()> {
@@ -143,12 +178,20 @@ impl Args {
                 "--interactive",
                 &[("--since", self.since.is_some()), ("--follow", self.follow)],
             )?;
+            self.check_interactive()?;
             return interactive::run(session, &env).await;
         }
+
+        let accepts_replaced_cluster = self.accept_replaced_cluster;
+        let watcher = self.watcher(&env)?;
+        let mut builder = session.builder_reporting_outages()?;
+        if accepts_replaced_cluster {
+            builder = builder.accept_replaced_cluster();
+        }
+        let client = builder.build().map_err(Failure::args)?;
+
         let (_progress, asked) = mpsc::channel(1);
-        self.watcher(&env)?
-            .run(&session.client_reporting_outages()?, session, asked)
-            .await?;
+        watcher.run(&client, session, asked).await?;
         Err(Failure::new(
             Exit::Interrupted,
             "watch is canceled by the server",

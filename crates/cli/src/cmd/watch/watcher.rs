@@ -1,5 +1,7 @@
 //! Prints the responses of a watch, which the client library resumes after failures.
 
+use std::path::PathBuf;
+
 use stentor_client::history::Moment;
 use stentor_client::{Client, Error, ErrorKind, KeyRange, Revision, WatchItem};
 use stentor_proto::EtcdError;
@@ -7,7 +9,7 @@ use stentor_proto::etcdserverpb::WatchResponse;
 use tokio::sync::mpsc;
 
 use super::follow;
-use crate::cmd::exec::Exec;
+use super::handler::Handler;
 use crate::failure::Result;
 use crate::print::show;
 use crate::session::Session;
@@ -22,9 +24,11 @@ pub(crate) struct Watcher {
     pub(crate) since: Option<Moment>,
     /// True to go on after a gap.
     pub(crate) follow: bool,
+    /// File with the position, which overrides `revision` and `since`.
+    pub(crate) state: Option<PathBuf>,
     pub(crate) prev_kv: bool,
     pub(crate) progress_notify: bool,
-    pub(crate) exec: Option<Exec>,
+    pub(crate) handler: Option<Handler>,
 }
 
 /// Watch id of the progress notifications that respond to a request.
@@ -105,8 +109,8 @@ impl Watcher {
     /// Prints a response, and runs the program for its events.
     pub(super) async fn show(&self, response: &WatchResponse, session: &Session) -> Result<()> {
         show(session.printer.watch(response))?;
-        match &self.exec {
-            Some(exec) => exec.run(response).await,
+        match &self.handler {
+            Some(handler) => handler.run_for_response(response).await,
             None => Ok(()),
         }
     }
@@ -186,7 +190,8 @@ mod tests {
             follow: false,
             prev_kv: false,
             progress_notify: false,
-            exec: None,
+            state: None,
+            handler: None,
         };
         let client = server.client();
         let (progress, asked) = mpsc::channel(1);

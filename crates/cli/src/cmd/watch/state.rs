@@ -1,0 +1,93 @@
+//! The file of `watch --state`, which holds a position.
+
+use std::fs::{self, File, TryLockError};
+use std::io::{self, Write as _};
+use std::path::{Path, PathBuf};
+
+use stentor_client::Position;
+
+use crate::failure::{Exit, Failure, Result, io_text};
+
+/// A state file that no other watch uses. Its methods block.
+pub(super) struct StateFile {
+    path: PathBuf,
+    /// Two watches with one file would skip each other's changes. The file itself can't be locked, since it is replaced.
+    _lock: File,
+}
+
+impl StateFile {
+    /// Waits until no other watch uses the file, which need not exist.
+    pub(super) fn lock(path: &Path) -> Result<StateFile> {
+        let lock = wait_for_lock(path).map_err(|error| failure("lock", path, &error))?;
+        Ok(StateFile {
+            path: path.to_owned(),
+            _lock: lock,
+        })
+    }
+
+    /// Returns the saved position, or `None` if the file doesn't exist.
+    pub(super) fn load(&self) -> Result<Option<Position>> {
+        let content = match fs::read(&self.path) {
+            Ok(content) => content,
+            Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
+            Err(error) => return Err(failure("read", &self.path, &error)),
+        };
+
+        let position = String::from_utf8_lossy(&content).parse().map_err(|_| {
+            let message = format!(
+                "{} is damaged, or is not a state file. If --state names the right file, delete it to begin with a reset",
+                self.path.display()
+            );
+            Failure::new(Exit::Io, message)
+        })?;
+        Ok(Some(position))
+    }
+
+    /// Replaces the position atomically.
+    pub(super) fn save(&self, position: &Position) -> Result<()> {
+        self.replace(&format!("{position}\n"))
+            .map_err(|error| failure("write", &self.path, &error))
+    }
+
+    fn replace(&self, content: &str) -> io::Result<()> {
+        let new = with_suffix(&self.path, ".new");
+        let mut file = File::create(&new)?;
+        file.write_all(content.as_bytes())?;
+
+        // Otherwise a power failure could leave an empty file. If it undoes the rename, changes are merely repeated.
+        file.sync_data()?;
+        fs::rename(new, &self.path)
+    }
+}
+
+fn wait_for_lock(path: &Path) -> io::Result<File> {
+    let lock = File::options()
+        .create(true)
+        .write(true)
+        .truncate(false)
+        .open(with_suffix(path, ".lock"))?;
+
+    match lock.try_lock() {
+        Err(TryLockError::WouldBlock) => {
+            eprintln!("Waiting for another watch that uses {}", path.display());
+            lock.lock()?;
+        }
+        locked => locked?,
+    }
+    Ok(lock)
+}
+
+fn with_suffix(path: &Path, suffix: &str) -> PathBuf {
+    let mut name = path.as_os_str().to_owned();
+    name.push(suffix);
+    name.into()
+}
+
+fn failure(action: &str, path: &Path, error: &io::Error) -> Failure {
+    let message = format!(
+        "cannot {action} the state file {}: {}",
+        path.display(),
+        io_text(error)
+    );
+    Failure::new(Exit::Io, message)
+}
