@@ -24,7 +24,16 @@ impl Response {
         headers: &[(&str, &str)],
         body: &str,
     ) -> Response {
-        let mut pipe = server.pipe();
+        Response::through(server.pipe(), request, headers, body).await
+    }
+
+    /// Like [`Response::to`], on a new connection to any server.
+    pub(super) async fn through(
+        mut pipe: DuplexStream,
+        request: &str,
+        headers: &[(&str, &str)],
+        body: &str,
+    ) -> Response {
         let host = headers
             .iter()
             .all(|(name, _)| *name != "Host")

@@ -9,6 +9,7 @@ use tokio_tungstenite::client_async;
 use tokio_tungstenite::tungstenite::Message;
 
 use super::http::{Response, post};
+use super::watch::{Events, compact_all, delete};
 use crate::harness::TestMember;
 
 const KEYS: usize = 24;
@@ -121,28 +122,25 @@ async fn a_large_revision_passes_through_a_websocket_in_pieces() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_large_revision_is_one_server_sent_event_or_one_poll() {
-    let server = TestMember::start(&[]).await;
-    let puts = (0..KEYS).map(|n| {
-        format!(
-            r#"{{"request_put":{{"key":"aw{n:02}","value":"{}"}}}}"#,
-            "dnZ2".repeat(5000)
-        )
-    });
-    let txn = format!(r#"{{"success":[{}]}}"#, puts.collect::<Vec<_>>().join(","));
-    assert_eq!(post(&server, "/v3/kv/txn", &txn).await.0, 200);
-    let mut events = Response::to(&server, "GET /watch?prefix=k&rev=2", &[], "").await;
-    let mut event = events.chunk().await;
-    assert!(event.len() < 100_000, "a piece of {} bytes", event.len());
-    while !event.ends_with("\n\n") {
-        event += &events.chunk().await;
-    }
-    assert_eq!(
-        count(event.strip_prefix("id: 2\ndata: ").unwrap(), "/changes"),
-        KEYS
+async fn stalled_followers_hold_only_pieces_and_their_list_outlasts_a_compaction() {
+    let server = filled().await;
+    let mut list = Events::open(&server, "prefix=k").await;
+    let _replay = Events::open(&server, "prefix=k&rev=2").await;
+    settle().await;
+    let held = metric(&server, "stentor_unsent_response_bytes").await;
+    assert!(
+        (VALUE_BYTES..KEYS * VALUE_BYTES / 2).contains(&held),
+        "{held}"
     );
-    let mut poll = Response::to(&server, "GET /watch?prefix=k&rev=2&wait=true", &[], "").await;
-    assert_eq!(count(&poll.body().await, "/changes"), KEYS);
+
+    delete(&server, "k9").await;
+    compact_all(&server).await;
+    list.expect(&["reset no_position"]).await;
+    for _ in 0..KEYS {
+        assert!(list.next().await.starts_with("put k"));
+    }
+    list.expect(&["synced 25", "gap 25", "delete k9", "synced 26"])
+        .await;
 }
 
 #[tokio::test(start_paused = true)]

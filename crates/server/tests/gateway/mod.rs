@@ -5,7 +5,7 @@ mod browsers;
 mod http;
 mod memory;
 mod streams;
-mod watch;
+pub(crate) mod watch;
 
 use serde_json::Value;
 

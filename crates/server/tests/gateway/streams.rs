@@ -59,12 +59,12 @@ async fn a_client_that_leaves_ends_its_watch() {
     server.stop().await;
 }
 
-/// The response has not begun, so only the connection shows that the client has left.
+/// Nothing is being sent, so only the connection shows that the client has left.
 #[tokio::test(start_paused = true)]
 async fn a_client_that_stops_polling_ends_its_watch() {
     let server = TestMember::start(&[]).await;
     let mut pipe = server.pipe();
-    pipe.write_all(b"GET /watch?key=a&wait=true HTTP/1.1\r\nHost: x\r\n\r\n")
+    pipe.write_all(b"GET /watch?key=a&rev=2&wait=true HTTP/1.1\r\nHost: x\r\n\r\n")
         .await
         .unwrap();
     until_watchers(&server, 1).await;

@@ -1,128 +1,323 @@
-//! `GET /watch`: server-sent events and long polling.
+//! `GET /watch`: the contract of `docs/guides/agents.md` as server-sent events.
 
+use serde_json::Value;
+use stentor_harness::auth::{log_in, set_up};
+use stentor_harness::cluster::Cluster as _;
+use stentor_harness::in_process::TestCluster;
 use stentor_proto::etcdserverpb::{DeleteRangeRequest, RequestOp, TxnRequest, request_op};
+use tokio::time::Instant;
 
 use super::http::Response;
+use crate::auth::revoke;
 use crate::harness::{TestMember, compact, put};
 
-async fn events(server: &TestMember, query: &str, last: Option<&str>) -> Response {
-    let headers: Vec<_> = last.map(|id| ("Last-Event-ID", id)).into_iter().collect();
-    let response = Response::to(server, &format!("GET /watch?{query}"), &headers, "").await;
-    assert_eq!(
-        (response.status, &response.headers["content-type"][..]),
-        (200, "text/event-stream")
-    );
-    response
+/// A stream of server-sent events.
+pub(crate) struct Events {
+    response: Response,
+    received: String,
+    /// The last position that has arrived.
+    pub(crate) position: String,
 }
 
-async fn poll(server: &TestMember, query: &str) -> (u16, String) {
-    let mut response =
-        Response::to(server, &format!("GET /watch?wait=true&{query}"), &[], "").await;
-    (response.status, response.body().await)
+impl Events {
+    pub(crate) async fn open(server: &TestMember, query: &str) -> Events {
+        Events::of(request(server, query, &[]).await)
+    }
+
+    /// Follows the prefix `k/` from a position.
+    pub(crate) async fn resume(server: &TestMember, position: &str) -> Events {
+        Events::open(server, &format!("prefix=k/&position={position}")).await
+    }
+
+    fn of(response: Response) -> Events {
+        assert_eq!(response.status, 200);
+        assert_eq!(response.headers["content-type"], "text/event-stream");
+        Events {
+            response,
+            received: String::new(),
+            position: String::new(),
+        }
+    }
+
+    /// Returns the name of the next event, and its most important field.
+    pub(crate) async fn next(&mut self) -> String {
+        while !self.received.contains("\n\n") {
+            let chunk = self.response.chunk().await;
+            if chunk.is_empty() {
+                return "end".to_owned();
+            }
+            self.received += &chunk;
+        }
+        let end = self.received.find("\n\n").unwrap() + 2;
+        let rest = self.received.split_off(end);
+        let event = std::mem::replace(&mut self.received, rest);
+
+        let name = field(&event, "event: ").unwrap();
+        let id = field(&event, "id: ");
+        assert_eq!(id.is_some(), name == "synced", "{event}");
+
+        let data: Value = serde_json::from_str(field(&event, "data: ").unwrap()).unwrap();
+        if let Some(position) = id.or(data["position"].as_str()) {
+            position.clone_into(&mut self.position);
+        }
+
+        let details = ["key", "cause", "after", "message", "revision"];
+        match details.iter().find_map(|detail| data.get(detail)) {
+            Some(detail) => format!("{name} {detail}").replace('"', ""),
+            None => name.to_owned(),
+        }
+    }
+
+    pub(crate) async fn expect(&mut self, expected: &[&str]) {
+        for event in expected {
+            assert_eq!(self.next().await, *event, "in {expected:?}");
+        }
+    }
 }
 
-async fn put_both(server: &TestMember) {
-    let put = |key| RequestOp {
-        request: Some(request_op::Request::RequestPut(put(key, "v"))),
+fn field<'a>(event: &'a str, name: &str) -> Option<&'a str> {
+    event.lines().find_map(|line| line.strip_prefix(name))
+}
+
+async fn request(server: &TestMember, query: &str, headers: &[(&str, &str)]) -> Response {
+    Response::to(server, &format!("GET /watch?{query}"), headers, "").await
+}
+
+async fn watch(cluster: &TestCluster, member: usize, accepted: &str) -> Response {
+    let pipe = cluster.port(member).connect().unwrap();
+    Response::through(pipe, "GET /watch?key=a", &[("Accept", accepted)], "").await
+}
+
+/// Puts `k/a` at revision 2, and returns the position after it.
+pub(crate) async fn first_position(server: &TestMember) -> String {
+    server.put("k/a", "1").await;
+    let mut events = Events::resume(server, "").await;
+    events
+        .expect(&["reset no_position", "put k/a", "synced 2"])
+        .await;
+    events.position
+}
+
+pub(crate) async fn delete(server: &TestMember, key: &'static str) {
+    let request = DeleteRangeRequest {
+        key: key.into(),
+        ..DeleteRangeRequest::default()
     };
+    server.kv().delete_range(request).await.unwrap();
+}
+
+/// Adds a revision, and compacts all before it.
+pub(crate) async fn compact_all(server: &TestMember) {
+    compact(server.channel(), server.put("other", "").await).await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_mark_follows_the_keys_and_each_whole_revision() {
+    let server = TestMember::start(&[]).await;
+    let mut events = Events::open(&server, "prefix=k/").await;
+    events.expect(&["reset no_position", "synced 1"]).await;
+
+    let puts = ["k/a", "k/b"].map(|key| RequestOp {
+        request: Some(request_op::Request::RequestPut(put(key, "v"))),
+    });
     let both = TxnRequest {
-        success: vec![put("k/1"), put("k/2")],
+        success: puts.into(),
         ..TxnRequest::default()
     };
     server.kv().txn(both).await.unwrap();
-}
+    delete(&server, "k/a").await;
+    events
+        .expect(&["put k/a", "put k/b", "synced 2", "delete k/a", "synced 3"])
+        .await;
 
-#[tokio::test(start_paused = true)]
-async fn a_revision_is_one_event_with_its_number_as_id() {
-    let server = TestMember::start(&[]).await;
-    let mut events = events(&server, "prefix=k/", None).await;
-    // An id without data is no event, but the browser resumes after it.
-    assert_eq!(events.chunk().await, "id: 1\n\n");
-    put_both(&server).await;
-    let both = r#"{"type":"put","key":"k/1","value":"v","version":1},{"type":"put","key":"k/2","value":"v","version":1}"#;
-    assert_eq!(
-        events.chunk().await,
-        format!("id: 2\ndata: {{\"revision\":2,\"changes\":[{both}]}}\n\n")
-    );
-    let delete = DeleteRangeRequest {
-        key: "k/1".into(),
-        ..DeleteRangeRequest::default()
-    };
-    server.kv().delete_range(delete).await.unwrap();
-    let deleted = r#"{"revision":3,"changes":[{"type":"delete","key":"k/1"}]}"#;
-    assert_eq!(events.chunk().await, format!("id: 3\ndata: {deleted}\n\n"));
-    // Comments keep proxies from closing an idle connection.
-    assert_eq!(events.chunk().await, ": \n\n");
+    let idle = Instant::now();
+    server.put("other", "").await;
+    events.expect(&["heartbeat", "heartbeat"]).await;
+    assert_eq!(idle.elapsed().as_secs(), 20);
     server.stop().await;
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_browser_resumes_without_a_gap() {
+async fn a_follower_that_resumes_gets_a_mark_once_it_has_caught_up() {
     let server = TestMember::start(&[]).await;
-    for value in ["1", "2", "3"] {
-        server.put("k", value).await;
-    }
-    // The browser sends the first revision again, which no longer applies.
-    let mut events = events(&server, "key=k&rev=1", Some("2")).await;
-    for revision in 3..5 {
-        let event = events.chunk().await;
-        assert!(
-            event.starts_with(&format!("id: {revision}\ndata: {{\"revision\":{revision},")),
-            "{event}"
-        );
-    }
-    server.stop().await;
+    let position = first_position(&server).await;
+    let mut idle = Events::resume(&server, &position).await;
+    idle.expect(&["synced 2"]).await;
+
+    server.put("k/b", "").await;
+    delete(&server, "k/a").await;
+    server.put("other", "").await;
+    let mut behind = Events::resume(&server, &position).await;
+    behind
+        .expect(&[
+            "put k/b",
+            "checkpoint",
+            "delete k/a",
+            "checkpoint",
+            "synced 5",
+        ])
+        .await;
+    server.put("other", "").await;
+    behind.expect(&["heartbeat"]).await;
+
+    // A browser repeats its first URL.
+    let query = format!("prefix=k/&rev=1&position={position}");
+    let browser = request(&server, &query, &[("Last-Event-ID", &behind.position)]).await;
+    Events::of(browser).expect(&["synced 6"]).await;
 }
 
 #[tokio::test(start_paused = true)]
-async fn compacted_revisions_are_reported() {
+async fn a_gap_has_the_deletes_that_a_crashed_follower_has_missed() {
     let server = TestMember::start(&[]).await;
-    for value in ["1", "2", "3", "4"] {
-        server.put("k", value).await;
-    }
-    compact(server.channel(), 4).await;
-    let compacted = r#"{"compacted":true,"wanted_revision":2,"available_revision":4}"#;
-    let mut events = events(&server, "key=k", Some("1")).await;
-    assert_eq!(
-        events.chunk().await,
-        format!("id: 3\nevent: compacted\ndata: {compacted}\n\n")
-    );
-    for revision in 4..6 {
-        let event = events.chunk().await;
-        assert!(
-            event.starts_with(&format!("id: {revision}\ndata: ")),
-            "{event}"
-        );
-    }
-    assert_eq!(
-        poll(&server, "key=k&rev=2").await,
-        (410, format!("{compacted}\n"))
-    );
-    server.stop().await;
+    let position = first_position(&server).await;
+    server.put("k/c", "").await;
+    delete(&server, "k/c").await;
+    compact_all(&server).await;
+
+    let mut events = Events::resume(&server, &position).await;
+    events
+        .expect(&["gap 2", "delete k/c", "checkpoint", "synced 5"])
+        .await;
+    server.put("k/d", "").await;
+    events.expect(&["put k/d", "synced 6"]).await;
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_poll_returns_the_first_change() {
+async fn a_replay_has_checkpoints_and_becomes_a_reset_once_it_is_compacted() {
     let server = TestMember::start(&[]).await;
-    let (response, _) = tokio::join!(
-        poll(&server, "key=k&rev=2&encoding=base64"),
-        server.put("k", "v")
-    );
-    let change = r#"{"type":"put","key":"aw==","value":"dg==","version":1}"#;
-    assert_eq!(
-        response,
-        (200, format!("{{\"revision\":2,\"changes\":[{change}]}}\n"))
-    );
+    server.put("k/a", "1").await;
+    server.put("k/a", "2").await;
+    let mut replay = Events::open(&server, "prefix=k/&rev=1").await;
+    replay.expect(&["put k/a", "checkpoint"]).await;
+    let mut rest = Events::resume(&server, &replay.position).await;
+    rest.expect(&["put k/a", "synced 3"]).await;
+
+    compact_all(&server).await;
+    let mut events = Events::open(&server, "prefix=k/&rev=1").await;
+    events
+        .expect(&["reset compacted", "put k/a", "synced 4"])
+        .await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_store_that_went_back_in_time_is_a_reset() {
+    let position = first_position(&TestMember::start(&["--cluster-id=0xc1"]).await).await;
+    let emptied = TestMember::start(&["--cluster-id=0xc1"]).await;
+    let mut behind = Events::resume(&emptied, &position).await;
+    behind.expect(&["reset history_reset", "synced 1"]).await;
+
+    emptied.put("k/b", "").await;
+    let mut level = Events::resume(&emptied, &position).await;
+    level
+        .expect(&["reset history_reset", "put k/b", "synced 2"])
+        .await;
+
+    emptied.put("other", "").await;
+    compact_all(&emptied).await;
+    let mut compacted = Events::resume(&emptied, &position).await;
+    compacted
+        .expect(&["reset history_reset", "put k/b", "synced 4"])
+        .await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn the_position_of_a_reset_leads_to_another_one() {
+    let server = TestMember::start(&[]).await;
+    let mut interrupted = Events::resume(&server, "").await;
+    interrupted.expect(&["reset no_position"]).await;
+
+    let mut events = Events::resume(&server, &interrupted.position).await;
+    events.expect(&["reset history_reset", "synced 1"]).await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_position_of_another_cluster_or_range_is_refused() {
+    let position = first_position(&TestMember::start(&["--cluster-id=0xc1"]).await).await;
+    let stranger = TestMember::start(&["--cluster-id=0xc2"]).await;
+    for (prefix, position, status, text) in [
+        ("k/", &position[..], 409, "accept_replaced_cluster"),
+        ("l/", &position[..], 400, "another range"),
+        ("k/", &position[..position.len() - 1], 400, "synced event"),
+    ] {
+        let mut response = request(
+            &stranger,
+            &format!("prefix={prefix}&position={position}"),
+            &[],
+        )
+        .await;
+        assert_eq!(response.status, status);
+        let body = response.body().await;
+        assert!(body.contains(text), "{body}");
+    }
+
+    let query = format!("prefix=k/&position={position}&accept_replaced_cluster=true");
+    let mut events = Events::open(&stranger, &query).await;
+    events.expect(&["reset history_reset", "synced 1"]).await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_follower_needs_permission_for_its_whole_range() {
+    let server = TestMember::start(&["--bcrypt-cost=4"]).await;
+    set_up(server.channel()).await;
+    let alice = log_in(server.channel(), "alice").await;
+    let headers = [("Authorization", &alice.0[..])];
+    for query in ["key=a&range_end=%00", "key=a&range_end=%00&rev=2"] {
+        assert_eq!(request(&server, query, &headers).await.status, 403);
+        assert_eq!(request(&server, query, &[]).await.status, 400);
+    }
+
+    let mut events = Events::of(request(&server, "key=a", &headers).await);
+    events
+        .expect(&["reset no_position", "synced 1", "heartbeat"])
+        .await;
+    revoke(&server, &log_in(server.channel(), "root").await).await;
+    events
+        .expect(&["error etcdserver: permission denied", "end"])
+        .await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_member_without_a_leader_ends_and_refuses_streams() {
+    const NO_LEADER: [&str; 2] = ["error etcdserver: no leader", "end"];
+    let cluster = TestCluster::start(3, &[]).await;
+    let member = cluster.until_leader(&cluster.members()).await;
+    let mut events = Events::of(watch(&cluster, member, "*/*").await);
+    events.expect(&["reset no_position", "synced 1"]).await;
+
+    cluster
+        .network()
+        .set_reachable(member, &cluster.others(member), false);
+    events.expect(&NO_LEADER).await;
+    assert_eq!(watch(&cluster, member, "*/*").await.status, 503);
+    let mut browser = Events::of(watch(&cluster, member, "text/event-stream").await);
+    browser.expect(&NO_LEADER).await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_learner_sends_followers_to_another_member() {
+    let mut cluster = TestCluster::start(1, &[]).await;
+    let learner = cluster.add_and_join(true).await.unwrap();
+    cluster.until_leader(&cluster.members()).await;
+
+    let mut response = watch(&cluster, learner, "*/*").await;
+    assert_eq!(response.status, 503);
+    assert!(response.body().await.contains("learner"));
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_poll_ends_with_the_mark_after_its_first_change() {
+    let server = TestMember::start(&[]).await;
+    let mut poll = Events::open(&server, "key=k&rev=2&wait=true").await;
+    poll.expect(&["synced 1", "heartbeat"]).await;
     server.put("k", b"\xff".to_vec()).await;
-    let (_, binary) = poll(&server, "key=k&rev=3").await;
-    assert!(
-        binary.contains(r#""key":"k","value_base64":"/w==""#),
-        "{binary}"
-    );
-    let (status, error) = poll(&server, "key=k&revision=3").await;
-    assert!(
-        status == 400 && error.contains("unknown parameter"),
-        "{status} {error}"
-    );
-    server.stop().await;
+    poll.expect(&["put k", "synced 2", "end"]).await;
+
+    for (encoding, pair) in [
+        ("text", r#""key":"k","value_base64":"/w==""#),
+        ("base64", r#""key":"aw==","value":"/w==""#),
+    ] {
+        let query = format!("key=k&wait=true&encoding={encoding}");
+        let body = request(&server, &query, &[]).await.body().await;
+        assert!(body.contains(pair), "{body}");
+    }
 }

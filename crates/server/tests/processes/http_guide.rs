@@ -53,7 +53,10 @@ fn run(command: &str, expected: &[&str]) {
             .next()
             .unwrap_or_else(|| panic!("{command} ended before {expected:?}"))
             .unwrap();
-        assert_eq!(without_ids(&line), without_ids(expected), "{command}");
+        match expected.strip_suffix("...") {
+            Some(start) => assert!(line.starts_with(start), "{command}: {line}"),
+            None => assert_eq!(without_ids(&line), without_ids(expected), "{command}"),
+        }
     }
     // The command may have ended.
     let _ = shell.kill();
@@ -68,7 +71,7 @@ async fn the_examples_of_the_guide_work() {
     let server = TestMember::start_on_tcp(&[]).await;
     let address = server.tcp_address().to_string();
     let examples = examples();
-    assert!(examples.len() > 10, "{} examples", examples.len());
+    assert!(examples.len() >= 10, "{} examples", examples.len());
     for (command, expected) in examples {
         let command = command.replace(ADDRESS, &address);
         tokio::task::spawn_blocking(move || run(&command, &expected))

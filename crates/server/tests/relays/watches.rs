@@ -7,6 +7,7 @@ use stentor_proto::etcdserverpb::WatchCreateRequest;
 use stentor_proto::etcdserverpb::request_op::Request;
 
 use super::{CLUSTER, Pair};
+use crate::gateway::watch::{Events, compact_all, delete, first_position};
 use crate::harness::TestMember;
 use crate::watch::client::{SENT_BYTES, Watching, everything, from, history, key, metric, range};
 use crate::watch::compaction::{assert_net_changes, lose_events};
@@ -287,4 +288,40 @@ async fn the_copy_has_net_changes_although_the_source_cancels_like_etcd() {
     pair.caught_up().await;
     pair.copy.compact(pair.copy.revision()).await.unwrap();
     assert_net_changes(Watching::open(pair.relay.channel()).await, &log).await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_follower_over_http_moves_to_a_relay_with_its_position() {
+    // The second relay doesn't copy the range.
+    for prefix in ["", "l/"] {
+        let source = Pair::source().await;
+        let position = first_position(&source).await;
+        delete(&source, "k/a").await;
+        compact_all(&source).await;
+        let pair = Pair::relay_prefix(source, prefix, |client| client).await;
+
+        let mut events = Events::resume(&pair.relay, &position).await;
+        events
+            .expect(&["gap 2", "delete k/a", "checkpoint", "synced 4"])
+            .await;
+        pair.source.put("k/b", "").await;
+        events.expect(&["put k/b", "synced 5"]).await;
+
+        let mut new = Events::resume(&pair.relay, "").await;
+        new.expect(&["reset no_position", "put k/b", "synced 5"])
+            .await;
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_relay_that_lags_tells_a_follower_over_http_when_it_has_caught_up() {
+    let pair = Pair::start().await;
+    let position = first_position(&pair.relay).await;
+    pair.is_copying.send_replace(false);
+    pair.source.put("other", "").await;
+
+    let mut events = Events::resume(&pair.relay, &position).await;
+    events.expect(&["heartbeat"]).await;
+    pair.is_copying.send_replace(true);
+    events.expect(&["synced 3"]).await;
 }

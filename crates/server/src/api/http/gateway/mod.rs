@@ -5,7 +5,7 @@
 //! - `/v3/...` is the JSON gateway of etcd. Each path maps to a gRPC method. The request is converted to protobuf,
 //!   served by the gRPC service in the same process, and the response converted to JSON. Streams send one object a
 //!   line, and can also be used through a WebSocket.
-//! - `/watch` sends changes of keys to browsers, as server-sent events, and to shell scripts, by long polling.
+//! - `/watch` keeps a client in step with a range of keys, by server-sent events.
 //!
 //! It knows the protocol but no store: it needs only a [`GrpcService`], which it finds among the extensions of
 //! each request. There it also finds the client's [`MemoryAccount`](stentor_transport::MemoryAccount), to which it

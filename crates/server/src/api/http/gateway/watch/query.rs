@@ -1,14 +1,19 @@
 //! Parses the parameters of `/watch`.
 
+use std::str::FromStr;
+
 use bytes::Bytes;
 use http::HeaderValue;
 use percent_encoding::percent_decode_str;
-use stentor_proto::KeyInterval;
+use stentor_client::Position;
+use stentor_proto::{KeyInterval, Revision};
 
 /// The request can't be understood.
 #[derive(Debug, PartialEq, Eq, thiserror::Error)]
 pub(super) enum QueryError {
-    #[error("unknown parameter {0:?}: use key, range_end, prefix, rev, wait and encoding")]
+    #[error(
+        "unknown parameter {0:?}: use key, range_end, prefix, position, rev, wait, encoding and accept_replaced_cluster"
+    )]
     Unknown(String),
     #[error("say what to watch: key=KEY, key=KEY&range_end=KEY, or prefix=PREFIX")]
     NoRange,
@@ -30,16 +35,17 @@ pub(super) enum Encoding {
 #[derive(Debug, PartialEq)]
 pub(super) struct Query {
     pub(super) range: KeyInterval,
-    /// First revision that is wanted; 0 for the next one.
-    pub(super) start: i64,
-    /// Waits for a single revision.
+    pub(super) position: Option<Position>,
+    /// A position of an unrelated cluster leads to a reset instead of an error.
+    pub(super) accepts_replaced_cluster: bool,
+    /// The response ends after the first changes, for long polling.
     pub(super) waits: bool,
     pub(super) encoding: Encoding,
 }
 
 impl Query {
     /// Parses the query of a request. `last_event` is the id of the last event that a browser has received, and takes
-    /// precedence over the first revision in the query.
+    /// precedence over `position`, as that does over `rev`.
     pub(super) fn parse(
         query: &str,
         last_event: Option<&HeaderValue>,
@@ -47,7 +53,9 @@ impl Query {
         let mut key = None;
         let mut end = None;
         let mut prefix = None;
-        let mut start = 0;
+        let mut start = None;
+        let mut position = None;
+        let mut accepts_replaced_cluster = false;
         let mut waits = false;
         let mut encoding = Encoding::Text;
         for pair in query.split('&').filter(|pair| !pair.is_empty()) {
@@ -57,28 +65,35 @@ impl Query {
                 "key" => key = Some(value),
                 "range_end" => end = Some(value),
                 "prefix" => prefix = Some(value),
-                "rev" => start = revision("rev", &value)?,
-                "wait" if value == "true" => waits = true,
-                "wait" if value == "false" => waits = false,
-                "wait" => return Err(invalid("wait", &value, "true or false")),
+                "rev" => start = position_before(&value)?,
+                "position" => position = saved_position("position", &value)?,
+                "accept_replaced_cluster" => {
+                    accepts_replaced_cluster = boolean("accept_replaced_cluster", &value)?
+                }
+                "wait" => waits = boolean("wait", &value)?,
                 "encoding" if value == "text" => encoding = Encoding::Text,
                 "encoding" if value == "base64" => encoding = Encoding::Base64,
                 "encoding" => return Err(invalid("encoding", &value, "text or base64")),
                 _ => return Err(QueryError::Unknown(name.to_owned())),
             }
         }
+
         let range = match (key, end, prefix) {
             (Some(key), None, None) => KeyInterval::key(key),
             (Some(key), Some(end), None) => KeyInterval::from_wire(key, end),
             (None, None, Some(prefix)) => KeyInterval::prefix(prefix),
             _ => return Err(QueryError::NoRange),
         };
-        if let Some(last) = last_event.filter(|last| !last.is_empty()) {
-            start = revision("Last-Event-ID", last.as_bytes())?.saturating_add(1);
+        if range.is_empty() {
+            return Err(QueryError::NoRange);
         }
+
+        let last_event = last_event.map(HeaderValue::as_bytes).unwrap_or_default();
+        let last_event = saved_position("Last-Event-ID", last_event)?;
         Ok(Query {
             range,
-            start,
+            position: last_event.or(position).or(start),
+            accepts_replaced_cluster,
             waits,
             encoding,
         })
@@ -98,13 +113,31 @@ fn invalid(name: &'static str, value: &[u8], expected: &'static str) -> QueryErr
     }
 }
 
-fn revision(name: &'static str, value: &[u8]) -> Result<i64, QueryError> {
-    let number = std::str::from_utf8(value)
-        .ok()
-        .and_then(|text| text.parse().ok());
-    number
-        .filter(|revision| *revision >= 0)
-        .ok_or_else(|| invalid(name, value, "a revision"))
+fn parsed<T: FromStr>(value: &[u8]) -> Option<T> {
+    str::from_utf8(value).ok()?.parse().ok()
+}
+
+fn boolean(name: &'static str, value: &[u8]) -> Result<bool, QueryError> {
+    parsed(value).ok_or_else(|| invalid(name, value, "true or false"))
+}
+
+/// Parses the first revision that is wanted. As in gRPC, 0 names none.
+fn position_before(value: &[u8]) -> Result<Option<Position>, QueryError> {
+    let first = parsed(value)
+        .and_then(Revision::new)
+        .ok_or_else(|| invalid("rev", value, "a revision"))?;
+    Ok((first > Revision::ZERO).then(|| first.previous().into()))
+}
+
+/// Parses a position. A client that has none yet may send an empty one.
+fn saved_position(name: &'static str, value: &[u8]) -> Result<Option<Position>, QueryError> {
+    if value.is_empty() {
+        return Ok(None);
+    }
+    let expected = "the id of a synced event, or none to get all keys again";
+    parsed(value)
+        .map(Some)
+        .ok_or_else(|| invalid(name, value, expected))
 }
 
 #[cfg(test)]
@@ -126,16 +159,15 @@ mod tests {
             KeyInterval::from_key("a")
         );
         assert_eq!(parse("prefix=").unwrap().range, KeyInterval::all());
-        for query in ["", "rev=1", "range_end=b", "key=a&prefix=b"] {
+        for query in [
+            "",
+            "rev=1",
+            "range_end=b",
+            "key=a&prefix=b",
+            "key=b&range_end=a",
+        ] {
             assert_eq!(parse(query), Err(QueryError::NoRange), "{query}");
         }
-    }
-
-    #[test]
-    fn browsers_continue_after_their_last_event() {
-        let last = HeaderValue::from_static("41");
-        assert_eq!(Query::parse("key=a&rev=7", Some(&last)).unwrap().start, 42);
-        assert_eq!(parse("key=a&rev=7").unwrap().start, 7);
     }
 
     /// A misspelt parameter would otherwise lose events without notice.
@@ -149,6 +181,7 @@ mod tests {
             "key=a&rev=x",
             "key=a&rev=-1",
             "key=a&wait",
+            "key=a&position=7",
             "key=a&encoding=hex",
         ] {
             assert!(

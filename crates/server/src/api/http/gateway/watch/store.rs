@@ -1,0 +1,234 @@
+//! The calls that a follower makes. They have the credentials and the limits of its HTTP request.
+
+use std::convert::Infallible;
+use std::time::Duration;
+
+use axum::body::Body;
+use bytes::Bytes;
+use futures::{Stream, StreamExt as _, stream};
+use http::request::Parts;
+use http::{HeaderName, HeaderValue};
+use prost::Message;
+use stentor_client::raw::{Past, Stored};
+use stentor_proto::etcdserverpb::watch_request::RequestUnion;
+use stentor_proto::etcdserverpb::{
+    RangeRequest, RangeResponse, ResponseHeader, WatchCreateRequest, WatchProgressRequest,
+    WatchRequest,
+};
+use stentor_proto::grpc::framing;
+use stentor_proto::introspectionpb::{DescentRequest, DescentResponse};
+use stentor_proto::kv::{KeyValue, Namespace};
+use stentor_proto::{EtcdError, KeyInterval, Revision};
+use tokio::time::sleep;
+use tokio_util::sync::CancellationToken;
+use tonic::{Code, Status};
+
+use super::watcher::{WatchItem, Watcher};
+use crate::api::http::gateway::call::{self, Grpc};
+use crate::api::http::gateway::responses::Responses;
+
+const RANGE: &str = "/etcdserverpb.KV/Range";
+const WATCH: &str = "/etcdserverpb.Watch/Watch";
+const DESCENT: &str = "/stentor.introspection.v1.Introspection/Descent";
+
+/// Metadata key with which clients require a member that has a leader.
+const HAS_LEADER: HeaderName = HeaderName::from_static("hasleader");
+
+/// Time between the progress requests of a watcher that is catching up. One isn't enough: a relay may be behind the
+/// revision that a read has returned, and etcd ignores requests while it replays.
+const PROGRESS_INTERVAL: Duration = Duration::from_millis(500);
+
+/// The store, as the sender of an HTTP request may see it.
+pub(super) struct Store {
+    pub(super) grpc: Grpc,
+    pub(super) request: Parts,
+}
+
+impl Store {
+    /// Returns the header of a linearizable read, for which the permission to read `range` is enough.
+    pub(super) async fn header(&self, range: &KeyInterval) -> Result<ResponseHeader, Status> {
+        let request = RangeRequest {
+            key: range.to_wire().0,
+            count_only: true,
+            ..Default::default()
+        };
+        let mut list = self.range(&request).await?;
+        list.next().await?;
+        Ok(list.header)
+    }
+
+    /// Starts to read a range in a single response. The service produces that piece by piece, and unlike a series of
+    /// pages, it outlasts compactions.
+    pub(super) async fn list(&self, range: &KeyInterval) -> Result<List, Status> {
+        let (key, range_end) = range.to_wire();
+        let request = RangeRequest {
+            key,
+            range_end,
+            ..Default::default()
+        };
+        self.range(&request).await
+    }
+
+    /// Watches the changes `after` a revision. The watcher reports soon when it has reached `target`.
+    pub(super) async fn watch(
+        &self,
+        range: &KeyInterval,
+        after: Revision,
+        target: Revision,
+    ) -> Result<Watcher, Status> {
+        let (key, range_end) = range.to_wire();
+        let create = watch_request(RequestUnion::CreateRequest(WatchCreateRequest {
+            key,
+            range_end,
+            start_revision: after.next().get(),
+            progress_notify: true,
+            net_changes: true,
+            ..Default::default()
+        }))?;
+
+        let caught_up = CancellationToken::new();
+        if after >= target {
+            caught_up.cancel();
+        }
+        let progress = progress_requests()?.take_until(caught_up.clone().cancelled_owned());
+        let requests = stream::iter([create]).chain(progress);
+        let body = Body::from_stream(requests.map(Ok::<_, Infallible>));
+
+        let responses = self.call(WATCH, body).await?;
+        Ok(Watcher::new(responses, after, target, caught_up))
+    }
+
+    /// Returns whether this is the cluster `cluster_id`, and was restored from a backup of `ancestor`.
+    pub(super) async fn descends(&self, cluster_id: u64, ancestor: u64) -> Result<bool, Status> {
+        let request = DescentRequest {
+            cluster_id,
+            ancestors: vec![ancestor],
+        };
+        let mut responses = match self.call(DESCENT, framed(&request)?.into()).await {
+            // The source of a relay may be etcd, which can't tell.
+            Err(status) if status.code() == Code::Unimplemented => return Ok(false),
+            responses => responses?,
+        };
+
+        let mut response = DescentResponse::default();
+        while responses.merge_field(&mut response).await? {}
+        responses.begin().await?;
+        Ok(response.descends)
+    }
+
+    async fn range(&self, request: &RangeRequest) -> Result<List, Status> {
+        let mut responses = self.call(RANGE, framed(request)?.into()).await?;
+
+        let mut first = RangeResponse::default();
+        responses.merge_field(&mut first).await?;
+        let header = first
+            .header
+            .ok_or_else(|| Status::internal("a response doesn't begin with its header"))?;
+        Ok(List { header, responses })
+    }
+
+    /// Starts a call, and waits until its first response begins.
+    async fn call(&self, path: &'static str, body: Body) -> Result<Responses, Status> {
+        let mut request = call::request(self.request.clone(), path, body)?;
+        // A member without a leader would send nothing but heartbeats.
+        request
+            .headers_mut()
+            .insert(HAS_LEADER, HeaderValue::from_static("true"));
+
+        let mut responses = match Responses::of(self.grpc.clone(), request).await {
+            // Its own code would tell the client to give up, instead of trying another member.
+            Err(status) if status.message() == EtcdError::NotSupportedForLearner.text() => {
+                return Err(Status::unavailable(status.message()));
+            }
+            responses => responses?,
+        };
+        responses.begin().await?.ok_or_else(super::ended)?;
+        Ok(responses)
+    }
+}
+
+impl Past for Store {
+    type Error = Status;
+
+    async fn read(&self, key: &Bytes, at: Revision) -> Result<Stored, Status> {
+        let request = RangeRequest {
+            key: key.clone(),
+            revision: at.get(),
+            ..Default::default()
+        };
+        let mut list = match self.range(&request).await {
+            Err(status) if status.message() == EtcdError::Compacted.text() => {
+                return Ok(Stored::Compacted);
+            }
+            list => list?,
+        };
+
+        let mut stored = Stored::Missing;
+        while let Some(pair) = list.next().await? {
+            stored = Stored::Pair(pair);
+        }
+        Ok(stored)
+    }
+
+    async fn unchanged_until(
+        &self,
+        key: &Bytes,
+        after: Revision,
+    ) -> Result<Option<Revision>, Status> {
+        let range = KeyInterval::key(key.clone());
+        let now = super::revision(self.header(&range).await?.revision);
+
+        let mut watcher = self.watch(&range, after, now).await?;
+        loop {
+            match watcher.next().await? {
+                WatchItem::Reached(revision) if revision >= now => return Ok(Some(revision)),
+                WatchItem::Reached(_) => {}
+                _ => return Ok(None),
+            }
+        }
+    }
+}
+
+/// The pairs of a range, which are decoded one at a time.
+pub(super) struct List {
+    pub(super) header: ResponseHeader,
+    responses: Responses,
+}
+
+impl List {
+    pub(super) async fn next(&mut self) -> Result<Option<KeyValue>, Status> {
+        let mut response = RangeResponse::default();
+        while self.responses.merge_field(&mut response).await? {
+            if let Some(pair) = response.kvs.pop() {
+                return Ok(Some(Namespace::default().pair(pair)));
+            }
+        }
+
+        // A call whose status isn't read would count as cancelled.
+        self.responses.begin().await?;
+        Ok(None)
+    }
+}
+
+fn progress_requests() -> Result<impl Stream<Item = Bytes>, Status> {
+    let request = watch_request(RequestUnion::ProgressRequest(WatchProgressRequest {}))?;
+    Ok(async_stream::stream! {
+        loop {
+            yield request.clone();
+            sleep(PROGRESS_INTERVAL).await;
+        }
+    })
+}
+
+fn watch_request(request: RequestUnion) -> Result<Bytes, Status> {
+    framed(&WatchRequest {
+        request_union: Some(request),
+    })
+}
+
+fn framed(message: &impl Message) -> Result<Bytes, Status> {
+    let mut bytes = Vec::new();
+    framing::append(&mut bytes, |to| message.encode(to))
+        .map_err(|error| Status::internal(error.to_string()))?;
+    Ok(bytes.into())
+}
