@@ -17,9 +17,14 @@ CODE_OR_LINK = re.compile(r"""(?ms:^ *```.*?^ *```)|`[^`\n]*`|(?P<start>\]\(|<im
 LANGUAGES = {".rs": "rust", ".sh": "bash", ".yml": "yaml", ".proto": "protobuf"}
 
 
+def is_published(file):
+    """Returns whether the site can link to the file itself. A browser would run or download an agent, not show it."""
+    return file.is_relative_to(DOCS) and not file.is_relative_to(DOCS / "guides/agents")
+
+
 def place(file):
     """Returns the path of a file's page in the book."""
-    if file.is_relative_to(DOCS):
+    if is_published(file):
         page = (file / "README.md" if file.is_dir() else file).relative_to(DOCS)
         return page.with_name("index.md") if page.name == "README.md" else page
     # Some web servers hide names that begin with a dot, and mdBook would take `.md` in the middle for the end.
@@ -45,7 +50,7 @@ def relink(text, file, linked):
         target = (file.parent / match["path"]).resolve()
         if not target.exists():
             sys.exit(f"{file.relative_to(ROOT)} links to {match['path']}, which doesn't exist")
-        if not target.is_relative_to(DOCS) and target not in linked:
+        if not is_published(target) and target not in linked:
             linked.append(target)
         return match["start"] + os.path.relpath(place(target), place(file).parent)
 
