@@ -157,8 +157,12 @@ pub(crate) fn programs_of(command: &mut Command) -> Result<Programs> {
 /// Returns the program in a message of cargo, if it is one and not a test.
 fn program(message: &Value) -> Option<(String, PathBuf)> {
     let target = &message["target"];
-    let is_bin = target["kind"].as_array()?.iter().any(|kind| kind == "bin");
-    if message["reason"] != "compiler-artifact" || !is_bin || message["profile"]["test"] == true {
+    let is_program = target["kind"]
+        .as_array()?
+        .iter()
+        .any(|kind| kind == "bin" || kind == "example");
+    if message["reason"] != "compiler-artifact" || !is_program || message["profile"]["test"] == true
+    {
         return None;
     }
     Some((

@@ -97,7 +97,7 @@ fn npm() -> Command {
     command
 }
 
-fn find_chromium() -> Option<PathBuf> {
+pub(crate) fn find_chromium() -> Option<PathBuf> {
     let configured = std::env::var_os("STENTOR_TEST_CHROMIUM").map(PathBuf::from);
     configured.or_else(|| {
         ["chromium", "chromium-browser", "google-chrome"]

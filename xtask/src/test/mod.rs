@@ -200,6 +200,10 @@ impl Suite {
         }
         if self.tier != Tier::Quick {
             self.set("STENTOR_TEST_CI", "1");
+            self.set("STENTOR_TEST_AGENT", programs.get("agent")?);
+            if let Some(chromium) = console::find_chromium() {
+                self.set("STENTOR_TEST_CHROMIUM", chromium);
+            }
             for (name, path) in peers::variables()? {
                 self.set(&name, path);
             }

@@ -37,6 +37,8 @@ macro_rules! common_tests {
     };
 }
 
+#[cfg(target_os = "linux")]
+mod agents;
 #[path = "../../../client/tests/common/mod.rs"]
 mod common;
 #[cfg(target_os = "linux")]

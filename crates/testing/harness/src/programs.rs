@@ -26,6 +26,13 @@ pub fn stentorctl() -> &'static Path {
     &PATH
 }
 
+/// Returns the client's example `agent`: `STENTOR_TEST_AGENT`. Without it, builds the example, and panics if that fails.
+pub fn agent() -> &'static Path {
+    static PATH: LazyLock<PathBuf> =
+        LazyLock::new(|| own("STENTOR_TEST_AGENT", "stentor-client", "examples/agent"));
+    &PATH
+}
+
 /// Returns the variables that a test must keep if it clears the server's environment. They lead to other programs, and
 /// to an installed RocksDB.
 pub fn search_paths() -> impl Iterator<Item = (&'static str, OsString)> {
@@ -57,13 +64,13 @@ fn build(package: &str, program: &str) -> Result<PathBuf> {
         .context("the test has no profile")?;
     let mut cargo =
         Command::new(std::env::var_os("CARGO").context("the test was not started by cargo")?);
-    cargo.current_dir(env!("CARGO_MANIFEST_DIR")).args([
-        "build",
-        "--package",
-        package,
-        "--bin",
-        program,
-    ]);
+    cargo
+        .current_dir(env!("CARGO_MANIFEST_DIR"))
+        .args(["build", "--package", package]);
+    match program.strip_prefix("examples/") {
+        Some(example) => cargo.args(["--example", example]),
+        None => cargo.args(["--bin", program]),
+    };
     cargo
         .arg("--target-dir")
         .arg(target)
