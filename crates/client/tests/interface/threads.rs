@@ -67,6 +67,7 @@ fn public_types_are_send_and_sync() {
         Pages,
         Follow,
         Gap,
+        stentor_client::Reset,
         Position,
         Update,
         Lock,
