@@ -11,7 +11,7 @@ if [ "$1" != --handle ]; then
     exec stentorctl --endpoints "$1" watch --prefix "$prefix" --follow --state "$dir/position" \
         -- sh "$0" --handle "$dir" 3>&1 >/dev/null
 fi
-# Print to the original output, from which stentorctl's own lines are kept.
+# stentorctl's own output is discarded above, so print to the original one.
 exec >&3
 
 # A task may be started or stopped more than once. Its value is on standard input.
