@@ -153,7 +153,8 @@ struct UnreadCharges<'a> {
     stream_window_bytes: usize,
     /// The data of uploads that wait for their turn.
     uploads: Charge,
-    /// Streamed requests that their services haven't read yet, and the overhead of all frames.
+    /// Streamed requests that their services haven't read yet, and the overhead of all frames. Also what
+    /// uploads have sent beyond a narrow window, so that it doesn't keep others from waiting.
     others: Charge,
 }
 
@@ -174,21 +175,19 @@ impl<'a> UnreadCharges<'a> {
 
         // The payload includes frames that the library has discarded. But uploads can't hold more than
         // they have announced, and no other stream more than its window, unless that was wide.
-        let mut max_upload_bytes = account.announced().load(Relaxed);
+        let payload_bytes = unread.payload_bytes();
+        let upload_bytes = payload_bytes.min(account.announced().load(Relaxed));
         let mut max_other_bytes = unread.parked_streams() * self.stream_window_bytes;
-        if unread.parked_uploads() > 0 {
-            max_upload_bytes += unread.wide_bytes();
-        } else if unread.parked_streams() > 0 {
+        if unread.parked_uploads() + unread.parked_streams() > 0 {
             max_other_bytes += unread.wide_bytes();
         }
-
-        let payload_bytes = unread.payload_bytes();
-        let upload_bytes = payload_bytes.min(max_upload_bytes);
         let other_bytes = (payload_bytes - upload_bytes).min(max_other_bytes);
 
         self.uploads.set_waiting(Purpose::Parked, upload_bytes);
         self.others.set(unread.bytes() + other_bytes);
-        if self.uploads.endangers_connection() {
+        let has_overrun = unread.wide_bytes() > 0 && other_bytes > 0;
+        if self.uploads.endangers_connection() || has_overrun && self.others.endangers_connection()
+        {
             self.state.refuse_uploads.notify_waiters();
         }
     }

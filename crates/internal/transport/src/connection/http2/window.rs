@@ -1,8 +1,8 @@
 //! The flow control window of a connection's streams.
 //!
 //! A wide window lets a distant client send a whole request in one round trip. A narrow one lets many
-//! uploads wait in little memory. So **a connection's window is wide while its uploads find memory at
-//! once**, and narrow otherwise.
+//! uploads wait in little memory. So **a connection's window is wide while it uploads and memory is
+//! plentiful**, and narrow otherwise.
 
 use std::collections::BTreeMap;
 use std::pin::Pin;
@@ -95,8 +95,9 @@ impl Window {
     /// Returns the grant that the connection has from now on.
     fn next_grant(&mut self, cx: &mut Context<'_>) -> Option<Grant> {
         let current = self.grant.take();
-        let is_requested = self.client.connection.take_wide_window_request();
-        if self.client.connection.unread.parked_uploads() > 0 {
+        let state = &self.client.connection;
+        let is_requested = state.take_wide_window_request();
+        if state.unread.parked_uploads() > 0 || !state.account.has_plenty() {
             return None;
         }
 
