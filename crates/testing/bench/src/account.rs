@@ -79,6 +79,14 @@ impl Cpu {
     }
 }
 
+/// Returns how long the current thread has run, or has waited for a CPU.
+pub(crate) fn busy_time_of_thread() -> Result<Duration> {
+    let path = "/proc/thread-self/schedstat";
+    let text = fs::read_to_string(path).with_context(|| format!("cannot read {path}"))?;
+    let nanos = text.split_whitespace().take(2).map(str::parse::<u64>);
+    Ok(Duration::from_nanos(nanos.sum::<Result<_, _>>()?))
+}
+
 /// Measures how much CPU time the host of a virtual machine gives to others, which makes all times longer.
 pub(crate) struct Steal {
     stolen: u64,

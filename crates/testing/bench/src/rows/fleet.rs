@@ -1,10 +1,12 @@
 //! A fleet of agents that all watch the same prefix, each on a connection of its own.
 
+use std::cell::Cell;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result};
 
-use super::{Size, events};
+use super::{SHORT_REST, Size, events};
+use crate::account::busy_time_of_thread;
 use crate::figures::{Figures, Unit};
 use crate::load::clients::{Clients, Done, Pace, Until};
 use crate::load::keys::Keys;
@@ -25,8 +27,8 @@ const MAX_RATE: f64 = 325.0;
 /// The rate that every server gets first. Doubling it leads to [`MAX_RATE`].
 const FIRST_RATE: f64 = MAX_RATE / 64.0;
 
-/// CPUs from which the generator counts as saturated. One thread reads for all agents, and it never gets all of a CPU.
-const SATURATED_CPUS: f64 = 0.8;
+/// The [load](Phase::generator_load) from which the generator counts as saturated.
+const SATURATED: f64 = 0.8;
 
 fn agents(size: Size) -> usize {
     size.pick(6, 1_000, 5_000)
@@ -40,6 +42,8 @@ struct Fleet<'a> {
     streams: Streams,
     writer: Clients,
     puts: Work,
+    /// The last revision that every agent has received.
+    revision: Cell<i64>,
 }
 
 /// The result of offering one rate of puts.
@@ -48,15 +52,13 @@ struct Phase {
     puts: Done,
     latency: Latency,
     used: Used,
+    /// Share of the time in which the one thread that reads for all agents had work.
+    generator_load: f64,
 }
 
 impl Phase {
     fn is_on_time(&self, size: Size) -> bool {
         self.puts.refused == 0 && self.latency.micros(99.0) < size.or_tiny(1e6, f64::INFINITY)
-    }
-
-    fn generator_cpus(&self) -> f64 {
-        self.used.own.div_duration_f64(self.used.elapsed)
     }
 }
 
@@ -67,12 +69,14 @@ impl<'a> Fleet<'a> {
         let mut streams = Streams::open_gradually(serving.endpoints(), agents).await?;
         streams.create(agents, |_| watch_all(&keys, 0)).await?;
 
+        let header = source.status(0).await?.header.context("no header")?;
         let fleet = Fleet {
             serving,
             agents: agents as u64,
             streams,
             writer: Clients::connect(source.endpoints(), 1).await?,
             puts: Work::puts(&keys, VALUE_BYTES),
+            revision: Cell::new(header.revision),
         };
         fleet.put_once().await?;
         Ok(fleet)
@@ -80,8 +84,13 @@ impl<'a> Fleet<'a> {
 
     /// Puts a key, and waits until every agent has the event.
     async fn put_once(&self) -> Result<()> {
-        self.writer.run(&self.puts, Until::Count(1)).await?;
-        self.streams.expect(self.agents).await
+        let put = self.writer.run(&self.puts, Until::Count(1)).await?;
+        self.receive_up_to(put.revision).await
+    }
+
+    async fn receive_up_to(&self, revision: i64) -> Result<()> {
+        let puts = revision.abs_diff(self.revision.replace(revision));
+        self.streams.expect(puts * self.agents).await
     }
 
     /// Puts keys at a fixed rate, and waits until every agent has all events.
@@ -93,15 +102,25 @@ impl<'a> Fleet<'a> {
                 .writer
                 .start(&self.puts, Pace::Open(rate), until)
                 .await?;
-            self.streams.expect(puts.calls * self.agents).await?;
+            if puts.refused == 0 {
+                self.receive_up_to(puts.revision).await?;
+            } else {
+                // A put that has timed out may still be applied, and its events must not count for the next rate.
+                self.serving.idle_for(SHORT_REST).await?;
+                self.put_once().await?;
+            }
             Ok(puts)
         };
+
+        let before = busy_time_of_thread()?;
         let (puts, used) = self.serving.measure(delivery).await?;
+        let busy = busy_time_of_thread()?.saturating_sub(before);
 
         Ok(Phase {
             rate,
             puts,
             latency: self.streams.seen().latency.clone(),
+            generator_load: busy.div_duration_f64(used.elapsed),
             used,
         })
     }
@@ -116,11 +135,11 @@ impl<'a> Fleet<'a> {
         let mut missed = None;
         loop {
             eprintln!(
-                "  {:.1} puts/s: p99 of {}, {:.2} us of CPU per event, {:.2} CPUs for the generator",
+                "  {:.1} puts/s: p99 of {}, {:.2} us of CPU per event, generator busy for {:.0} %",
                 phase.rate,
                 Unit::Micros.show(phase.latency.micros(99.0)),
                 self.cpu_per_event(&phase),
-                phase.generator_cpus(),
+                100.0 * phase.generator_load,
             );
             if phase.is_on_time(size) {
                 reached = Some(phase);
@@ -145,7 +164,7 @@ impl<'a> Fleet<'a> {
         figures.usage(&best.used);
 
         // The server might have managed that rate, so the result is only a lower bound.
-        let is_saturated = missed.is_some_and(|phase| phase.generator_cpus() >= SATURATED_CPUS);
+        let is_saturated = missed.is_some_and(|phase| phase.generator_load >= SATURATED);
         figures.push(
             "searches ended by the generator",
             Unit::Count,
