@@ -11,7 +11,7 @@ use crate::follow::update::Details;
 use crate::keyspace::Namespace;
 use crate::kv::ReadPoint;
 use crate::{
-    Error, Gap, KeyRange, KeyValue, Position, Reset, Result, Revision, Update, WatchEvent,
+    Batch, Error, Gap, KeyRange, KeyValue, Position, Reset, Result, Revision, Update, WatchEvent,
 };
 
 /// The keys that the program has. Each change to them queues an update, so the two can't disagree, wherever a read fails.
@@ -104,8 +104,9 @@ impl Known {
     }
 
     /// Takes the events of whole revisions.
-    pub(super) fn events(&mut self, events: impl IntoIterator<Item = WatchEvent>) {
-        let mut events = events.into_iter().peekable();
+    pub(super) fn events(&mut self, batch: Batch) {
+        let end = batch.revision();
+        let mut events = batch.into_iter().peekable();
         while let Some(event) = events.next() {
             let revision = event.revision();
             self.event(event);
@@ -113,6 +114,9 @@ impl Known {
                 self.reached(revision);
             }
         }
+
+        // The last revisions may only have changed keys between the parts of a segment. No notification repeats them.
+        self.reached(end);
     }
 
     /// Takes a part of a gap, which doesn't move the position.
@@ -156,7 +160,9 @@ impl Known {
         self.tracker.reached(revision);
         if revision >= due {
             self.mark();
-        } else if let Some((_, details)) = self.updates.last_mut() {
+        } else if self.target.is_some()
+            && let Some((_, details)) = self.updates.last_mut()
+        {
             details.checkpoint = Some(self.tracker.position());
         }
     }

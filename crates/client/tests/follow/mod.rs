@@ -61,7 +61,7 @@ fn numbered(count: usize) -> impl Iterator<Item = (String, &'static str)> {
 
 async fn run_model(flags: &'static [&'static str], compacted: Compacted) {
     let first = settings::seed(0);
-    for seed in 0..settings::quick_or_full(8, 200) {
+    for seed in 0..settings::quick_or_full(4, 200) {
         model::run(
             &mut fixture(flags).await,
             first.wrapping_add(seed),

@@ -108,6 +108,16 @@ async fn the_first_mark_comes_without_progress_notifications_but_skips_no_revisi
 }
 
 #[tokio::test(start_paused = true)]
+async fn the_first_mark_comes_if_the_backlog_ends_between_the_parts_of_a_segment() {
+    let server = TestServer::start().await;
+    play(&server, "t=1 t-=1").await;
+
+    let follow = server.client().follow(KeyRange::segment("t"));
+    let mut follow = follow.resume(Position::from(Revision::FIRST));
+    assert_eq!(next(&mut follow).await, "t=1");
+}
+
+#[tokio::test(start_paused = true)]
 async fn a_backlog_has_a_checkpoint_after_each_revision_and_one_mark() {
     let server = TestServer::start().await;
     let client = server.client();
