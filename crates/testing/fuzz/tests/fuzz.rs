@@ -42,6 +42,7 @@ targets! {
     log_entry: stentor_fuzz::targets::LOG_ENTRY;
     log_segment: stentor_fuzz::targets::LOG_SEGMENT;
     peer_message: stentor_fuzz::targets::PEER_MESSAGE;
+    position: stentor_fuzz::targets::POSITION;
     snapshot: stentor_fuzz::targets::SNAPSHOT;
     snapshot_file: stentor_fuzz::targets::SNAPSHOT_FILE;
     stored_records: stentor_fuzz::targets::STORED_RECORDS;

@@ -12,6 +12,7 @@ mod journal_row;
 mod log_entry;
 mod log_segment;
 mod peer_message;
+mod position;
 mod range;
 mod record;
 mod responses;
@@ -33,6 +34,7 @@ pub use journal_row::JOURNAL_ROW;
 pub use log_entry::LOG_ENTRY;
 pub use log_segment::LOG_SEGMENT;
 pub use peer_message::PEER_MESSAGE;
+pub use position::POSITION;
 pub use range::KEY_RANGE;
 pub use record::HISTORY_RECORD;
 pub use responses::RESPONSES;
@@ -61,6 +63,7 @@ pub const ALL: &[&Target] = &[
     &LOG_ENTRY,
     &LOG_SEGMENT,
     &PEER_MESSAGE,
+    &POSITION,
     &SNAPSHOT,
     &SNAPSHOT_FILE,
     &STORED_RECORDS,
