@@ -1,6 +1,8 @@
 //! Writes a response to its stream.
 
+use std::error::Error;
 use std::future::poll_fn;
+use std::iter::successors;
 use std::pin::Pin;
 use std::task::{Context, Poll, ready};
 use std::time::SystemTime;
@@ -120,8 +122,9 @@ impl BodySender {
             Ok(frame) => Poll::Ready(Ok(frame)),
             Err(error) => {
                 tracing::debug!(%error, "response failed");
-                self.stream.send_reset(Reason::INTERNAL_ERROR);
-                Poll::Ready(Err(Reason::INTERNAL_ERROR.into()))
+                let reason = reason_of(&error);
+                self.stream.send_reset(reason);
+                Poll::Ready(Err(reason.into()))
             }
         }
     }
@@ -139,4 +142,11 @@ impl BodySender {
         self.reset_filter.reset();
         Ok(())
     }
+}
+
+/// Returns the reason for the reset after a body has failed. A service can choose it with an error of h2.
+fn reason_of(error: &(dyn Error + 'static)) -> Reason {
+    successors(Some(error), |&error| error.source())
+        .find_map(|error| error.downcast_ref::<h2::Error>()?.reason())
+        .unwrap_or(Reason::INTERNAL_ERROR)
 }
