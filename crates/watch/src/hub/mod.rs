@@ -334,8 +334,9 @@ impl Hub {
         let (notified, newest) = stream.inbox.take(stream.id, to);
         // The inbox may have collected a revision that is being committed. The writer won't wake a stream
         // that wasn't listening (test `streams_that_share_a_broadcast_miss_nothing`).
-        if newest > self.revision() {
-            self.wake_at(stream, newest.min(self.announced()));
+        let due = newest.min(self.announced());
+        if due > self.revision() {
+            self.wake_at(stream, due);
         }
         notified
     }
