@@ -229,3 +229,19 @@ fn large_values_and_binary_keys_reach_the_command() {
         assert_eq!(err.contains("With --follow"), tool.ours);
     }
 }
+
+#[test]
+fn a_key_that_is_too_long_for_its_variable_does_not_end_the_watch() {
+    let agent = Agent::new(stentor(&[]));
+    let address = agent.server.address();
+    let puts = format!("\nput {} 1\nput z 2\n\n\n", "k".repeat(1_100_000));
+    assert_eq!(Tool::ours().run(&address, &["txn"], &puts).code, 0);
+
+    let run = agent.until_synced("--follow", "cat >>state");
+    assert_eq!(
+        fs::read_to_string(agent.state()).unwrap(),
+        "12",
+        "{}",
+        run.err
+    );
+}

@@ -30,7 +30,7 @@ def events():
 
 stale = set()
 for event, data, position in events():
-    name = re.fullmatch(r"/task/17/([\w-]+)", data.get("key", ""), re.ASCII)  # Others could leave the directory.
+    name = re.fullmatch(r"/task/17/([\w-]{1,255})", data.get("key", ""), re.ASCII)  # Others could leave the directory.
     if event in ("reset", "checkpoint"):
         save(data["position"])
     if event == "reset":

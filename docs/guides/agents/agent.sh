@@ -38,6 +38,7 @@ put | delete)
     name=${key#"$prefix"}
     # A name must not lead out of the directory.
     case $name in '' | *[!A-Za-z0-9_-]*) exit 0 ;; esac
+    [ ${#name} -le 255 ] || exit 0
     if [ "$STENTOR_WATCH_EVENT" = put ]; then start "$name"; else stop "$name"; fi
     rm -f "$dir/stale/$name"
     ;;

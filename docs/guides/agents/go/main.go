@@ -21,7 +21,7 @@ import (
 const prefix = "/task/17/"
 
 // Other names could lead out of the directory.
-var validName = regexp.MustCompile(`^[\w-]+$`)
+var validName = regexp.MustCompile(`^[\w-]{1,255}$`)
 
 func main() {
 	if len(os.Args) != 3 {

@@ -91,7 +91,7 @@ impl Args {
         let ended = tokio::select! {
             Err(error) = mirror.run(from) => match error.kind() {
                 // The revisions of the old store can't be used to continue.
-                ErrorKind::HistoryReset => return Err(error.into()),
+                ErrorKind::HistoryReset | ErrorKind::OtherCluster => return Err(error.into()),
                 _ => Err(error.into()),
             },
             ended = report(&written) => ended,

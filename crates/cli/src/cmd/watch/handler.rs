@@ -13,6 +13,8 @@ use crate::failure::{Exit, Failure, Result};
 use crate::print::{Mark, event_type};
 use crate::{go, os};
 
+const KEY: &str = "STENTOR_WATCH_KEY";
+const QUOTED_KEY: &str = "ETCD_WATCH_KEY";
 const VALUE: &str = "ETCD_WATCH_VALUE";
 
 /// The command of a watch. Its methods fail unless it succeeds.
@@ -47,13 +49,16 @@ impl Handler {
 
         // The limit depends on the system, and on the rest of the environment.
         let mut status = self.0.run(variables.clone(), input(&pair.value)?).await;
-        if is_too_large(&status) {
+        for omitted in [VALUE, QUOTED_KEY, KEY] {
+            if !is_too_large(&status) {
+                break;
+            }
             eprintln!(
-                "Warning: the value of {} is too large for {VALUE}, so it is only on standard input.",
+                "Warning: the event of {:.100} is too large for {omitted}, so that isn't set. The value is on standard input.",
                 go::quote(&pair.key)
             );
-            variables.retain(|(name, _)| *name != VALUE);
-            status = self.0.run(variables, input(&pair.value)?).await;
+            variables.retain(|(name, _)| *name != omitted);
+            status = self.0.run(variables.clone(), input(&pair.value)?).await;
         }
         self.check(status)
     }
@@ -81,7 +86,7 @@ fn variables(kind: &str, pair: &KeyValue, revision: i64) -> Vec<(&'static str, O
             "ETCD_WATCH_EVENT_TYPE",
             go::quote(kind.to_uppercase()).into(),
         ),
-        ("ETCD_WATCH_KEY", go::quote(&pair.key).into()),
+        (QUOTED_KEY, go::quote(&pair.key).into()),
         (VALUE, go::quote(&pair.value).into()),
         ("STENTOR_WATCH_EVENT", kind.to_lowercase().into()),
         (
@@ -94,7 +99,7 @@ fn variables(kind: &str, pair: &KeyValue, revision: i64) -> Vec<(&'static str, O
     if !pair.key.contains(&0)
         && let Ok(key) = os::string(pair.key.to_vec())
     {
-        variables.push(("STENTOR_WATCH_KEY", key));
+        variables.push((KEY, key));
     }
     variables
 }

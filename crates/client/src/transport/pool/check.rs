@@ -114,7 +114,7 @@ impl Pool {
             return identified;
         };
         let refuse = |why| {
-            let remedy = "To use it all the same, restart the program, or see `ClientBuilder::accept_replaced_cluster`";
+            let remedy = "To use it all the same, restart the program without a saved position, or see `ClientBuilder::accept_replaced_cluster`";
             Err(Fault::Replaced(format!("{other}. {why}. {remedy}").into()))
         };
         if self.identity().is_stray(connection.index) {
