@@ -70,7 +70,7 @@ pub(crate) async fn run(
             _ = ticks.tick() => {
                 received.tidy();
                 let due = std::mem::replace(&mut applied_at_check, store.view().applied().index);
-                if !is_cache && store.persisted_position().is_ok_and(|persisted| persisted.index < due) {
+                if !is_cache && publish_durable(&local).is_ok_and(|durable| durable < due) {
                     local.progress.request_flush();
                 }
                 checkpoint_index(&local)
@@ -101,7 +101,7 @@ async fn flush_when_due(
         sleep_until(not_before).await;
         loop {
             // The engine also flushes by itself when its memory is full.
-            let due = store.persisted_position()?.index.saturating_add(entries);
+            let due = publish_durable(local)?.saturating_add(entries);
             if store.view().applied().index >= due {
                 return Ok::<_, Error>(());
             }
@@ -120,7 +120,14 @@ async fn flush_when_due(
         .snap_fsync_duration
         .observe(start.elapsed().as_secs_f64());
     debug!(index = store.view().applied().index, "flushed the store");
-    Ok(())
+    publish_durable(local).map(drop)
+}
+
+/// Returns the last entry that the store has on disk, and tells the log's driver, which must not wait for a disk itself.
+fn publish_durable(local: &LocalState) -> Result<u64, Error> {
+    let index = local.store.persisted_position()?.index;
+    local.progress.set_durable(index);
+    Ok(index)
 }
 
 fn checkpoint_index(

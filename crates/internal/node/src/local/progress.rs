@@ -33,6 +33,7 @@ impl Milestone {
 #[derive(Debug, Default)]
 pub(crate) struct Progress {
     applied: AtomicU64,
+    durable: AtomicU64,
     /// Index of the last log entry that this member knows to be committed.
     committed: AtomicU64,
     /// Index of the last deleted log entry, after which the log starts.
@@ -67,6 +68,16 @@ impl Progress {
 
     pub(crate) fn set_committed(&self, index: u64) {
         self.committed.store(index, Ordering::Relaxed);
+    }
+
+    /// Returns the index of an entry that the store would still have after a crash. It may lag by
+    /// seconds, but asking the store can take a sync.
+    pub(crate) fn durable(&self) -> u64 {
+        self.durable.load(Ordering::Relaxed)
+    }
+
+    pub(crate) fn set_durable(&self, index: u64) {
+        self.durable.store(index, Ordering::Relaxed);
     }
 
     /// Returns the index of the last deleted log entry, after which the log starts.

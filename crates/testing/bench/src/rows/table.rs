@@ -34,6 +34,8 @@ const FLEET: &[Goal] = &[
     Goal(resume::SLOWEST_PUT, AtMost(100_000.0)),
 ];
 const SESSION_KEPT: Goal = Goal(delays::LOST, AtMost(0.0));
+/// No renewal may wait for a sync.
+const STALL: &[Goal] = &[SESSION_KEPT, Goal("renewal p99", AtMost(100_000.0))];
 /// A get may take three round trips.
 const FLOOD: &[Goal] = &[
     Goal("get p50", AtMost(240_000.0)),
@@ -339,9 +341,9 @@ pub(crate) static ROWS: &[Row] = &[
     row("cloud-postgres", "Like cloud, at one member whose PostgreSQL is 2 ms away",
         |t, s| Box::pin(delays::latencies(t, s, At::Leader)), &[]).on(CLOUD_DATABASE).without_peer(),
     row("stall-500", "A session of 5 s beside 10 puts/s; syncs take 500 ms",
-        |t, s| Box::pin(delays::trickle(t, s)), &[SESSION_KEPT]).on(slow_disks(500)),
+        |t, s| Box::pin(delays::trickle(t, s)), STALL).on(slow_disks(500)),
     row("stall-800", "Like stall-500, with 800 ms",
-        |t, s| Box::pin(delays::trickle(t, s)), &[SESSION_KEPT]).on(slow_disks(800)),
+        |t, s| Box::pin(delays::trickle(t, s)), STALL).on(slow_disks(800)),
     row("far-flood", "Gets and a session beside 200 writers of 100 kB; members are 80 ms apart",
         |t, s| Box::pin(delays::flood(t, s, At::Leader)), FLOOD).on(far(Layout::Cluster)),
     row("far-flood-follower", "Like far-flood, at a follower",

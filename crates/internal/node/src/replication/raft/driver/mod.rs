@@ -570,7 +570,7 @@ impl Driver {
             self.feed.reads.serve(self.local.progress.applied());
             return Ok(());
         }
-        self.record_applied()?;
+        self.record_applied();
         self.end_broken_lineage();
         if let Some(round) = self.feed.reads.rounds.next() {
             self.replica.read_index(round);
@@ -645,7 +645,7 @@ impl Driver {
     }
 
     /// Records the applied index, and deletes log entries that are no longer needed.
-    fn record_applied(&mut self) -> Result<(), Halt> {
+    fn record_applied(&mut self) {
         // Read the index before taking the changes, which the applier sends in the opposite order. Otherwise the
         // replica could count a change as applied that it hasn't made, and begin the next one. Only one at a time is
         // safe (section 4.1 of the thesis).
@@ -660,7 +660,7 @@ impl Driver {
             });
         }
         self.revocations.forget_through(applied);
-        self.purge_log(applied)
+        self.purge_log(applied);
     }
 
     /// Responds to each request for a floor once that is committed, and drops the request if it never will be.

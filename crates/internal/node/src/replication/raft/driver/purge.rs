@@ -10,11 +10,9 @@ use stentor_raft::{Follower, Message};
 use tokio::time::Instant;
 
 use super::Driver;
-use crate::error::Halt;
 use crate::local::LocalState;
 
-/// Maximum number of applied entries between two purges of the log. Each purge asks the engine which entries are on
-/// disk.
+/// Maximum number of applied entries between two purges of the log.
 const MAX_PURGE_STEP: u64 = 4_096;
 
 /// Time without progress after which the log no longer keeps entries for a member.
@@ -22,7 +20,7 @@ const PROGRESS_TIMEOUT: Duration = Duration::from_secs(60);
 
 impl Driver {
     /// Deletes the obsolete entries, if a check is due. `applied` is the index of the last applied entry.
-    pub(super) fn purge_log(&mut self, applied: u64) -> Result<(), Halt> {
+    pub(super) fn purge_log(&mut self, applied: u64) {
         let LocalState {
             settings,
             store,
@@ -32,20 +30,15 @@ impl Driver {
         let excess_beyond = |bytes| self.replica.log().excess(bytes).min(applied);
         let excess = excess_beyond(settings.catch_up_bytes());
         if applied < self.purge_after && excess == self.checked_excess {
-            return Ok(());
+            return;
         }
         self.checked_excess = excess;
         self.purge_after = applied + settings.snapshot_catchup_entries.clamp(1, MAX_PURGE_STEP);
-        let durable = match store.persisted_position().map_err(Halt::Store) {
-            // The next check tries again.
-            Err(halt) if halt.is_transient() => return Ok(()),
-            durable => durable?,
-        };
+
         // Applied entries aren't enough: a crash sets the store back to `durable`, and the log must continue from
         // there.
-        let obsolete = durable
-            .index
-            .min(applied.saturating_sub(settings.snapshot_catchup_entries));
+        let durable = progress.durable();
+        let obsolete = durable.min(applied.saturating_sub(settings.snapshot_catchup_entries));
         let followers = self.replica.followers();
         let obsolete = self.catching_up.purgeable(obsolete, &followers);
         // A snapshot would lack compacted events that the follower's watchers can still get from the log.
@@ -56,15 +49,14 @@ impl Driver {
         let excess = excess
             .max(replicated)
             .min(excess_beyond(store.view().used_bytes()));
-        if excess > durable.index {
+        if excess > durable {
             // Large requests that write little, such as failed transactions, don't make the engine flush by itself.
             progress.request_flush();
         }
-        let obsolete = obsolete.max(excess.min(durable.index));
+        let obsolete = obsolete.max(excess.min(durable));
         if obsolete > self.replica.log().start().index {
             self.replica.purge(obsolete);
         }
-        Ok(())
     }
 }
 
