@@ -124,7 +124,7 @@ async fn flush_when_due(
 }
 
 /// Returns the last entry that the store has on disk, and tells the log's driver, which must not wait for a disk itself.
-fn publish_durable(local: &LocalState) -> Result<u64, Error> {
+pub(crate) fn publish_durable(local: &LocalState) -> Result<u64, Error> {
     let index = local.store.persisted_position()?.index;
     local.progress.set_durable(index);
     Ok(index)

@@ -13,6 +13,7 @@ use super::Driver;
 use super::disk::DiskTasks;
 use super::purge::CatchingUp;
 use crate::apply::Applier;
+use crate::apply::flush::publish_durable;
 use crate::cluster;
 use crate::error::Halt;
 use crate::local::LocalState;
@@ -84,6 +85,7 @@ pub(crate) fn join(parts: Parts, log: Log) -> Result<Replication, Halt> {
         revocations: Default::default(),
         floors: BTreeMap::new(),
     };
+    publish_durable(&driver.local)?;
     driver.elect_alone(&mut applier)?;
     driver.begin_lineage_alone(&mut applier)?;
     let fetch = driver
@@ -182,6 +184,8 @@ impl Driver {
             return Err(Halt::Internal("the only voter can't begin its lineage"));
         }
         // Without a flush, a crash would repeat a fork, and drop the members that were added since.
-        Ok(self.local.store.flush()?)
+        self.local.store.flush()?;
+        publish_durable(&self.local)?;
+        Ok(())
     }
 }
