@@ -64,11 +64,6 @@ impl WakeFilter {
             signal.is_quiet.load(Ordering::SeqCst) && signal.task.will_wake(cx.waker())
         })
     }
-
-    /// Lets the next poll through. Call it if a source was polled with another waker.
-    pub(crate) fn reset(&mut self) {
-        self.signal = None;
-    }
 }
 
 /// Waits for a future through a [`WakeFilter`].

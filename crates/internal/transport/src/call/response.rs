@@ -22,7 +22,7 @@ use crate::wire::frames::MessageScanner;
 use crate::{Charge, Interruption, WakeFilter};
 
 /// Memory that is charged for a frame of a stream, apart from its data.
-pub(crate) const FRAME_BYTES: usize = 512;
+const FRAME_BYTES: usize = 512;
 
 /// A frame of this size is usually a part of something longer.
 const FULL_FRAME_BYTES: usize = 16 << 10;

@@ -15,13 +15,8 @@ use http::header::{CONNECTION, CONTENT_LENGTH, DATE, TRANSFER_ENCODING, UPGRADE}
 use http::{HeaderMap, HeaderValue, Response};
 use http_body::{Body as _, Frame};
 
-use crate::WakeFilter;
-use crate::call::response::{FRAME_BYTES, ResponseBody};
+use crate::call::response::ResponseBody;
 use crate::call::service::{Served, has_grpc_content};
-
-/// Memory in bytes of the frames that a stream sends between two checks for room. Each check makes
-/// h2 wake the stream again, which is too expensive for every small event.
-const UNCHECKED_BYTES: usize = 8 << 10;
 
 /// Sends the response that `serving` returns. Drops the call as soon as the client resets its stream.
 pub(super) async fn send(
@@ -51,7 +46,7 @@ async fn send_head(
     }
     let is_end = body.is_end_stream();
     let stream = responder.send_response(Response::from_parts(head, ()), is_end)?;
-    Ok((!is_end).then(|| BodySender::new(body, stream)))
+    Ok((!is_end).then_some(BodySender { body, stream }))
 }
 
 /// Adds the headers that HTTP handlers leave to the server, and removes those that only HTTP/1.1
@@ -72,21 +67,9 @@ fn complete_headers(headers: &mut HeaderMap, body: &ResponseBody) {
 struct BodySender {
     body: ResponseBody,
     stream: SendStream<Bytes>,
-    reset_filter: WakeFilter,
-    /// See [`UNCHECKED_BYTES`].
-    unchecked_bytes: usize,
 }
 
 impl BodySender {
-    fn new(body: ResponseBody, stream: SendStream<Bytes>) -> BodySender {
-        BodySender {
-            body,
-            stream,
-            reset_filter: WakeFilter::default(),
-            unchecked_bytes: 0,
-        }
-    }
-
     async fn run(&mut self) -> Result<(), h2::Error> {
         loop {
             let data = match poll_fn(|cx| self.poll_frame(cx)).await? {
@@ -97,8 +80,7 @@ impl BodySender {
                 None => return self.stream.send_data(Bytes::new(), true),
             };
 
-            self.unchecked_bytes += FRAME_BYTES + data.len();
-            if self.unchecked_bytes > UNCHECKED_BYTES && !data.is_empty() {
+            if !data.is_empty() {
                 self.wait_for_room().await?;
             }
             if self.body.is_end_stream() {
@@ -114,7 +96,7 @@ impl BodySender {
         cx: &mut Context<'_>,
     ) -> Poll<Result<Option<Frame<Bytes>>, h2::Error>> {
         let Poll::Ready(frame) = Pin::new(&mut self.body).poll_frame(cx) else {
-            let reason = ready!(self.reset_filter.poll(cx, |cx| self.stream.poll_reset(cx)))?;
+            let reason = ready!(self.stream.poll_reset(cx))?;
             return Poll::Ready(Err(reason.into()));
         };
 
@@ -136,10 +118,6 @@ impl BodySender {
             let capacity = poll_fn(|cx| self.stream.poll_capacity(cx)).await;
             capacity.ok_or(Reason::STREAM_CLOSED)??;
         }
-
-        self.unchecked_bytes = 0;
-        // h2 has one waker for room and for resets.
-        self.reset_filter.reset();
         Ok(())
     }
 }
