@@ -26,7 +26,7 @@ fn ids(response: &WatchersResponse) -> Vec<(i64, WatcherState)> {
 }
 
 /// Creates a stream for a client that has stopped reading, with pending events for watcher 0 (`a`) and none for watcher
-/// 1 (`quiet`).
+/// 1 (`quiet`). Both count as blocked, since reports match no events.
 async fn stalled(server: &TestMember, connection: &mut Connection) -> RawWatch {
     let mut stalled = connection.watch().await;
     stalled.watch(with_prev_kv(key("a"))).await;
@@ -59,7 +59,7 @@ async fn introspection_lists_the_slowest_watchers_first() {
             totals.unsynced,
             totals.blocked
         ),
-        (2, 2, 0, 1)
+        (2, 1, 0, 2)
     );
     assert_eq!((totals.matching, totals.compact_revision), (3, -1));
     assert_eq!(all.watchers.len(), 3);
@@ -78,19 +78,18 @@ async fn introspection_lists_the_slowest_watchers_first() {
         "{slow:?}"
     );
     assert_eq!(totals.slowest_lag_revisions, slow.lag_revisions);
-    for quiet in &all.watchers[1..] {
-        assert_eq!(
-            (quiet.state(), quiet.lag_ms, quiet.events),
-            (WatcherState::Synced, 0, 0),
-            "{quiet:?}"
-        );
-    }
+    let elsewhere = &all.watchers[2];
+    assert_eq!(
+        (elsewhere.state(), elsewhere.lag_ms, elsewhere.events),
+        (WatcherState::Synced, 0, 0),
+        "{elsewhere:?}"
+    );
     let stream = all
         .streams
         .iter()
         .find(|stream| stream.id == slow.stream_id)
         .unwrap();
-    assert_eq!((stream.watchers, stream.synced, stream.blocked), (2, 1, 1));
+    assert_eq!((stream.watchers, stream.synced, stream.blocked), (2, 0, 2));
     assert!(
         !stream.peer.is_empty() && stream.events == slow.events,
         "{stream:?}"
@@ -103,7 +102,7 @@ async fn introspection_lists_the_slowest_watchers_first() {
     };
     assert_eq!(
         ids(&watchers(&server, blocked).await),
-        [(0, WatcherState::Blocked)]
+        [(0, WatcherState::Blocked), (1, WatcherState::Blocked)]
     );
     let prefix = WatchersRequest {
         key_prefix: "qu".into(),
@@ -111,7 +110,7 @@ async fn introspection_lists_the_slowest_watchers_first() {
     };
     assert_eq!(
         ids(&watchers(&server, prefix).await),
-        [(1, WatcherState::Synced)]
+        [(1, WatcherState::Blocked)]
     );
     let one = WatchersRequest {
         limit: 1,
@@ -162,9 +161,9 @@ async fn metrics_report_slow_watchers() {
     };
     for line in [
         "stentor_watch_streams 1",
-        "stentor_watch_watchers{state=\"blocked\"} 1",
-        "stentor_watch_watchers{state=\"synced\"} 1",
-        "etcd_debugging_mvcc_slow_watcher_total 1",
+        "stentor_watch_watchers{state=\"blocked\"} 2",
+        "stentor_watch_watchers{state=\"synced\"} 0",
+        "etcd_debugging_mvcc_slow_watcher_total 2",
         "etcd_debugging_mvcc_watcher_total 2",
     ] {
         assert!(
@@ -174,7 +173,7 @@ async fn metrics_report_slow_watchers() {
         );
     }
     assert!(slow(0));
-    until(|| slow(1)).await;
+    until(|| slow(2)).await;
     let newest = server.revision();
     stalled
         .until(|ledger| ledger.watchers[&0].last() == newest)

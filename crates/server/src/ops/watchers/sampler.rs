@@ -16,10 +16,6 @@ use crate::ops::metrics::Metrics;
 /// Interval between two samples.
 const SAMPLE_INTERVAL: Duration = Duration::from_secs(1);
 
-/// Lag in milliseconds from which the metrics count watchers as blocked. Otherwise all watchers of a
-/// healthy stream would count whenever a sample falls between a commit and its delivery.
-const MIN_BLOCKED_MS: u64 = 100;
-
 /// Maximum number of log lines of each kind per sample. When a network fails, thousands of streams stall at once.
 const LINES: usize = 10;
 
@@ -76,12 +72,9 @@ impl<S: Streams> Sampler<S> {
         };
         let metrics = &self.metrics.watch;
         for stream in self.streams.streams() {
-            let mut report = stream.report();
-            let lag = now.of_stream(&report);
-            if report.behind_since_unix_ms.is_some() && lag.ms < MIN_BLOCKED_MS {
-                report.synced += std::mem::take(&mut report.victims);
-            }
+            let report = stream.report();
             gauges.add(&report);
+            let lag = now.of_stream(&report);
             slowest = slowest.max(lag);
             if report.watchers > 0 {
                 metrics.observe_stream(lag.ms);
