@@ -15,8 +15,8 @@ use serde::de::{DeserializeSeed, Deserializer, Error, IgnoredAny, MapAccess, Seq
 
 use crate::json::schema::{Field, Kind, Message, MessageId};
 
-/// Largest integer up to which a floating-point number represents every integer.
-const MAX_EXACT: f64 = 9_007_199_254_740_992.0;
+/// Largest integer to which no other one is rounded as a floating-point number.
+const MAX_EXACT: f64 = 9_007_199_254_740_991.0;
 
 const LENIENT: GeneralPurposeConfig = GeneralPurposeConfig::new()
     .with_decode_padding_mode(DecodePaddingMode::Indifferent)
