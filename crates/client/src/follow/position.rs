@@ -33,7 +33,7 @@ pub(super) struct LastEvent {
     pub(super) change: Change,
 }
 
-/// What an event says about its key.
+/// The effect of an event on its key.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Change {
     /// The key has the pair with this digest.

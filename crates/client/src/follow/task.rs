@@ -65,7 +65,7 @@ pub(super) struct Task {
     pub(super) errors: ErrorPolicy,
 }
 
-/// What the task does next.
+/// The next step of the task.
 pub(super) enum Step {
     /// Compares the cluster with that of the saved position.
     Identify,

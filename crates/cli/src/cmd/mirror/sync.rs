@@ -42,7 +42,7 @@ pub(super) struct Mirror<'a> {
     written: &'a Cell<u64>,
 }
 
-/// What the changes since the last position are part of.
+/// The kind of the changes since the last position.
 #[derive(Clone, Copy, PartialEq)]
 enum Phase {
     Revision,

@@ -93,7 +93,7 @@ async fn start_position(
 
     let position = Position::from(after);
     if let Some(state) = state {
-        // After a crash, `--since 10m` would be a later moment.
+        // Save the start at once: after a crash, `--since 10m` would mean a later moment.
         state.save(&position)?;
     }
     Ok(Some(position))
