@@ -13,6 +13,7 @@ use stentor_proto::EtcdError;
 use stentor_transport::Idle;
 use stentor_watch::engine::{FillOutcome, Read, ReadDone, StreamError, WatchStream};
 use tokio::time::{Instant, Sleep, sleep};
+use tokio_util::sync::CancellationToken;
 use tonic::Status;
 
 use super::WatchService;
@@ -44,6 +45,8 @@ pub(super) struct Call {
     /// True if the last check found no pending work.
     is_idle: bool,
     lag: Lag,
+    /// A child of the service's token. Checking a token locks it, and all calls would contend for one.
+    stop: CancellationToken,
     /// Set when the server is stopping: pending events may be sent until then.
     drain_until: Option<Instant>,
     leader_timeout: LeaderTimeout,
@@ -60,6 +63,7 @@ impl Call {
         leader_timeout: LeaderTimeout,
     ) -> Call {
         Call {
+            stop: service.stop.child_token(),
             service,
             stream,
             requests,
@@ -164,7 +168,7 @@ impl Call {
 
     /// When the server stops, tells the stream to send its pending events and to end.
     fn begin_stop(&mut self) {
-        if self.drain_until.is_none() && self.service.stop.is_cancelled() {
+        if self.drain_until.is_none() && self.stop.is_cancelled() {
             self.drain_until = Some(Instant::now() + DRAIN_TIME);
             // The connection is closing. If an unfinished response needs the read, it is done synchronously.
             if self.reading.take().is_some() {

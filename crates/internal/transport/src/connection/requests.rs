@@ -23,9 +23,6 @@ use crate::connection::busy::BusyHandle;
 /// transfer 64 KiB.
 const MAX_TURNS: usize = 4;
 
-/// Number of polls that a request needs to send a frame. One more within a round means that it has got new work.
-const POLLS_PER_ROUND: u32 = 2;
-
 /// Number of polls of requests after which a turn sends their output. The output of a thousand streams at once would
 /// overflow the socket, and wait in memory where no stream notices that it is late.
 const POLLS_PER_TURN: u32 = 64;
@@ -133,8 +130,6 @@ impl Requests {
     /// Polls the requests for one turn. Returns the number of rounds that it has completed, 0 or 1.
     fn poll_requests(&mut self) -> u64 {
         self.round.polls_in_turn.store(0, Ordering::Relaxed);
-        // `FuturesUnordered` stops early and asks for another poll if requests wake themselves, as they do when they
-        // send data.
         while !self.round.is_over.load(Ordering::Relaxed) {
             if self.round.polls_in_turn.load(Ordering::Relaxed) >= POLLS_PER_TURN {
                 return 0;
@@ -176,12 +171,11 @@ impl Round {
     }
 }
 
-/// A request that counts its polls in each round.
+/// A request that ends the round if it is polled twice in it.
 struct Request {
     future: BoxFuture<'static, ()>,
     round: Arc<Round>,
-    last_round: u32,
-    polls: u32,
+    last_round: Option<u32>,
 }
 
 impl Request {
@@ -189,8 +183,7 @@ impl Request {
         Request {
             future,
             round,
-            last_round: 0,
-            polls: 0,
+            last_round: None,
         }
     }
 }
@@ -200,15 +193,13 @@ impl Future for Request {
 
     fn poll(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<()> {
         let round = self.round.number.load(Ordering::Relaxed);
-        self.polls = if self.last_round == round {
-            self.polls + 1
-        } else {
-            1
-        };
-        self.last_round = round;
-        self.round.polls_in_turn.fetch_add(1, Ordering::Relaxed);
-        if self.polls > POLLS_PER_ROUND {
+        if self.last_round.replace(round) == Some(round) {
             self.round.is_over.store(true, Ordering::Relaxed);
+        }
+
+        // `FuturesUnordered` returns early only if its futures wake themselves.
+        if self.round.polls_in_turn.fetch_add(1, Ordering::Relaxed) >= POLLS_PER_TURN {
+            cx.waker().wake_by_ref();
         }
         self.future.as_mut().poll(cx)
     }
@@ -373,7 +364,7 @@ mod tests {
                 .is_pending()
         );
         assert!(
-            (STREAMS..=3 * STREAMS).contains(&longest_wait),
+            (POLLS_PER_TURN as usize..STREAMS).contains(&longest_wait),
             "{longest_wait}"
         );
     }

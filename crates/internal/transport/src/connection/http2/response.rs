@@ -4,7 +4,7 @@ use std::error::Error;
 use std::future::poll_fn;
 use std::iter::successors;
 use std::pin::Pin;
-use std::task::{Context, Poll, ready};
+use std::task::{Context, Poll, Waker, ready};
 use std::time::SystemTime;
 
 use bytes::Bytes;
@@ -113,12 +113,23 @@ impl BodySender {
 
     /// Waits until the client has room for all earlier data and one more byte. h2 would buffer any amount.
     async fn wait_for_room(&mut self) -> Result<(), h2::Error> {
+        self.stop_awaiting_reset()?;
         self.stream.reserve_capacity(1);
         while self.stream.capacity() == 0 {
             let capacity = poll_fn(|cx| self.stream.poll_capacity(cx)).await;
             capacity.ok_or(Reason::STREAM_CLOSED)??;
         }
         Ok(())
+    }
+
+    /// Takes back the waker that waits for a reset. h2 would wake it for any capacity that it grants,
+    /// so each event would cost a second poll of the whole call.
+    fn stop_awaiting_reset(&mut self) -> Result<(), h2::Error> {
+        let no_task = &mut Context::from_waker(Waker::noop());
+        match self.stream.poll_reset(no_task)? {
+            Poll::Ready(reason) => Err(reason.into()),
+            Poll::Pending => Ok(()),
+        }
     }
 }
 
