@@ -26,7 +26,7 @@ fn ids(response: &WatchersResponse) -> Vec<(i64, WatcherState)> {
 }
 
 /// Creates a stream for a client that has stopped reading, with pending events for watcher 0 (`a`) and none for watcher
-/// 1 (`quiet`). Both count as blocked, since reports match no events.
+/// 1 (`quiet`). Returns when both count as blocked, since reports match no events.
 async fn stalled(server: &TestMember, connection: &mut Connection) -> RawWatch {
     let mut stalled = connection.watch().await;
     stalled.watch(with_prev_kv(key("a"))).await;
@@ -35,6 +35,11 @@ async fn stalled(server: &TestMember, connection: &mut Connection) -> RawWatch {
     for _ in 0..40 {
         writer.put("a", vec![b'v'; 20_000]).await;
     }
+
+    // The changes aren't overdue yet, so the quiet watcher must not trigger an alert.
+    let both_slow = "\netcd_debugging_mvcc_slow_watcher_total 2\n";
+    assert!(!server.http("/metrics").await.contains(both_slow));
+    until(|| server.metrics.text().contains(both_slow)).await;
     stalled
 }
 

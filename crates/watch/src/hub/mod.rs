@@ -108,6 +108,8 @@ pub struct Hub {
     tip: AtomicRevision,
     /// The compacted revision, or -1 if the store was never compacted.
     compacted: AtomicI64,
+    /// The tips at the last two calls of [`Hub::begin_sample`], the older one first.
+    sampled_tips: Mutex<Option<[Revision; 2]>>,
     scheduled_wakes: ScheduledWakes,
     wakes: WakeQueue,
     /// Serializes reads of revisions beyond [`Hub::large_revision_bytes`], to bound their memory.
@@ -184,6 +186,7 @@ impl Hub {
             announced: AtomicRevision::new(tip.revision),
             tip: AtomicRevision::new(tip.revision),
             compacted: AtomicI64::new(tip.compacted.map_or(-1, Revision::get)),
+            sampled_tips: Mutex::default(),
             scheduled_wakes: ScheduledWakes::default(),
             wakes: WakeQueue::default(),
             large_reads: Mutex::default(),
@@ -217,6 +220,22 @@ impl Hub {
             .iter()
             .for_each(|stream| gauges.add(&stream.report()));
         gauges
+    }
+
+    /// Lets reports tell a change that is on its way from one that is held up. Call it about once a second.
+    ///
+    /// All watchers of a stream count as victims once it has left a change untouched from one call to
+    /// the next. If this is never called, they count as soon as the change is committed.
+    pub fn begin_sample(&self) {
+        let mut tips = self.sampled_tips.lock();
+        let [_, previous] = tips.unwrap_or_default();
+        *tips = Some([previous, self.revision()]);
+    }
+
+    /// Returns whether a stream that isn't held up would have matched this revision by now.
+    pub(crate) fn is_overdue(&self, revision: Revision) -> bool {
+        let tips = *self.sampled_tips.lock();
+        tips.is_none_or(|[older, _]| revision <= older)
     }
 
     /// Returns the approximate bytes of recent commits and cached history.

@@ -1,7 +1,7 @@
 //! Reports on streams and watchers, for introspection.
 //!
 //! A report never matches events, since that would cost the most when the server is overloaded. While a
-//! stream has changes that it hasn't matched, all its synced watchers count as victims: an upper bound.
+//! stream has overdue changes that it hasn't matched, all its synced watchers count as victims: an upper bound.
 
 use std::sync::Arc;
 
@@ -109,13 +109,21 @@ struct Backlog {
     from: Revision,
     /// Commit time of `from`; unknown after the store was replaced.
     since_unix_ms: Option<u64>,
+    /// The state that is reported for the synced watchers.
+    state: WatcherState,
 }
 
 impl Core {
     fn backlog(&self, shared: &SharedStream) -> Option<Backlog> {
         let (from, unix_ms) = shared.inbox.first_since(self.hub.revision())?;
+        let state = if self.hub.is_overdue(from) {
+            WatcherState::Victim
+        } else {
+            WatcherState::Synced
+        };
         Some(Backlog {
             from,
+            state,
             since_unix_ms: Some(unix_ms).filter(|ms| *ms > 0),
         })
     }
@@ -126,8 +134,8 @@ impl Core {
         let unsynced = self.unsynced.len();
         let in_step = self.watchers.len() - unsynced;
         let victims = match backlog {
-            None => self.synced.victims(),
-            Some(_) => in_step,
+            Some(backlog) if backlog.state == WatcherState::Victim => in_step,
+            _ => self.synced.victims(),
         };
         let together = if self.synced.victims() > 0 {
             self.synced.batch_from()
@@ -144,7 +152,7 @@ impl Core {
             self.synced.behind_since_unix_ms(),
             self.unsynced.oldest_since_unix_ms(),
             backlog
-                .filter(|_| victims > 0)
+                .filter(|_| in_step > 0)
                 .and_then(|backlog| backlog.since_unix_ms),
         ];
         let remote = self.remote_watchers().count();
@@ -189,7 +197,7 @@ impl Core {
                     self.synced.behind_since_unix_ms(),
                 ),
                 (SyncState::Synced | SyncState::Future, Some(backlog)) => (
-                    WatcherState::Victim,
+                    backlog.state,
                     watcher.from.max(backlog.from),
                     backlog.since_unix_ms,
                 ),
@@ -333,6 +341,28 @@ mod tests {
             (reports[0].victims, reports[0].behind_since_unix_ms),
             (1, None)
         );
+    }
+
+    #[test]
+    fn a_change_on_its_way_makes_no_victims() {
+        let store = empty_store();
+        let hub = Hub::new(&store, HubOptions::default());
+        let mut stream = WatchStream::open(&hub, StreamOptions::default());
+        stream.create(WatchCreateRequest {
+            key: "k".into(),
+            ..Default::default()
+        });
+
+        // Every sample falls between a commit and its delivery.
+        for _ in 0..3 {
+            while stream.next_response().is_some() {}
+            put_key(&store, "k", 0);
+            hub.begin_sample();
+            assert_eq!(hub.gauges().victims, 0);
+        }
+
+        hub.begin_sample();
+        assert_eq!(hub.gauges().victims, 1);
     }
 
     #[test]

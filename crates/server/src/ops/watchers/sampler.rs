@@ -62,6 +62,7 @@ impl<S: Streams> Sampler<S> {
 
     /// Takes one sample.
     fn sample(&mut self) {
+        self.streams.begin_sample();
         let now = Now::at(self.streams.revisions(), (self.environment.wall_unix_ms)());
         let now_ms = u64::try_from(self.begun.elapsed().as_millis()).unwrap_or(u64::MAX);
         let mut slow = self.slow.as_mut().map(|slow| slow.sample(now, now_ms));

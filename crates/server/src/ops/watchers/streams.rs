@@ -18,6 +18,9 @@ pub(crate) trait Streams: Send + Sync {
     /// Type of a stream.
     type Stream: OpenStream;
 
+    /// Marks the passing of time; see [`Hub::begin_sample`].
+    fn begin_sample(&self) {}
+
     /// Returns the current state of the store.
     fn revisions(&self) -> StoreRevisions;
 
@@ -42,6 +45,10 @@ pub(crate) trait OpenStream {
 
 impl Streams for Hub {
     type Stream = stentor_watch::engine::OpenStream;
+
+    fn begin_sample(&self) {
+        Hub::begin_sample(self);
+    }
 
     fn revisions(&self) -> StoreRevisions {
         Hub::revisions(self)
