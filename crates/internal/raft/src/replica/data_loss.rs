@@ -151,8 +151,12 @@ impl Replica {
                 .is_ok_and(|own| own != 0 && own != term);
         let must_have_it =
             index <= self.committed() || (self.is_leader() && raft.term >= other.term);
+
+        // If their entry was purged here, the start of the log is the closest evidence.
+        let theirs = LogPosition { term, index };
         (must_have_it && lacks_it)
-            || excludes(self.committed_position(), LogPosition { term, index })
+            || excludes(self.committed_position(), theirs)
+            || excludes(self.log().start(), theirs)
             || other
                 .committed
                 .iter()

@@ -52,6 +52,23 @@ fn logs_from_two_leaders_of_one_term_contradict_each_other() {
     assert!(longer.contradicts(&log_with(&["x"]).summary()));
 }
 
+/// After a rollback, the others can reach a term a second time, and later in their log.
+#[test]
+fn the_start_of_a_log_contradicts_an_earlier_entry_of_a_later_term() {
+    fn starting_at(term: u64, index: u64) -> Member {
+        Member::new(1, LogPosition { term, index }, Membership::of_voters([1]))
+    }
+
+    let mut leader = starting_at(3, 28);
+    leader.replica.campaign().unwrap();
+    leader.advance();
+    let leader = leader.replica;
+    assert_eq!(leader.committed_position().term, 4);
+
+    assert!(!leader.contradicts(&starting_at(3, 16).replica.summary()));
+    assert!(leader.contradicts(&starting_at(4, 16).replica.summary()));
+}
+
 #[test]
 fn a_member_without_the_required_log_does_not_campaign() {
     let mut cluster = Cluster::with_leader(3);
