@@ -1,14 +1,18 @@
-//! Runs the commands of the guides to authentication and history, and compares their output with the guides.
+//! Runs the commands of the guides to agents, authentication and history, and compares their output with the guides.
 
 use std::collections::HashMap;
 use std::io::Write as _;
-use std::process::{Command, Stdio};
+use std::os::unix::process::CommandExt as _;
+use std::process::{Child, Command, Stdio};
+use std::time::Instant;
 
-use stentor_harness::process::{Server, to_text};
+use rustix::process::{Pid, kill_process_group};
+use stentor_harness::process::{Server, Signal, TIMEOUT, to_text};
 
 use crate::harness::{Tool, etcd_or_skip, stentor};
 use crate::history::without_times;
 
+const AGENTS: &str = include_str!("../../../docs/guides/agents.md");
 const AUTHENTICATION: &str = include_str!("../../../docs/guides/authentication.md");
 const HISTORY: &str = include_str!("../../../docs/guides/history.md");
 
@@ -82,8 +86,8 @@ fn passwords(command: &str, known: &mut HashMap<String, String>) -> String {
     input
 }
 
-/// Runs a command in a shell. Returns its output.
-fn run(command: &str, input: &str, server: &Server) -> String {
+/// Returns a shell for a command, in which `stentorctl` reaches the server.
+fn shell(command: &str, server: &Server) -> Command {
     let tools = Tool::ours()
         .path
         .parent()
@@ -91,14 +95,21 @@ fn run(command: &str, input: &str, server: &Server) -> String {
         .display()
         .to_string();
     let path = std::env::var("PATH").unwrap_or_default();
-    let mut child = Command::new("sh")
+    let mut shell = Command::new("sh");
+    shell
         .args(["-c", &format!("exec 2>&1\n{command}")])
         .current_dir(server.path(""))
         .env("PATH", format!("{tools}:{path}"))
         .envs([
             ("ETCDCTL_ENDPOINTS", server.address().as_str()),
             ("ETCDCTL_COMMAND_TIMEOUT", "60s"),
-        ])
+        ]);
+    shell
+}
+
+/// Runs a command in a shell. Returns its output.
+fn run(command: &str, input: &str, server: &Server) -> String {
+    let mut child = shell(command, server)
         .stdin(Stdio::piped())
         .stdout(Stdio::piped())
         .spawn()
@@ -181,4 +192,70 @@ fn the_history_guide_works() {
             .collect();
         assert_eq!(without_times(&shown), without_times(&output), "{command}");
     }
+}
+
+/// A script and all processes that it starts.
+struct Agent(Child);
+
+impl Agent {
+    fn start(script: &str, server: &Server) -> Agent {
+        let mut shell = shell(script, server);
+        shell.stdin(Stdio::null()).stdout(Stdio::null());
+        Agent(shell.process_group(0).spawn().unwrap())
+    }
+
+    fn signal(&self, signal: Signal) -> rustix::io::Result<()> {
+        kill_process_group(Pid::from_child(&self.0), signal)
+    }
+}
+
+impl Drop for Agent {
+    fn drop(&mut self) {
+        // Both fail only if the agent has already ended.
+        let _ = self.signal(Signal::KILL);
+        let _ = self.0.wait();
+    }
+}
+
+/// Repeats a command until its output contains `text`, and returns that output.
+fn until_shown(command: &str, text: &str, server: &Server) -> String {
+    let deadline = Instant::now() + TIMEOUT;
+    loop {
+        let shown = run(command, "", server);
+        if shown.contains(text) {
+            return shown;
+        }
+        assert!(Instant::now() < deadline, "no {text:?} in {shown}");
+    }
+}
+
+#[test]
+fn a_frozen_agent_was_sent_a_revision_but_has_not_applied_it() {
+    let mut blocks = AGENTS
+        .split("```")
+        .filter_map(|block| block.strip_prefix("sh\n"));
+    // The lease must not expire while the agent is frozen, however slow the test is.
+    let script = blocks.next().unwrap().replace(" lock ", " lock --ttl=1h ");
+    let query = blocks.next().unwrap();
+
+    let server = stentor(&[]);
+    let agent = Agent::start(&script, &server);
+    until_shown(&format!("revision=1; {query}"), "17 applied", &server);
+    until_shown("stentorctl watchers /task/", "matching 1;", &server);
+
+    agent.signal(Signal::STOP).unwrap();
+    let put = run("stentorctl put /task/17/logs rotate -w json", "", &server);
+    let put: serde_json::Value = serde_json::from_str(&put).unwrap();
+    let query = format!("revision={}; {query}", put["header"]["revision"]);
+    let watchers = until_shown("stentorctl watchers", "all events sent", &server);
+    assert!(watchers.contains("Synced means sent"), "{watchers}");
+    assert_eq!(run(&query, "", &server), "17 behind\n");
+
+    agent.signal(Signal::CONT).unwrap();
+    until_shown(&query, "17 applied", &server);
+
+    drop(agent);
+    let expire = "stentorctl lease revoke $(stentorctl lease list | tail -n 1)";
+    run(expire, "", &server);
+    assert_eq!(run(&query, "", &server), "");
 }

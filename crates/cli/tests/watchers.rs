@@ -11,7 +11,7 @@ fn watch(server: &Server, args: &[&str]) -> Running {
     Tool::ours().start(&server.address(), &[&["watch"], args].concat())
 }
 
-/// Repeats the command until the first line of its output contains `summary`. Returns the following lines.
+/// Repeats the command until the first line of its output contains `summary`. Returns the lines of the table.
 fn rows(server: &Server, args: &[&str], summary: &str) -> Vec<String> {
     let deadline = Instant::now() + TIMEOUT;
     loop {
@@ -19,7 +19,7 @@ fn rows(server: &Server, args: &[&str], summary: &str) -> Vec<String> {
         let mut lines = out.lines();
         if lines.next().is_some_and(|first| first.contains(summary)) {
             return lines
-                .filter(|line| !line.is_empty())
+                .filter(|line| !line.is_empty() && !line.starts_with("Synced means"))
                 .map(str::to_owned)
                 .collect();
         }
@@ -40,7 +40,7 @@ fn lists_the_watchers_of_a_server() {
     let all = rows(
         &server,
         &[],
-        "watchers 2 (synced 2, unsynced 0, blocked 0), matching 2; none behind;",
+        "watchers 2 (synced 2, unsynced 0, blocked 0), matching 2; all events sent;",
     );
     assert!(
         all.len() == 3 && all[0].starts_with("STREAM  PEER "),
@@ -60,7 +60,7 @@ fn lists_the_watchers_of_a_server() {
     assert!(pods_row[2].starts_with("stentorctl"), "{pods_row:?}");
     // Columns after the id: range, state, lag, behind, next revision, events, bytes, options.
     assert_eq!(
-        pods_row[3..],
+        pods_row[4..],
         [
             "0",
             "\"/pods/\"...",
@@ -74,7 +74,7 @@ fn lists_the_watchers_of_a_server() {
             "prev-kv,progress-notify"
         ]
     );
-    assert_eq!(row(&all, " \"/nodes/1\" ")[5], "synced");
+    assert_eq!(row(&all, " \"/nodes/1\" ")[6], "synced");
 
     Tool::ours().ok(&server.address(), &["put", "/pods/a", "1"]);
     pods.until("1\n");
@@ -85,7 +85,7 @@ fn lists_the_watchers_of_a_server() {
     );
     assert_eq!(some.len(), 2, "{some:#?}");
     assert_eq!(
-        row(&some, " \"/pods/\"... ")[8..10],
+        row(&some, " \"/pods/\"... ")[9..11],
         ["3", "1"],
         "the next revision, and one event"
     );

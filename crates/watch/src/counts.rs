@@ -5,7 +5,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 pub struct Gauges {
     /// Open streams.
     pub streams: u64,
-    /// Watchers that have received every event so far, or wait for a future revision.
+    /// Watchers that were sent every event so far, or wait for a future revision.
     pub synced: u64,
     /// Watchers that are catching up from history.
     pub unsynced: u64,

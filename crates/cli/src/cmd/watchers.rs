@@ -18,9 +18,11 @@ use crate::session::Session;
 #[derive(Debug, clap::Args)]
 #[command(after_help = "\
 Lists the watchers of all members, and names the members that don't respond. LAG is the number of revisions that
-the watcher has not processed yet, including those without matching events. BEHIND is the time since its oldest
-pending event was committed, or ? if the server hasn't read that event yet. Unsynced watchers catch up by reading
-history. Blocked watchers have events that their client doesn't read.
+the server has yet to process for the watcher, including those without matching events. BEHIND is the time since its
+oldest unsent event was committed, or ? if the server hasn't read that event yet.
+
+The server knows what it has sent, but not what a client has read or applied. A frozen client stays synced until its
+buffers are full, which can take megabytes.
 
 Examples:
   stentorctl watchers
@@ -55,11 +57,11 @@ pub(crate) struct Args {
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, clap::ValueEnum)]
 enum StateFilter {
-    /// Has received all events
+    /// All its events were sent; its client may not have read them
     Synced,
     /// Catches up by reading history
     Unsynced,
-    /// Has events that its client doesn't read
+    /// Its stream has events that can't be sent yet
     Blocked,
 }
 
@@ -75,7 +77,7 @@ enum Order {
 const MIN_INTERVAL: Duration = Duration::from_millis(100);
 
 /// Number of terminal lines that are not rows: the summary, the header, the notes, and the line of the cursor.
-const OTHER_LINES: u16 = 7;
+const OTHER_LINES: u16 = 8;
 
 impl Args {
     pub(crate) async fn run(self, session: &Session) -> Result<()> {

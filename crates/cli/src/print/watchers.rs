@@ -105,10 +105,10 @@ impl Printer {
 
     /// Returns the rows, and the indexes of the left-aligned columns in plain text.
     fn table(&self, list: &WatcherList) -> (Table, Vec<usize>) {
-        let options = if list.rates.is_some() { 13 } else { 11 };
+        let options = if list.rates.is_some() { 14 } else { 12 };
         let (mut table, mut left) = match list.streams_only {
-            true => (stream_rows(list), vec![1, 2]),
-            false => (self.watcher_rows(list), vec![1, 2, 4, 5, options]),
+            true => (stream_rows(list), vec![1, 2, 3]),
+            false => (self.watcher_rows(list), vec![1, 2, 3, 5, 6, options]),
         };
         let r = &list.response;
         if let Some(members) = r
@@ -142,8 +142,8 @@ impl Printer {
 
     fn watcher_rows(&self, list: &WatcherList) -> Table {
         let mut header = vec![
-            "stream", "peer", "client", "id", "range", "state", "lag", "behind", "next", "events",
-            "bytes",
+            "stream", "peer", "client", "user", "id", "range", "state", "lag", "behind", "next",
+            "events", "bytes",
         ];
         if list.rates.is_some() {
             header.extend(["events/s", "bytes/s"]);
@@ -162,6 +162,7 @@ impl Printer {
                 w.stream_id.to_string(),
                 known(stream.map_or("", |s| &s.peer)),
                 client(stream.map_or("", |s| &s.user_agent)),
+                user(stream.map_or("", |s| &s.user)),
                 w.watch_id.to_string(),
                 self.range(w),
                 state_name(w.state()).to_owned(),
@@ -216,8 +217,8 @@ impl Printer {
 
 fn stream_rows(list: &WatcherList) -> Table {
     let mut header = vec![
-        "stream", "peer", "client", "age", "watchers", "synced", "unsynced", "blocked", "lag",
-        "behind", "events", "bytes",
+        "stream", "peer", "client", "user", "age", "watchers", "synced", "unsynced", "blocked",
+        "lag", "behind", "events", "bytes",
     ];
     if list.rates.is_some() {
         header.extend(["events/s", "bytes/s"]);
@@ -229,6 +230,7 @@ fn stream_rows(list: &WatcherList) -> Table {
             s.id.to_string(),
             known(&s.peer),
             client(&s.user_agent),
+            user(&s.user),
             age(list.response.now_unix_ms.saturating_sub(s.opened_unix_ms)),
             s.watchers.to_string(),
             s.synced.to_string(),
@@ -261,7 +263,7 @@ fn summary(r: &WatchersResponse) -> String {
         format!(", compacted {}", t.compact_revision)
     };
     let slowest = match (t.slowest_lag_revisions, t.slowest_lag_ms) {
-        (0, 0) => "none behind".to_owned(),
+        (0, 0) => "all events sent".to_owned(),
         (revisions, 0) => format!("slowest {revisions} revisions behind"),
         (revisions, ms) => format!("slowest {revisions} revisions and {} behind", age(ms)),
     };
@@ -296,7 +298,8 @@ fn summary(r: &WatchersResponse) -> String {
 /// Returns the lines that say what the rows leave out.
 fn notes(list: &WatcherList) -> String {
     let r = &list.response;
-    let all = list.response.totals.unwrap_or_default().matching;
+    let totals = r.totals.unwrap_or_default();
+    let all = totals.matching;
     let listed = if list.streams_only {
         r.streams.iter().map(|s| s.matching).sum()
     } else {
@@ -309,7 +312,11 @@ fn notes(list: &WatcherList) -> String {
             all - listed
         );
     }
-    out + &coverage::notes(r.coverage.as_ref())
+    out += &coverage::notes(r.coverage.as_ref());
+    if totals.synced > 0 {
+        out += "Synced means sent: the server can't see what a client has read or applied.\n";
+    }
+    out
 }
 
 /// Formats the name of a client. Stentor's library adds its own to the user agent.
@@ -318,6 +325,11 @@ fn client(user_agent: &str) -> String {
         .split_once(" stentor-client/")
         .map_or(user_agent, |(name, _)| name);
     cut(known(&escape::text(name)), AGENT_CHARS)
+}
+
+/// Formats the name of a user in full, since those of a fleet often differ only at the end.
+fn user(name: &str) -> String {
+    known(&escape::text(name))
 }
 
 fn options(w: &Watcher) -> Vec<&'static str> {

@@ -199,7 +199,7 @@ pub struct Watcher {
     /// revisions between the watcher and the store; most may not concern it
     #[prost(uint64, tag = "7")]
     pub lag_revisions: u64,
-    /// time since the oldest missing event was committed; 0 if none is missing
+    /// time since the oldest unsent event was committed; 0 if all were sent
     #[prost(uint64, tag = "8")]
     pub lag_ms: u64,
     /// when the watcher fell behind, in milliseconds since 1970; 0 if it isn't behind
@@ -283,6 +283,9 @@ pub struct Stream {
         serde(skip_serializing_if = "crate::serialize::is_empty")
     )]
     pub matching: u64,
+    /// the user that opened it, by its token or certificate; truncated to 128 bytes, and empty if unknown
+    #[prost(string, tag = "18")]
+    pub user: ::prost::alloc::string::String,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct TopRequest {
@@ -792,12 +795,12 @@ pub struct ReadAccessResponse {
     #[prost(bool, repeated, tag = "3")]
     pub permitted: ::prost::alloc::vec::Vec<bool>,
 }
-/// State of a watcher.
+/// State of a watcher. The server knows what it has sent, but not what the client has read or applied.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, ::prost::Enumeration)]
 #[repr(i32)]
 pub enum WatcherState {
     Unspecified = 0,
-    /// has received all events, or waits for a future revision
+    /// all its events were sent, or it waits for a future revision
     Synced = 1,
     /// catches up from history
     Unsynced = 2,

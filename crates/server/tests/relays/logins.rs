@@ -1,7 +1,9 @@
-//! Guessing passwords through a relay.
+//! Logging in and guessing passwords through a relay.
 
 use std::time::Duration;
 
+use stentor_proto::introspectionpb::WatchersRequest;
+use stentor_proto::introspectionpb::introspection_client::IntrospectionClient;
 use tokio::time::sleep;
 
 use super::{CLUSTER, Pair};
@@ -9,8 +11,8 @@ use crate::auth::logins::{
     AT_ONCE, FAILED, channel_from, guess, old_passwords_delay_nobody, time_to_log_in,
 };
 use crate::harness::TestMember;
-use crate::harness::auth::set_up;
-use crate::watch::client::metric;
+use crate::harness::auth::{log_in, set_up};
+use crate::watch::client::{Watching, key, metric};
 
 async fn pair() -> Pair {
     let source = TestMember::start(&["--bcrypt-cost=4", CLUSTER, "--member-id=0xa1"]).await;
@@ -47,4 +49,19 @@ async fn other_clients_of_a_relay_go_ahead_of_many_guessers() {
 #[tokio::test(start_paused = true)]
 async fn a_repeated_password_is_no_new_guess() {
     old_passwords_delay_nobody(&pair().await.relay).await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_relay_and_its_source_name_the_users_of_their_watchers() {
+    let pair = pair().await;
+    let root = log_in(pair.source.channel(), "root").await;
+    let alice = log_in(pair.source.channel(), "alice").await;
+    let mut watching = Watching::open_as(pair.relay.channel(), &alice).await;
+    watching.watch(key("a")).await;
+
+    for (server, user) in [(&pair.relay, "alice"), (&pair.source, "root")] {
+        let mut client = IntrospectionClient::with_interceptor(server.channel(), root.clone());
+        let response = client.watchers(WatchersRequest::default()).await.unwrap();
+        assert_eq!(response.into_inner().streams[0].user, user);
+    }
 }

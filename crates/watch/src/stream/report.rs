@@ -16,7 +16,7 @@ use crate::watcher::{SyncState, Watcher};
 /// State of a watcher.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum WatcherState {
-    /// Has received every event so far, or waits for a future revision.
+    /// Was sent every event so far, or waits for a future revision.
     Synced,
     /// Catching up from history.
     Unsynced,

@@ -46,6 +46,7 @@ pub(super) fn fields(r: &WatchersResponse, f: &mut Fields) {
         f.field("MemberID", s.member_id);
         f.field("StreamID", s.id);
         f.quoted("Peer", &s.peer);
+        f.quoted("User", &s.user);
         f.quoted("UserAgent", &s.user_agent);
         f.field("OpenedUnixMs", s.opened_unix_ms);
         f.field("Watchers", s.watchers);

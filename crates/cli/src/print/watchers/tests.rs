@@ -87,6 +87,7 @@ fn response() -> WatchersResponse {
                 events: 5,
                 bytes: 70,
                 held_bytes: 65_536,
+                user: "ada".into(),
                 ..stream(3, "10.0.0.9:40112", "tonic/0.14.2")
             },
             Stream {
@@ -119,41 +120,42 @@ fn shown(format: Format, list: &WatcherList) -> String {
 
 const SUMMARY: &str = "revision 1000, compacted 7; streams 3; watchers 3 (synced 1, unsynced 1, blocked 1), matching 3; \
                        slowest 900 revisions and 1m15s behind; 8 MiB held\n";
+const NOTE: &str = "Synced means sent: the server can't see what a client has read or applied.\n";
 
 #[test]
 fn formats_watchers_as_tables() {
     let expected = "\
-┌────────┬────────────────┬───────────────────────────┬────┬──────────────────────┬──────────┬─────┬────────┬──────┬────────┬─────────┬─────────────────────────┐
-│ STREAM │      PEER      │          CLIENT           │ ID │        RANGE         │  STATE   │ LAG │ BEHIND │ NEXT │ EVENTS │  BYTES  │         OPTIONS         │
-├────────┼────────────────┼───────────────────────────┼────┼──────────────────────┼──────────┼─────┼────────┼──────┼────────┼─────────┼─────────────────────────┤
-│     12 │ 10.0.0.7:51034 │ kube-apiserver/v1.35.0 (… │ -1 │ \"/registry/pods/\"... │ unsynced │ 900 │   4.2s │  101 │  20000 │ 5.1 MiB │ prev-kv,progress-notify │
-│      3 │ 10.0.0.9:40112 │              tonic/0.14.2 │  7 │       [\"a\\x00\", \"b\") │  blocked │  11 │  1m15s │  990 │      5 │    70 B │                       - │
-│      4 │        [::1]:5 │                         - │  0 │             \"single\" │   synced │   0 │      - │ 1001 │      0 │     0 B │                fragment │
-└────────┴────────────────┴───────────────────────────┴────┴──────────────────────┴──────────┴─────┴────────┴──────┴────────┴─────────┴─────────────────────────┘
+┌────────┬────────────────┬───────────────────────────┬──────┬────┬──────────────────────┬──────────┬─────┬────────┬──────┬────────┬─────────┬─────────────────────────┐
+│ STREAM │      PEER      │          CLIENT           │ USER │ ID │        RANGE         │  STATE   │ LAG │ BEHIND │ NEXT │ EVENTS │  BYTES  │         OPTIONS         │
+├────────┼────────────────┼───────────────────────────┼──────┼────┼──────────────────────┼──────────┼─────┼────────┼──────┼────────┼─────────┼─────────────────────────┤
+│     12 │ 10.0.0.7:51034 │ kube-apiserver/v1.35.0 (… │    - │ -1 │ \"/registry/pods/\"... │ unsynced │ 900 │   4.2s │  101 │  20000 │ 5.1 MiB │ prev-kv,progress-notify │
+│      3 │ 10.0.0.9:40112 │              tonic/0.14.2 │  ada │  7 │       [\"a\\x00\", \"b\") │  blocked │  11 │  1m15s │  990 │      5 │    70 B │                       - │
+│      4 │        [::1]:5 │                         - │    - │  0 │             \"single\" │   synced │   0 │      - │ 1001 │      0 │     0 B │                fragment │
+└────────┴────────────────┴───────────────────────────┴──────┴────┴──────────────────────┴──────────┴─────┴────────┴──────┴────────┴─────────┴─────────────────────────┘
 ";
     assert_eq!(
         shown(Format::Table, &WatcherList::first(response(), false)),
-        format!("{SUMMARY}{expected}")
+        format!("{SUMMARY}{expected}{NOTE}")
     );
 }
 
 #[test]
 fn formats_watchers_as_text() {
     let expected = "
-STREAM  PEER            CLIENT                     ID  RANGE                 STATE     LAG  BEHIND  NEXT  EVENTS    BYTES  OPTIONS
-    12  10.0.0.7:51034  kube-apiserver/v1.35.0 (…  -1  \"/registry/pods/\"...  unsynced  900    4.2s   101   20000  5.1 MiB  prev-kv,progress-notify
-     3  10.0.0.9:40112  tonic/0.14.2                7  [\"a\\x00\", \"b\")        blocked    11   1m15s   990       5     70 B  -
-     4  [::1]:5         -                           0  \"single\"              synced      0       -  1001       0      0 B  fragment
+STREAM  PEER            CLIENT                     USER  ID  RANGE                 STATE     LAG  BEHIND  NEXT  EVENTS    BYTES  OPTIONS
+    12  10.0.0.7:51034  kube-apiserver/v1.35.0 (…  -     -1  \"/registry/pods/\"...  unsynced  900    4.2s   101   20000  5.1 MiB  prev-kv,progress-notify
+     3  10.0.0.9:40112  tonic/0.14.2               ada    7  [\"a\\x00\", \"b\")        blocked    11   1m15s   990       5     70 B  -
+     4  [::1]:5         -                          -      0  \"single\"              synced      0       -  1001       0      0 B  fragment
 ";
     assert_eq!(
         shown(Format::Simple, &WatcherList::first(response(), false)),
-        format!("{SUMMARY}{expected}")
+        format!("{SUMMARY}{expected}{NOTE}")
     );
     let expected = "
-STREAM  PEER            CLIENT                       AGE  WATCHERS  SYNCED  UNSYNCED  BLOCKED  LAG  BEHIND  EVENTS    BYTES    HELD
-     3  10.0.0.9:40112  tonic/0.14.2               1m30s         1       0         0        1   11   1m15s       5     70 B  64 KiB
-     4  [::1]:5         -                          1m30s         1       1         0        0    0       -       0      0 B     0 B
-    12  10.0.0.7:51034  kube-apiserver/v1.35.0 (…  1m30s         1       0         1        0  900    4.2s   20000  5.1 MiB     0 B
+STREAM  PEER            CLIENT                     USER    AGE  WATCHERS  SYNCED  UNSYNCED  BLOCKED  LAG  BEHIND  EVENTS    BYTES    HELD
+     3  10.0.0.9:40112  tonic/0.14.2               ada   1m30s         1       0         0        1   11   1m15s       5     70 B  64 KiB
+     4  [::1]:5         -                          -     1m30s         1       1         0        0    0       -       0      0 B     0 B
+    12  10.0.0.7:51034  kube-apiserver/v1.35.0 (…  -     1m30s         1       0         1        0  900    4.2s   20000  5.1 MiB     0 B
 ";
     let mut streams = response();
     streams
@@ -162,7 +164,7 @@ STREAM  PEER            CLIENT                       AGE  WATCHERS  SYNCED  UNSY
         .for_each(|stream| stream.matching = 1);
     assert_eq!(
         shown(Format::Simple, &WatcherList::first(streams, true)),
-        format!("{SUMMARY}{expected}")
+        format!("{SUMMARY}{expected}{NOTE}")
     );
 }
 
@@ -199,9 +201,10 @@ fn a_cluster_shows_members_and_what_is_missing() {
         "b           12  10.0.0.9:40112  tonic",
         "Watchers that are not listed: 1.",
         "The watchers of member c are missing: no response.",
+        "Synced means sent",
     ];
     assert!(
-        lines.len() == 5
+        lines.len() == 6
             && lines
                 .iter()
                 .zip(starts)
@@ -232,12 +235,12 @@ fn the_summary_does_not_speak_for_a_missing_member() {
         "{partial}"
     );
     assert!(
-        partial.contains("; none behind there, unknown elsewhere;"),
+        partial.contains("; all events sent there, unknown elsewhere;"),
         "{partial}"
     );
     let whole = line(vec![member(""), member("")]);
     assert!(
-        whole.contains("; streams 0;") && whole.contains("; none behind;"),
+        whole.contains("; streams 0;") && whole.contains("; all events sent;"),
         "{whole}"
     );
 }
@@ -259,7 +262,7 @@ fn formats_watchers_as_json() {
     response.watchers.truncate(2);
     response.watchers.remove(0);
     response.streams.truncate(1);
-    let expected = r#"{"header":{"cluster_id":1,"member_id":2,"revision":1000,"raft_term":2},"now_unix_ms":1700000090000,"totals":{"streams":3,"synced":1,"unsynced":1,"blocked":1,"matching":3,"slowest_lag_revisions":900,"slowest_lag_ms":75300,"held_bytes":8400000,"compact_revision":7},"watchers":[{"stream_id":3,"watch_id":7,"key":"YQA=","range_end":"Yg==","state":"blocked","next_revision":990,"lag_revisions":11,"lag_ms":75300,"behind_since_unix_ms":1700000014700,"events":5,"bytes":70}],"streams":[{"id":3,"peer":"10.0.0.9:40112","user_agent":"tonic/0.14.2","opened_unix_ms":1700000000000,"watchers":1,"synced":0,"unsynced":0,"blocked":1,"next_revision":990,"lag_revisions":11,"lag_ms":75300,"behind_since_unix_ms":1700000014700,"events":5,"bytes":70,"held_bytes":65536}]}"#;
+    let expected = r#"{"header":{"cluster_id":1,"member_id":2,"revision":1000,"raft_term":2},"now_unix_ms":1700000090000,"totals":{"streams":3,"synced":1,"unsynced":1,"blocked":1,"matching":3,"slowest_lag_revisions":900,"slowest_lag_ms":75300,"held_bytes":8400000,"compact_revision":7},"watchers":[{"stream_id":3,"watch_id":7,"key":"YQA=","range_end":"Yg==","state":"blocked","next_revision":990,"lag_revisions":11,"lag_ms":75300,"behind_since_unix_ms":1700000014700,"events":5,"bytes":70}],"streams":[{"id":3,"peer":"10.0.0.9:40112","user_agent":"tonic/0.14.2","opened_unix_ms":1700000000000,"watchers":1,"synced":0,"unsynced":0,"blocked":1,"next_revision":990,"lag_revisions":11,"lag_ms":75300,"behind_since_unix_ms":1700000014700,"events":5,"bytes":70,"held_bytes":65536,"user":"ada"}]}"#;
     assert_eq!(
         shown(Format::Json, &WatcherList::first(response, false)),
         format!("{expected}\n")

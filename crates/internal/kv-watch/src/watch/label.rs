@@ -2,10 +2,11 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 
 use http::Request;
+use stentor_state::Caller;
 use stentor_transport::ClientId;
 
-/// Maximum length of the user agent that is stored for each stream, since clients can send any text.
-const USER_AGENT_BYTES: usize = 128;
+/// Maximum length of the user and the user agent that are stored for each stream, since they can be any text.
+const TEXT_BYTES: usize = 128;
 
 /// Information about the client of a stream. It is stored as text in the stream's options, and returned in its reports.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -14,12 +15,23 @@ pub struct StreamLabel {
     pub opened_unix_ms: u64,
     /// Address of the client.
     pub peer: Option<SocketAddr>,
+    /// User that opened the stream, with the limits of the user agent. Empty if it is unknown.
+    pub user: String,
     /// User agent of the client: at most 128 bytes, printable characters only.
     pub user_agent: String,
 }
 
 impl StreamLabel {
-    /// Creates the label from a request's connection information.
+    /// Creates the label of a stream that the server opens on behalf of a caller.
+    pub fn of_caller(caller: &Caller, opened_unix_ms: u64) -> StreamLabel {
+        StreamLabel {
+            opened_unix_ms,
+            user: printable(caller.user().unwrap_or_default().as_bytes()),
+            ..StreamLabel::default()
+        }
+    }
+
+    /// Creates the label from a request's caller and connection information.
     pub fn of<T>(request: &Request<T>, opened_unix_ms: u64) -> StreamLabel {
         let peer = request
             .extensions()
@@ -30,18 +42,19 @@ impl StreamLabel {
             .get(http::header::USER_AGENT)
             .map_or(&[][..], |value| value.as_bytes());
         StreamLabel {
-            opened_unix_ms,
             peer,
             user_agent: printable(user_agent),
+            ..StreamLabel::of_caller(&crate::caller(request.extensions()), opened_unix_ms)
         }
     }
 
-    /// Formats the time, address and user agent, separated by `|`.
+    /// Formats the fields, separated by tabs, which none of them contains.
     pub fn text(&self) -> Arc<str> {
         format!(
-            "{}|{}|{}",
+            "{}\t{}\t{}\t{}",
             self.opened_unix_ms,
             self.peer_text(),
+            self.user,
             self.user_agent
         )
         .into()
@@ -49,11 +62,12 @@ impl StreamLabel {
 
     /// Parses the result of [`StreamLabel::text`]. Invalid parts get their default values.
     pub fn parse(text: &str) -> StreamLabel {
-        let mut parts = text.splitn(3, '|');
+        let mut parts = text.split('\t');
         let mut next = || parts.next().unwrap_or_default();
         StreamLabel {
             opened_unix_ms: next().parse().unwrap_or_default(),
             peer: next().parse().ok(),
+            user: next().to_owned(),
             user_agent: next().to_owned(),
         }
     }
@@ -64,12 +78,12 @@ impl StreamLabel {
     }
 }
 
-/// Converts the value of a header to text that is safe for logs and terminals.
+/// Converts a name or the value of a header to text that is safe for logs and terminals.
 fn printable(bytes: &[u8]) -> String {
     let mut text = String::new();
     for c in String::from_utf8_lossy(bytes).chars() {
         let c = if c.is_control() { '?' } else { c };
-        if text.len() + c.len_utf8() > USER_AGENT_BYTES {
+        if text.len() + c.len_utf8() > TEXT_BYTES {
             break;
         }
         text.push(c);
@@ -95,8 +109,11 @@ mod tests {
 
     #[test]
     fn labels_round_trip_as_text() {
-        let label = StreamLabel::of(&request(b"grpc-go/1.2|odd"), 17);
-        assert_eq!(&*label.text(), "17|[::1]:4711|grpc-go/1.2|odd");
+        let mut request = request(b"grpc-go/1.2\todd");
+        request.extensions_mut().insert(Caller::named("a\tb"));
+
+        let label = StreamLabel::of(&request, 17);
+        assert_eq!(&*label.text(), "17\t[::1]:4711\ta?b\tgrpc-go/1.2?odd");
         assert_eq!(StreamLabel::parse(&label.text()), label);
         assert_eq!(label.peer_text(), "[::1]:4711");
     }
@@ -119,7 +136,7 @@ mod tests {
     fn user_agents_are_truncated_and_printable() {
         let long = StreamLabel::of(&request(&[b'\xc3'; 4096]), 0).user_agent;
         assert!(
-            long.len() <= USER_AGENT_BYTES && long.len() > USER_AGENT_BYTES - 4,
+            long.len() <= TEXT_BYTES && long.len() > TEXT_BYTES - 4,
             "{}",
             long.len()
         );

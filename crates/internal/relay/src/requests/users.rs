@@ -1,4 +1,4 @@
-//! Finds the user of a token, for the audit log. No permission depends on it.
+//! Finds the user of a token, for the audit log and the list of watchers. No permission depends on it.
 //!
 //! The relay sees the logins that it forwards. About other tokens it asks the source, which names the user if it is
 //! Stentor.
@@ -43,6 +43,11 @@ impl Default for Users {
 }
 
 impl Users {
+    /// Returns the user of a call, if that is known without asking the source.
+    pub(super) fn known(&self, headers: &HeaderMap) -> Option<Arc<str>> {
+        self.by_token.get(Credentials::of(headers).token()?)
+    }
+
     pub(super) fn remember(&self, token: &str, name: &str) {
         if token.len() <= TOKEN_BYTES {
             self.by_token.insert(token.to_owned(), name.into());

@@ -92,6 +92,16 @@ test("a user sees what their roles may read", async (t) => {
   await see(page, "main", "needs the role root");
 });
 
+test("Watchers shows the user, and claims only that events were sent", async (t) => {
+  const watch = member.gateway.stream("watch", { create_request: { key: btoa("/motd") } });
+  await watch.next();
+  t.after(() => watch.return());
+  const page = await browser.open(t, member, "#/watchers?client=root");
+  await logIn(page, "root");
+  await see(page, "tbody tr", /\/motd.*root.*all sent/);
+  await see(page, ".footnote", "not what a client has read");
+});
+
 test("an undo warns if it takes back less or more than the author has done", async (t) => {
   const since = await member.put("/app/mixed/start", "");
   async function put(user, key) {

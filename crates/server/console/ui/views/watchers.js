@@ -16,15 +16,15 @@ const POLL_MS_PER_WATCHER = 0.1;
 const SLOW_MS = 1000;
 
 const STATES = {
-  WATCHER_STATE_SYNCED: { label: "up to date", tone: "good", help: "Has received all events" },
+  WATCHER_STATE_SYNCED: { label: "all sent", tone: "good", help: "The client may not have read its events yet" },
   WATCHER_STATE_UNSYNCED: { label: "catching up", tone: "warning", help: "Reads older events from history" },
-  WATCHER_STATE_BLOCKED: { label: "blocked", tone: "danger", help: "The client doesn't read its events fast enough" },
+  WATCHER_STATE_BLOCKED: { label: "blocked", tone: "danger", help: "Its stream has events that can't be sent yet" },
 };
 
 /** `by` returns the value by which a column is sorted. Numbers are sorted from the largest one. */
 const COLUMNS = {
   keys: { title: "Watches", by: (row) => row.keys },
-  client: { title: "Client", by: (row) => `${row.agent} ${row.peer}` },
+  client: { title: "Client", by: (row) => `${row.user} ${row.agent} ${row.peer}` },
   member: { title: "Member", by: (row) => row.member },
   state: { title: "State", by: (row) => row.state.label },
   lag: { title: "Revisions behind", isNumeric: true, by: (row) => row.lagRevisions },
@@ -59,6 +59,7 @@ async function loadWatchers(gateway, { prefix, isBehind, sort }, signal) {
       member: members.find(({ id }) => id === watcher.member_id)?.name ?? "",
       keys: describe(fromWire(watcher)),
       peer: stream.peer ?? "",
+      user: stream.user ?? "",
       agent: stream.user_agent ?? "",
       state: STATES[watcher.state] ?? { label: "unknown", tone: "" },
       lagRevisions: number(watcher.lag_revisions),
@@ -98,7 +99,7 @@ export function Watchers({ params: { prefix = "", only, client = "", sort, rever
   const { by, isNumeric = false } = COLUMNS[sort];
   const isDescending = isNumeric !== Boolean(reverse);
   const rows = (data?.rows ?? [])
-    .filter(({ peer, agent }) => `${peer} ${agent}`.toLowerCase().includes(client.toLowerCase()))
+    .filter(({ user, peer, agent }) => `${user} ${peer} ${agent}`.toLowerCase().includes(client.toLowerCase()))
     .sort((a, b) => (Number(by(a) > by(b)) - Number(by(a) < by(b))) * (isDescending ? -1 : 1));
   const none =
     data?.rows.length > 0
@@ -134,6 +135,7 @@ export function Watchers({ params: { prefix = "", only, client = "", sort, rever
         </table>
         ${data && rows.length === 0 && html`<${Empty} title=${none}>${data.responded < data.members && "Not all members have responded."}<//>`}
       </div>
+      <p class="footnote">The server knows what it has sent, but not what a client has read or applied.</p>
     </section>
   `;
 }
@@ -147,19 +149,19 @@ function Totals({ data }) {
   return html`
     <div class="stats">
       <${Stat} label="Watchers" value=${data && atLeast(count(data.all))} note=${data && `in ${plural(data.streams, "stream")} on ${members}`} />
-      <${Stat} label="Behind" value=${data && atLeast(count(data.behind))} note=${data?.blocked > 0 && `of which ${count(data.blocked)} blocked`} />
+      <${Stat} label="With unsent events" value=${data && atLeast(count(data.behind))} note=${data?.blocked > 0 && `of which ${count(data.blocked)} blocked`} />
       <${Stat} label="Slowest" value=${data && atLeast(isTimeUnknown ? revisions : duration(data.slowestMs))} note=${data && !isTimeUnknown && `or ${revisions}`} />
       <${Stat} label="Memory for events" value=${data && atLeast(size(data.heldBytes))} />
     </div>
   `;
 }
 
-function Row({ keys, peer, agent, member, state, events, bytes, openedMs, ageMs, ...lag }) {
+function Row({ keys, user, peer, agent, member, state, events, bytes, openedMs, ageMs, ...lag }) {
   const { lagRevisions, lagMs, isLagUnknown, behindSinceMs } = lag;
   return html`
     <tr class=${lagMs >= SLOW_MS || (isLagUnknown && ageMs >= SLOW_MS) ? "slow" : ""}>
       <td class="wide"><span class="key" title=${keys}>${keys}</span></td>
-      <td class="client" title=${agent}>${agent.split(" ")[0]} <span class="muted">${peer}</span></td>
+      <td class="client" title=${`${user} ${agent} ${peer}`.trim()}>${user && html`<span class="badge">${user}</span>`} ${agent.split(" ")[0]} <span class="muted">${peer}</span></td>
       <td class="member" data-label="on">${member}</td>
       <td class="condition" title=${state.help}><span class="dot ${state.tone}" />${state.label}</td>
       <td class="number lag ${lagRevisions > 0 ? "" : "minor"}" data-unit="revisions">${lagRevisions > 0 ? count(lagRevisions) : "–"}</td>

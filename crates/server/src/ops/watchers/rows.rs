@@ -51,6 +51,7 @@ pub(super) fn stream(report: &StreamReport, lag: Lag, matching: u64, member_id: 
     pb::Stream {
         id: report.id,
         peer: label.peer_text(),
+        user: label.user,
         user_agent: label.user_agent,
         opened_unix_ms: label.opened_unix_ms,
         watchers: report.watchers,

@@ -139,6 +139,7 @@ fn log_slow(stream: &StreamIdentity, count: u64, worst: &WatcherReport, lag: Lag
     warn!(
         stream = stream.id,
         remote = stream.label.peer_text(),
+        user = stream.label.user,
         user_agent = stream.label.user_agent,
         slow_watchers = count,
         worst_watch_id = worst.id,
@@ -154,6 +155,7 @@ fn log_recovered(stream: &StreamIdentity, period: &SlowPeriod, what: &'static st
     info!(
         stream = stream.id,
         remote = stream.label.peer_text(),
+        user = stream.label.user,
         user_agent = stream.label.user_agent,
         slow_watchers = period.count,
         slow_for_ms = period.lasted_ms,

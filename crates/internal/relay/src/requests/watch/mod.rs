@@ -35,6 +35,11 @@ impl Requests {
     /// Serves a watch call.
     pub(super) async fn watch(&self, request: Request<Body>, next: Next) -> Response<Body> {
         let (mut parts, body) = request.into_parts();
+        // This only names the user in the list of watchers. The permissions come from `decision`.
+        if let Some(user) = self.caller(&parts.headers).await {
+            parts.extensions.insert(user);
+        }
+
         let decision = Arc::<Decision>::default();
         let caller = Arc::new(WatchCaller::of(&parts.headers));
         parts

@@ -144,7 +144,7 @@ impl Store {
 
     /// Executes a transaction within a time limit.
     pub(super) async fn txn(&self, txn: TxnRequest, limit: Duration) -> Result<Outcome, Error> {
-        // The queue of a learner would end with the first read.
+        // A learner takes no writes, and may refuse the reads of the queue.
         if self.local.is_learner() {
             return Err(EtcdError::NotSupportedForLearner.into());
         }
@@ -205,10 +205,10 @@ impl Store {
         after: Revision,
         without: Option<FilterType>,
     ) -> Changes {
+        let now = (self.local.environment.wall_unix_ms)();
         let label = StreamLabel {
-            opened_unix_ms: (self.local.environment.wall_unix_ms)(),
             user_agent: "Lock or Election call".to_owned(),
-            ..StreamLabel::default()
+            ..StreamLabel::of_caller(&self.caller, now)
         };
         let authority = Arc::new(ClientAuthority::new(
             self.local.clone(),

@@ -61,6 +61,7 @@ impl Changing {
             let label = StreamLabel {
                 opened_unix_ms: 1,
                 peer,
+                user: "alice".to_owned(),
                 user_agent: "test/1".to_owned(),
             };
             stream.label = Some(label.text());
@@ -155,7 +156,7 @@ async fn slow_watchers_and_their_recovery_are_logged() {
     assert_eq!(watched.metric("stentor_watch_slowest_lag_revisions"), "1");
     let lines = watched.lines.take();
     assert_eq!(lines.len(), 1, "{lines:?}");
-    let fields = "stream=1 remote=\"10.0.0.7:1001\" user_agent=\"test/1\" slow_watchers=1 worst_watch_id=0 \
+    let fields = "stream=1 remote=\"10.0.0.7:1001\" user=\"alice\" user_agent=\"test/1\" slow_watchers=1 worst_watch_id=0 \
                   worst_range=\"\\\"k\\\"\" worst_state=\"blocked\" lag_ms=";
     assert!(
         lines[0].starts_with(&format!("WARN watchers are slow {fields}")),
