@@ -235,7 +235,7 @@ fn learners_are_queried_with_the_login_of_another_member() {
     let url = free_url();
     let urls = format!("--peer-urls={url}");
     let output = until_done(&endpoints, &["member", "add", "c", "--learner", &urls]).out;
-    let c = join("c", &url, variable(&output, "ETCD_INITIAL_CLUSTER"));
+    let c = join("c", &url, variable(&output, "ETCD_INITIAL_CLUSTER"), &[]);
     until_done(&c.address(), &["endpoint", "status"]);
     Tool::ours().ok(&endpoints, &["user", "add", "root:secret"]);
     Tool::ours().ok(&endpoints, &["auth", "enable"]);

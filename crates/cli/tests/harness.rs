@@ -51,9 +51,9 @@ pub(crate) fn two_stentors() -> Vec<Server> {
 }
 
 /// Starts a Stentor server that joins a cluster with the members `cluster`. Doesn't wait for it.
-pub(crate) fn join(name: &str, peer_url: &str, cluster: &str) -> Server {
-    let mut server =
-        Server::new(programs::stentor(), &["--initial-cluster-state=existing"]).unwrap();
+pub(crate) fn join(name: &str, peer_url: &str, cluster: &str, flags: &[&str]) -> Server {
+    let flags = [&["--initial-cluster-state=existing"], flags].concat();
+    let mut server = Server::new(programs::stentor(), &flags).unwrap();
     server.peer = Some(Peer {
         cluster: cluster.to_owned(),
         ..Peer::alone(name, peer_url)

@@ -44,7 +44,7 @@ fn a_member_can_join_lead_and_leave() {
     assert_eq!(variable(&output, "ETCD_INITIAL_CLUSTER_STATE"), "existing");
 
     // The printed environment is sufficient to start the new member.
-    let c = join("c", &url, variable(&output, "ETCD_INITIAL_CLUSTER"));
+    let c = join("c", &url, variable(&output, "ETCD_INITIAL_CLUSTER"), &[]);
     until_done(&endpoints, &["member", "promote", "c"]);
     let all = format!("{endpoints},{}", c.address());
     let moved = until_done(&all, &["move-leader", "c"]).out;
@@ -103,4 +103,24 @@ fn a_timeout_without_a_quorum_is_explained() {
         run.code == 1 && run.err.lines().last().unwrap().starts_with("Error: "),
         "{run:?}"
     );
+}
+
+#[test]
+fn keys_can_be_followed_on_a_learner_across_its_restart() {
+    let voters = two_stentors();
+    let voter = voters[0].address();
+    let url = free_url();
+    let urls = format!("--peer-urls={url}");
+    let output = until_done(&voter, &["member", "add", "c", "--learner", &urls]).out;
+    let cluster = variable(&output, "ETCD_INITIAL_CLUSTER");
+    let mut learner = join("c", &url, cluster, &["--learner-serves"]);
+
+    until_done(&voter, &["put", "k", "before"]);
+    let mut follow = Tool::ours().start(&learner.address(), &["watch", "k", "--follow"]);
+    follow.find_line("the key", |line| (line == "before").then_some(()));
+
+    learner.kill();
+    until_done(&voter, &["put", "k", "after"]);
+    learner.spawn().unwrap();
+    follow.find_line("the change", |line| (line == "after").then_some(()));
 }

@@ -204,12 +204,7 @@ impl Member {
         } else {
             config.node.max_txn_ops
         };
-        let interceptor = interceptor(
-            &node,
-            config.learner_serves,
-            max_txn_ops,
-            metrics.clients.clone(),
-        );
+        let interceptor = interceptor(&node, max_txn_ops, metrics.clients.clone());
         let console = config.console.map(console::router).unwrap_or_default();
         let gateway = match config.serves_json {
             true => gateway::router::<LocalGrpc>(config.max_message_bytes()).merge(console),

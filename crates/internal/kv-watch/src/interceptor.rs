@@ -76,21 +76,14 @@ impl LeaderTimeout {
     }
 }
 
-/// Returns the interceptor for all client calls. If `node` is a learner, it serves watches and serializable reads only
-/// with `learner_serves`. Large transactions beyond `max_txn_ops` aren't decoded.
-pub fn interceptor(
-    node: &Node,
-    learner_serves: bool,
-    max_txn_ops: usize,
-    metrics: Arc<ClientMetrics>,
-) -> Interceptor {
+/// Returns the interceptor for all client calls. Large transactions beyond `max_txn_ops` aren't decoded.
+pub fn interceptor(node: &Node, max_txn_ops: usize, metrics: Arc<ClientMetrics>) -> Interceptor {
     let gate = Gate {
         reads: node.reads.clone(),
         accounts: node.accounts.clone(),
         local: node.local.clone(),
         integrity: node.integrity.clone(),
         leader: node.leadership.watch(),
-        learner_serves,
         interruptions: Mutex::default(),
     };
     Interceptor::new(move |call| {
@@ -164,7 +157,6 @@ struct Gate {
     reads: Arc<Reads>,
     accounts: Arc<Accounts>,
     leader: LeaderWatch,
-    learner_serves: bool,
     /// The futures that open streams share, by their [`LeaderTimeout`] and whether they survive a dispute. Each
     /// takes two kilobytes, which is too much for every idle stream.
     interruptions: Mutex<[[Option<WeakShared<Interruption>>; 2]; 3]>,
@@ -226,7 +218,7 @@ impl Gate {
         {
             return Err(EtcdError::NoLeader.into());
         }
-        if self.local.is_learner() && !learner_serves(path, self.learner_serves) {
+        if self.local.is_learner() && !learner_serves(path, self.local.settings.learner_serves) {
             return Err(EtcdError::NotSupportedForLearner.into());
         }
         Ok(())

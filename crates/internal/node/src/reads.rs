@@ -110,7 +110,7 @@ impl Reads {
     /// # Errors
     /// Returns the errors of [`Reads::read`].
     pub async fn catch_up(&self) -> Result<(), ProposeError> {
-        if self.local.is_learner() {
+        if self.local.is_learner() && !self.local.settings.learner_serves {
             return Err(EtcdError::NotSupportedForLearner.into());
         }
         Ok(self.barrier.pass().await?)

@@ -68,6 +68,8 @@ pub struct Settings {
     pub records_users: bool,
     /// Takes the common name of a client's certificate for its user.
     pub certificates_name_users: bool,
+    /// Lets this member serve watches and all ranges while it is a learner.
+    pub learner_serves: bool,
     /// Revisions deleted in one step of a compaction; at least 1.
     pub compaction_batch_limit: usize,
     /// Pause between two steps of a compaction.
@@ -288,6 +290,7 @@ mod tests {
                 history_retention: None,
                 records_users: false,
                 certificates_name_users: false,
+                learner_serves: false,
                 compaction_batch_limit: 1_000,
                 compaction_sleep_interval: Duration::from_millis(10),
                 corruption_checks: CorruptionChecks {

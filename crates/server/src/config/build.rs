@@ -81,6 +81,7 @@ pub(crate) fn build(values: &Values, warnings: &mut Vec<String>) -> Result<Confi
         history_retention: history_retention(values)?,
         records_users: audit.is_some(),
         certificates_name_users: values.bool("client-cert-auth"),
+        learner_serves: values.bool("learner-serves"),
         compaction_batch_limit: bounded(values, "compaction-batch-limit")?,
         compaction_sleep_interval: values.duration("compaction-sleep-interval"),
         corruption_checks: corruption::checks(values, &gates)?,
@@ -111,7 +112,6 @@ pub(crate) fn build(values: &Values, warnings: &mut Vec<String>) -> Result<Confi
             true => CompactedStart::Accept,
             false => CompactedStart::Cancel,
         },
-        learner_serves: values.bool("learner-serves"),
         initial_cluster_state: values.choice(
             "initial-cluster-state",
             &[

@@ -364,7 +364,7 @@ const OWN: &[Section] = &[
         flag(Text, "cert-dir", "", "Directory with ca.crt, tls.crt and tls.key, for mutual TLS with clients and members. The name and the URLs of this member then default to its entry in --initial-cluster, and it listens on all addresses"),
         flag(Text, "cluster-id", "", "ID of a new cluster, in decimal or as 0x...; by default random for a single node, otherwise derived from its members"),
         flag(Bool, "keep-log", "false", "Never truncate the write-ahead log, so that `stentorctl log dump` shows all entries. It grows without limit"),
-        flag(Bool, "learner-serves", "false", "Let learners serve watches and RangeStream, in addition to serializable reads"),
+        flag(Bool, "learner-serves", "false", "Let learners serve watches, RangeStream and linearizable ranges"),
         flag(Text, "member-id", "", "Member ID of a new single node, in decimal or as 0x...; random by default"),
         flag(Size, "memory-bytes", "0", "Memory from which all caches and buffers get their sizes, in bytes; 0 for 4 GiB. A smaller machine or container lowers it. It isn't a hard limit, since the key index grows with the store"),
         flag(Bool, "read-only-after-disk-failure", "false", "Keep serving serializable reads after a permanent disk failure, instead of exiting with status 1"),

@@ -93,8 +93,6 @@ pub struct Config {
     pub needs_peer_sockets: bool,
     /// Whether watchers can start below the compacted revision.
     pub compacted_start: CompactedStart,
-    /// Lets a learner serve watches and serializable reads.
-    pub learner_serves: bool,
     /// Determines whether a member without data creates a cluster or joins one.
     pub initial_cluster_state: InitialClusterState,
     /// Time after which systemd is told that the server has started, even if it still waits for its cluster.

@@ -155,7 +155,7 @@ async fn learners_serve_few_calls() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn learners_can_serve_watches_and_streamed_ranges() {
+async fn learners_can_serve_watches_and_ranges() {
     let mut cluster = TestCluster::start(1, &["--learner-serves"]).await;
     cluster.put(1, "k1", "v").await.unwrap();
     let learner = cluster.add_and_join(true).await.unwrap();
@@ -185,15 +185,18 @@ async fn learners_can_serve_watches_and_streamed_ranges() {
         .range_response
         .unwrap();
     assert_eq!(first.kvs.len(), 2);
-    // Calls that need the other members are still rejected.
-    refused(
-        cluster.kv(learner).range_stream(prefixed("k")).await,
-        EtcdError::NotSupportedForLearner,
-    );
     refused(
         cluster.kv(learner).put(put("k", "v")).await,
         EtcdError::NotSupportedForLearner,
     );
+
+    // A write doesn't wait for the learner, but a linearizable read does.
+    cluster.set_sync_time(learner, Duration::from_millis(300));
+    cluster.put(1, "k3", "v").await.unwrap();
+    assert_eq!(cluster.list(learner, false).await.kvs.len(), 3);
+
+    cluster.kill(1).await;
+    cluster.kv(learner).range(get("k1")).await.unwrap_err();
 }
 
 #[tokio::test(start_paused = true)]

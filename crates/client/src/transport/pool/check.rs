@@ -16,6 +16,7 @@ use crate::endpoint::Endpoint;
 use crate::fault::{EndpointProblem, Fault, Reaction};
 use crate::reason::Reason;
 use crate::transport::connection::{Connection, Purpose};
+use crate::transport::pool::health::Health;
 use crate::transport::pool::{Pool, PoolState, Successors, USUAL_MEMBERS};
 use crate::transport::race::staggered;
 
@@ -218,7 +219,11 @@ impl Pool {
                 (Err(Fault::Etcd(EtcdError::InvalidAuthToken)), Some(login)) => {
                     connection.send(None, login).await?.header
                 }
-                (status, _) => return status.map(|status| (status.header, Some(status))),
+                (status, _) => {
+                    let status = status?;
+                    self.health().reported(connection.index, &status);
+                    return Ok((status.header, Some(status)));
+                }
             };
             Ok((header, None))
         };
@@ -251,7 +256,8 @@ impl Pool {
         if asked.elapsed() >= *limit {
             *limit = self.longer_timeout(*limit);
         }
-        let problem = match status.and_then(|status| fitness(status, &connection.endpoint)) {
+        let found = status.and_then(|status| fitness(status, &connection.endpoint, &self.health()));
+        let problem = match found {
             Ok(finding) => {
                 self.identity().served(connection.index);
                 self.succeeded(connection);
@@ -273,11 +279,17 @@ impl Pool {
 }
 
 /// Describes a member by its status, or returns why it can't serve.
-fn fitness(status: Option<StatusResponse>, endpoint: &Endpoint) -> Result<String, EndpointProblem> {
+fn fitness(
+    status: Option<StatusResponse>,
+    endpoint: &Endpoint,
+    health: &Health,
+) -> Result<String, EndpointProblem> {
     let unfit = |why| Err(EndpointProblem::Unfit(format!("{endpoint} {why}").into()));
     match status {
         None => Ok(format!("{endpoint} responds")),
-        Some(status) if status.is_learner => unfit("is a learner"),
+        // A learner refuses writes, so voters are better. But it may serve the reads and watches of a client that was
+        // given nothing else.
+        Some(status) if status.is_learner && health.knows_voter() => unfit("is a learner"),
         // Servers without members, such as kine, have no leader either.
         Some(StatusResponse {
             leader: 0,
@@ -327,6 +339,28 @@ async fn run(pool: Weak<PoolState>, index: usize, mut silent: Option<Connection>
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::Backoff;
+    use crate::transport::Random;
+
+    fn health() -> Health {
+        Health::new(2, Backoff::default(), Random::seeded(3))
+    }
+
+    #[test]
+    fn learners_are_used_only_by_clients_without_voters() {
+        let endpoint = Endpoint::parse("a:1").unwrap();
+        let learner = StatusResponse {
+            is_learner: true,
+            ..Default::default()
+        };
+        let mut health = health();
+
+        health.reported(0, &learner);
+        assert!(fitness(Some(learner.clone()), &endpoint, &health).is_ok());
+
+        health.reported(1, &StatusResponse::default());
+        assert!(fitness(Some(learner), &endpoint, &health).is_err());
+    }
 
     #[test]
     fn only_members_need_a_leader() {
@@ -340,7 +374,7 @@ mod tests {
                 ..Default::default()
             };
             assert_eq!(
-                fitness(Some(status), &Endpoint::parse("a:1").unwrap()).is_ok(),
+                fitness(Some(status), &Endpoint::parse("a:1").unwrap(), &health()).is_ok(),
                 member_id == 0
             );
         }

@@ -15,6 +15,7 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
+use stentor_proto::etcdserverpb::StatusResponse;
 use tokio::time::Instant;
 
 use crate::fault::EndpointProblem;
@@ -40,6 +41,8 @@ struct EndpointHealth {
     healthy_since: Option<Instant>,
     /// Last failure and its time, kept after recovery.
     last_problem: Option<(EndpointProblem, Instant)>,
+    /// True if its last status was that of a voter.
+    is_voter: bool,
 }
 
 /// A call that receives nothing.
@@ -113,6 +116,7 @@ impl Health {
             pauses: self.backoff.start(),
             healthy_since: None,
             last_problem: None,
+            is_voter: false,
         };
         self.members.insert(index, member);
     }
@@ -144,6 +148,18 @@ impl Health {
             .iter()
             .filter(|(_, member)| member.is_usable())
             .map(|(index, _)| *index)
+    }
+
+    /// Records whether an endpoint leads to a voter.
+    pub(super) fn reported(&mut self, index: usize, status: &StatusResponse) {
+        if let Some(member) = self.members.get_mut(&index) {
+            member.is_voter = !status.is_learner;
+        }
+    }
+
+    /// Returns whether any endpoint is known to lead to a voter, even one that is down.
+    pub(super) fn knows_voter(&self) -> bool {
+        self.members.values().any(|member| member.is_voter)
     }
 
     /// Returns whether a problem tells an operator more than the last one. A member that hangs passes its checks and then
