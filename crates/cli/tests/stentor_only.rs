@@ -335,11 +335,12 @@ fn snapshots_are_complete_private_and_verified() {
             .contains("damaged")
     );
     let two = ours(
-        &format!("{},127.0.0.1:1", server.address()),
+        &format!("127.0.0.1:1,{}", server.address()),
         &format!("snapshot save {name}"),
     );
-    assert_eq!(two.code, 5);
-    assert!(two.err.contains("one selected node"), "{two:?}");
+    assert_eq!(two.code, 0, "{two:?}");
+    assert!(two.err.contains(&server.address()), "{two:?}");
+    assert_eq!(ours("", &format!("snapshot status {name}")).code, 0);
 }
 
 #[test]

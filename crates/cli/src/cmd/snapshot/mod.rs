@@ -33,6 +33,8 @@ Examples:
   stentorctl snapshot export backup.snap for-etcd.db")]
 pub(crate) enum Command {
     /// Save a member's store, or the keys of kine, to a file
+    ///
+    /// Of several endpoints, the first one with current data is used.
     Save {
         /// File to write, readable only by its owner, or - for standard output
         file: Vec<PathBuf>,

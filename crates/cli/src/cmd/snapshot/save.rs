@@ -7,14 +7,14 @@ use std::path::Path;
 use bytes::Bytes;
 use indicatif::ProgressBar;
 use sha2::{Digest as _, Sha256};
-use stentor_client::raw::{Error, Responses};
+use stentor_client::raw::{Client, Error, Responses};
 use stentor_mvcc::internal::Uncached;
-use stentor_proto::etcdserverpb::SnapshotResponse;
+use stentor_proto::etcdserverpb::{RangeRequest, SnapshotResponse};
 use tokio::sync::mpsc;
 
 use super::file::{Partial, STANDARD, failed};
 use super::{kine, stopped, unless_interrupted};
-use crate::failure::{Exit, Failure, Result, io_text};
+use crate::failure::{Exit, Failure, Result, io_text, text};
 use crate::interrupts::Interrupts;
 use crate::print::show;
 use crate::progress::bytes_bar;
@@ -26,12 +26,6 @@ const WAITING_CHUNKS: usize = 8;
 /// Saves a snapshot to FILE.part, and renames it to FILE after verifying and syncing it. Removes the partial file after
 /// a failure.
 pub(super) async fn save(path: &Path, session: &Session) -> Result<()> {
-    if session.endpoints.len() > 1 {
-        let all = session.endpoints.join(" ");
-        let message =
-            format!("snapshot must be requested to one selected node, not multiple [{all}]");
-        return Err(Failure::new(Exit::Interrupted, message));
-    }
     if path == Path::new(STANDARD) {
         return to_standard_output(session).await;
     }
@@ -109,6 +103,40 @@ async fn fetch(
     Ok(download.version)
 }
 
+/// Connects to the only endpoint whatever its state, or else to the first one that has all acknowledged writes. A member
+/// that is cut off sends snapshots too, and nobody would notice that these backups are old.
+async fn choose_member(session: &Session) -> Result<Client> {
+    if session.endpoints.len() <= 1 {
+        return Ok(session.connect().await?);
+    }
+
+    for endpoint in &session.endpoints {
+        match connect_if_current(session, endpoint).await {
+            Ok(client) => {
+                eprintln!("Saving the snapshot of {endpoint}");
+                return Ok(client);
+            }
+            Err(error) => eprintln!("Skipping {endpoint}: {}", text(&error)),
+        }
+    }
+    Err(Failure::error(
+        "no endpoint has confirmed that its data is current. To save what a member has, even if that is old, \
+         name only that one in --endpoints",
+    ))
+}
+
+/// Connects to a member, and lets it catch up by a linearizable read.
+async fn connect_if_current(session: &Session, endpoint: &str) -> Result<Client, Error> {
+    let client = session.connect_once(&[endpoint.to_owned()]).await?;
+    let read = RangeRequest {
+        key: "health".into(),
+        count_only: true,
+        ..Default::default()
+    };
+    client.call(read).await?;
+    Ok(client)
+}
+
 /// A snapshot that is being received, with a progress bar.
 struct Download {
     /// Missing if `first` is the whole snapshot.
@@ -121,7 +149,7 @@ struct Download {
 impl Download {
     /// The command timeout applies until the first data arrives.
     async fn start(session: &Session) -> Result<Download> {
-        let client = session.connect().await?;
+        let client = choose_member(session).await?;
         let begun = tokio::time::timeout(session.command_timeout, async {
             let mut stream = client.snapshot().await?;
             let first = stream.next().await?;
