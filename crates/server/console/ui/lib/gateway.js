@@ -53,6 +53,10 @@ export class Gateway {
     this.#base = base;
   }
 
+  get usesTls() {
+    return new URL(this.#base).protocol === "https:";
+  }
+
   /** Gets a token. The password stays in memory, to replace the token when it expires or the server restarts. */
   async logIn(user, password) {
     const response = await this.#post("auth/authenticate", { name: user, password }, {});

@@ -67,7 +67,8 @@ function Console({ gateway, onLogOut }) {
         html`
         <span class="badge mode" title="Start the server with --ui-write to change keys here">read-only</span>`
       }
-      ${user && html`<button class="quiet" onClick=${onLogOut}>Log out<span class="user muted">${user}</span></button>`}
+      ${user && !gateway.login && html`<span class="user muted" title="The user of your certificate">${user}</span>`}
+      ${user && gateway.login && html`<button class="quiet" onClick=${onLogOut}>Log out<span class="user muted">${user}</span></button>`}
       <${ThemeButton} />
     </header>
     <main class=${view.name}>
