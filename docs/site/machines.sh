@@ -82,6 +82,17 @@ production_works() {
     run "curl -s localhost:9090/api/v1/rules | jq -e '.data.groups | length > 0'"
 }
 
+# Checks that the browser's file opens the console, and that a compacted change can be undone.
+# shellcheck disable=SC2016 # The reader's shell expands these.
+undo_shows_its_author() {
+    run 'curl --silent --fail --cacert certs/ca.crt --cert-type P12 --cert alice.p12:$password \
+        https://m1:2379/ui/settings.json | jq -e .is_writable'
+    run 'revision=$(stentorctl --cert-dir certs/billing put /billing/currency USD -w json | jq .header.revision)
+        stentorctl compaction --physical $revision
+        stentorctl --cert-dir certs/alice undo --yes $revision /billing/
+        stentorctl history /billing/currency | grep alice'
+}
+
 # all_members_have KEY VALUE
 all_members_have() {
     local name
