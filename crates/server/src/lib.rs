@@ -47,9 +47,10 @@
 //! | `tls` | `https://` URLs | a C compiler, for aws-lc |
 //! | `jwt` | `--auth-token=jwt` | the same |
 //! | `postgres` | [`journal`](ServerBuilder::journal) | the same |
+//! | `otlp` | `--enable-distributed-tracing` | Rust |
 //! | `binary`, `jemalloc` | nothing for a library | |
 //!
-//! A setting that needs a disabled feature is refused.
+//! A setting that needs a disabled feature is refused, except that tracing only causes a warning.
 //!
 //! # What the server shares with your program
 //!

@@ -13,6 +13,7 @@ use stentor_node::{
 };
 use stentor_relay::requests::Requests;
 use stentor_state::Store;
+use stentor_transport::timeline::Tracer;
 use stentor_transport::{self as transport, App, BrowserRules, Interceptor, Listener, LocalGrpc};
 use stentor_watch::engine::Hub;
 use tokio::sync::watch;
@@ -77,6 +78,7 @@ pub struct Member {
     /// The services for other members.
     pub(crate) peer_app: App,
     interceptor: Interceptor,
+    tracer: Option<Arc<dyn Tracer>>,
     probe: Arc<MemberProbe>,
     health: HealthReporter,
     pub(crate) tasks: Tasks,
@@ -190,6 +192,18 @@ impl Member {
         }
         spawn(Workers::Tasks, "coordination", background.ended().boxed())?;
 
+        #[cfg(not(feature = "otlp"))]
+        let tracer = None;
+        #[cfg(feature = "otlp")]
+        let tracer = if let Some(traces) = &config.traces
+            && let Some((tracer, exporting)) = crate::ops::traces::start(traces, stop.clone())
+        {
+            spawn(Workers::Tasks, "traces", exporting)?;
+            Some(tracer)
+        } else {
+            None
+        };
+
         let probe = Arc::new(MemberProbe {
             node: node.clone(),
             hub,
@@ -216,6 +230,7 @@ impl Member {
             routes,
             requests: None,
             interceptor,
+            tracer,
             probe,
             health,
             tasks,
@@ -285,6 +300,7 @@ impl Member {
     fn client_app(&self, http: Router) -> App {
         let app = App::new(self.routes.clone(), http).with_interceptor(self.interceptor.clone());
         app.with_browser_rules(self.client_rules.clone())
+            .with_tracer(self.tracer.clone())
     }
 
     /// Returns the HTTP endpoints for monitoring.

@@ -20,6 +20,7 @@ mod quota;
 mod relays;
 mod replication;
 mod responses;
+mod steps;
 #[cfg(feature = "tls")]
 mod tls;
 mod watch;

@@ -17,7 +17,9 @@ use stentor_proto::grpc::{Access, Learner, MethodKind, methods};
 use stentor_proto::introspectionpb::read_access_request;
 use stentor_state::Caller;
 use stentor_state::auth::Request;
-use stentor_transport::{Admitted, CallInfo, CertificateName, Interceptor, Interruption, Refusal};
+use stentor_transport::{
+    Admitted, CallInfo, CertificateName, Interceptor, Interruption, Refusal, timeline,
+};
 use tonic::{Code, Status};
 
 use crate::metrics::ClientMetrics;
@@ -180,6 +182,10 @@ impl Gate {
             Err(TokenError::Invalid) => Caller::Unidentified(EtcdError::InvalidAuthToken),
             Err(TokenError::NotAppliedYet) => return Err(self.retry(EtcdError::InvalidAuthToken)),
         };
+        if let Caller::User(identity) = &caller {
+            timeline::set_user(identity.name.clone());
+        }
+
         let request = match access {
             Access::ByService if call.message.len() > ANONYMOUS_BYTES => Request::Any,
             Access::Public | Access::ByService => return Ok(Some(caller)),

@@ -21,6 +21,7 @@ use stentor_proto::storagepb::log_entry::Op;
 use stentor_state::auth::Request as Access;
 use stentor_state::{Caller, View};
 use stentor_transport::MemoryAccount;
+use stentor_transport::timeline::{self, Step};
 use tokio::time::Instant;
 use tonic::{Code, Status};
 
@@ -81,6 +82,7 @@ impl KvService {
         account: MemoryAccount,
         request: RangeRequest,
     ) -> Result<Slices, Status> {
+        timeline::set_key(&request.key);
         check::range(&request)?;
         self.local.metrics.mvcc.range.inc();
         let asked = Instant::now();
@@ -112,6 +114,7 @@ impl KvService {
         account: MemoryAccount,
         request: RangeRequest,
     ) -> Result<Slices, Status> {
+        timeline::set_key(&request.key);
         check::range(&request)?;
         range_stream::check(&request)?;
         self.local.metrics.mvcc.range.inc();
@@ -120,6 +123,7 @@ impl KvService {
             .read(Consistency::from_serializable(request.serializable))
             .await?;
         view.authorize(&caller, &Access::Range(&request))?;
+        let _step = timeline::enter(Step::Read);
         range_stream::chunks(&self.local, self.responder(account), request, view).await
     }
 
@@ -129,6 +133,7 @@ impl KvService {
         account: MemoryAccount,
         request: PutRequest,
     ) -> Result<Slices, Status> {
+        timeline::set_key(&request.key);
         self.write(&caller, account, Op::Put(request)).await
     }
 
@@ -138,6 +143,7 @@ impl KvService {
         account: MemoryAccount,
         request: DeleteRangeRequest,
     ) -> Result<Slices, Status> {
+        timeline::set_key(&request.key);
         check::delete_range(&request)?;
         self.write(&caller, account, Op::DeleteRange(request)).await
     }
@@ -148,6 +154,9 @@ impl KvService {
         account: MemoryAccount,
         request: TxnRequest,
     ) -> Result<Slices, Status> {
+        if let Some(compare) = request.compare.first() {
+            timeline::set_key(&compare.key);
+        }
         self.writes.check_space(Growth::Txn(&request)).await?;
         self.reads
             .inline(|| check::txn(&request, self.local.settings.max_txn_ops))
@@ -213,6 +222,7 @@ impl KvService {
         view: View,
         evaluate: impl Fn(&LocalState, &View) -> Result<Encoder, Error> + Send + Sync + 'static,
     ) -> Result<Slices, Status> {
+        let _step = timeline::enter(Step::Read);
         let quick = self.reads.inline(|| evaluate(&self.local, &view)).await;
         // The view would delay compaction. One that is taken later can only be newer.
         drop(view);

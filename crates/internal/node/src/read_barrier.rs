@@ -14,6 +14,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use stentor_proto::EtcdError;
+use stentor_transport::timeline::{self, Step};
 use tokio::sync::{mpsc, oneshot};
 use tokio::time::timeout;
 
@@ -93,6 +94,7 @@ impl Barrier {
     }
 
     async fn wait(&self, scope: Scope) -> Result<(), EtcdError> {
+        let _step = timeline::enter(Step::ReadBarrier);
         let (sender, passed) = oneshot::channel();
         let waiter = Waiter {
             scope,

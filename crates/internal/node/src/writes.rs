@@ -25,12 +25,13 @@ use stentor_proto::storagepb::{LogEntry, Relayed, log_entry::Op};
 use stentor_proto::{EtcdError, Revision};
 use stentor_state::auth::Request;
 use stentor_state::{Alarm, ApplyResponse, Caller};
+use stentor_transport::timeline::{self, Step, Timeline};
 use tokio::time::Instant;
 
 use crate::admission::{Growth, WriteTurns, work_of};
 use crate::error::{Halt, ProposeError};
 use crate::local::LocalState;
-use crate::propose::Proposer;
+use crate::propose::{Proposer, Receipt};
 use crate::reads::Reads;
 
 /// Proposes writes.
@@ -137,7 +138,7 @@ impl Writes {
         // 5. The proposer's queue.
         let response = self
             .proposer
-            .propose_until(Instant::now() + limit, entry, &mut 0)
+            .propose_until(Instant::now() + limit, entry, &Receipt::default())
             .await;
         bypass.end();
         response
@@ -149,20 +150,26 @@ impl Writes {
         entry: Box<LogEntry>,
         estimated_work: u64,
     ) -> Result<ApplyResponse, ProposeError> {
+        let step = timeline::enter(Step::Admission);
         let turn = self
             .turns
             .wait(&self.local.store, limit, &entry, estimated_work)
             .await?;
+        drop(step);
+
         let proposer = self.proposer.clone();
-        // The write is applied even if its caller is cancelled, so a separate task holds the turn until then.
-        let proposal = tokio::spawn(async move {
-            let mut work = 0;
-            let response = proposer
-                .propose_until(turn.deadline, entry, &mut work)
-                .await;
-            turn.end(work, response.as_ref().err());
-            response
+        let receipt = Arc::new(Receipt::default());
+        // A cancelled call is reported before the task below has ended.
+        let _steps = scopeguard::guard(receipt.clone(), |receipt| {
+            self.proposer.record_steps(&receipt)
         });
+
+        // The write is applied even if its caller is cancelled, so a separate task holds the turn until then.
+        let proposal = tokio::spawn(Timeline::current().scope(async move {
+            let response = proposer.propose_until(turn.deadline, entry, &receipt).await;
+            turn.end(receipt.work(), response.as_ref().err());
+            response
+        }));
         proposal.await.unwrap_or(Err(EtcdError::Stopped.into()))
     }
 

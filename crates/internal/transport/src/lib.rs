@@ -21,6 +21,7 @@ mod client;
 pub mod metrics;
 mod settings;
 mod state;
+pub mod timeline;
 #[cfg(feature = "tls")]
 pub mod tls;
 pub mod tls_config;

@@ -17,7 +17,7 @@ use super::gates::Gates;
 use super::values::{Values, list, parse_bool, parse_duration};
 use super::{
     Config, ConsoleConfig, DescriptorShare, InitialClusterState, LogConfig, MetricsLevel, access,
-    audit, corruption, memory, snapshots, tls, tokens,
+    audit, corruption, memory, snapshots, tls, tokens, traces,
 };
 
 /// Quota unless another is set, or if it is set to 0.
@@ -130,6 +130,7 @@ pub(crate) fn build(values: &Values, warnings: &mut Vec<String>) -> Result<Confi
         watch_progress_notify_interval: progress_interval(values, warnings),
         slow_watcher_time: values.duration("slow-watcher-time"),
         warning_unary_request_duration: values.duration("warning-unary-request-duration"),
+        traces: traces::traces(values, warnings)?,
         metrics: values.choice(
             "metrics",
             &[

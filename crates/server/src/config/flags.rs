@@ -272,11 +272,11 @@ const OF_ETCD: &[Section] = &[
         ignored(Bool, "debug", "false", "Enable debug logging (etcd 3.4); use --log-level=debug"),
     ]),
     ("Tracing", &[
-        ignored(Bool, "enable-distributed-tracing", "false", "Send OpenTelemetry traces"),
-        ignored(Text, "distributed-tracing-address", "localhost:4317", "Address of the OpenTelemetry collector"),
-        ignored(Text, "distributed-tracing-service-name", "etcd", "Service name in traces"),
-        ignored(Text, "distributed-tracing-instance-id", "", "Instance ID in traces"),
-        ignored(Float, "distributed-tracing-sampling-rate", "0", "Number of traces to sample per million requests"),
+        flag(Bool, "enable-distributed-tracing", "false", "Send OpenTelemetry traces"),
+        flag(Text, "distributed-tracing-address", "localhost:4317", "Address of the collector, for OTLP over gRPC without TLS"),
+        flag(Text, "distributed-tracing-service-name", "etcd", "Service name in traces"),
+        flag(Text, "distributed-tracing-instance-id", "", "Instance ID in traces; --name if empty"),
+        flag(Float, "distributed-tracing-sampling-rate", "0", "Calls to trace per million that have no traceparent"),
     ]),
     ("Features", &[
         flag(Duration, "watch-progress-notify-interval", "10m", "Interval between progress notifications to idle watchers; at least 100ms"),

@@ -39,6 +39,7 @@ mod suites;
 mod tests;
 pub(crate) mod tls;
 mod tokens;
+mod traces;
 mod transport;
 mod values;
 
@@ -59,6 +60,7 @@ pub use self::journal::JournalConfig;
 pub use self::logging::{LogConfig, LogFormat, LogOutput, LogRotation};
 pub use self::relay::RelayConfig;
 pub use self::snapshots::SnapshotConfig;
+pub use self::traces::TraceConfig;
 pub use crate::os::fd_limit::DescriptorShare;
 
 /// Validated settings of the server.
@@ -113,6 +115,8 @@ pub struct Config {
     pub slow_watcher_time: Duration,
     /// Calls that take longer are logged.
     pub warning_unary_request_duration: Duration,
+    /// Settings of the export of traces, if that is enabled.
+    pub traces: Option<TraceConfig>,
     /// Level of detail of the metrics.
     pub metrics: MetricsLevel,
     /// Log settings. Only the binary reads them from the flags.

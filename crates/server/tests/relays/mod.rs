@@ -11,6 +11,7 @@ mod permissions;
 mod prefix;
 mod reads;
 mod sharing;
+mod steps;
 mod watches;
 
 use std::pin::pin;

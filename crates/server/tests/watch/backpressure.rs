@@ -46,7 +46,7 @@ async fn puts(channel: &Channel, key: &str, count: usize) -> Duration {
 }
 
 /// Returns the backlog of a stream that needs 10 ms for each put of `hot`.
-fn hot_backlog() -> Backlog {
+pub(crate) fn hot_backlog() -> Backlog {
     Backlog {
         stream: Some(1),
         nanos_per_event: 10_000_000,

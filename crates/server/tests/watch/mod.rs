@@ -9,7 +9,7 @@ pub(crate) mod compaction;
 mod raw;
 pub(crate) mod writes;
 
-mod backpressure;
+pub(crate) mod backpressure;
 mod cancel;
 mod create;
 mod fragments;

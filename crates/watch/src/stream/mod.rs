@@ -329,6 +329,11 @@ impl WatchStream {
         self.shared.serial
     }
 
+    /// Returns whether any watcher is catching up from history.
+    pub fn has_unsynced(&self) -> bool {
+        !self.shared.core.lock().unsynced.is_empty()
+    }
+
     /// Returns the events and bytes sent on this stream.
     pub fn sent(&self) -> SentEvents {
         self.shared.core.lock().usage.sent

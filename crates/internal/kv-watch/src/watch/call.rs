@@ -17,6 +17,7 @@ use tokio_util::sync::CancellationToken;
 use tonic::Status;
 
 use super::WatchService;
+use super::catch_up::CatchUp;
 use super::lag::{Lag, Rest};
 use super::packer::Packer;
 use super::requests::Requests;
@@ -45,6 +46,7 @@ pub(super) struct Call {
     /// True if the last check found no pending work.
     is_idle: bool,
     lag: Lag,
+    catch_up: Option<Box<CatchUp>>,
     /// A child of the service's token. Checking a token locks it, and all calls would contend for one.
     stop: CancellationToken,
     /// Set when the server is stopping: pending events may be sent until then.
@@ -73,6 +75,7 @@ impl Call {
             tick: None,
             is_idle: false,
             lag: Lag::new(),
+            catch_up: CatchUp::of_current_call(),
             drain_until: None,
             leader_timeout,
             outage: None,
@@ -123,7 +126,7 @@ impl Call {
             let next = if self.packer.is_full() {
                 FillOutcome::Full
             } else {
-                self.stream.fill(&mut self.packer)
+                self.fill()
             };
             self.is_idle = matches!(next, FillOutcome::Idle);
             match next {
@@ -164,6 +167,17 @@ impl Call {
                 return Poll::Ready(Ok(frame));
             }
         }
+    }
+
+    fn fill(&mut self) -> FillOutcome {
+        let Some(catch_up) = &mut self.catch_up else {
+            return self.stream.fill(&mut self.packer);
+        };
+
+        catch_up.observe(&self.stream);
+        let next = self.stream.fill(&mut self.packer);
+        catch_up.observe(&self.stream);
+        next
     }
 
     /// When the server stops, tells the stream to send its pending events and to end.

@@ -6,6 +6,7 @@
 
 mod authority;
 mod call;
+mod catch_up;
 mod label;
 mod lag;
 mod packer;

@@ -16,6 +16,7 @@ use stentor_proto::EtcdError;
 use stentor_proto::etcdserverpb::{TxnRequest, request_op::Request};
 use stentor_proto::storagepb::{LogEntry, log_entry::Op};
 use stentor_state::{Store, View};
+use stentor_transport::timeline::{self, Step};
 use stentor_transport::{FairSemaphore, Permits, WorkAccount};
 use tokio::sync::{Semaphore, SemaphorePermit};
 use tokio::task::yield_now;
@@ -82,6 +83,7 @@ impl InlineTurns {
     }
 
     async fn turn(&self) -> Permits {
+        let _step = timeline::enter(Step::Admission);
         let turn = self.0.acquire(1, 1).await;
         // All requests of a connection run in one task. Yield, so that other connections run in between.
         yield_now().await;

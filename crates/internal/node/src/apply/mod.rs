@@ -421,7 +421,7 @@ impl Applier {
         let change = change.filter(|_| outcomes.last().is_some_and(|(_, outcome)| outcome.is_ok()));
         // The subscribers were notified first, so a client can renew its new lease or use its new token at once.
         for (decoded, outcome) in outcomes {
-            decoded.respond(Ok((outcome, decoded.work)));
+            decoded.respond(Ok((outcome, decoded.work, start + took)));
         }
         if let Some(change) = change {
             // Sending fails only if the driver has ended, and then the member is stopping.

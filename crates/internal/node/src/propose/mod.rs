@@ -2,8 +2,10 @@
 
 mod alarms;
 mod pending;
+mod stamps;
 
-use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::Relaxed};
+use std::sync::{Arc, OnceLock};
 
 use bytes::Bytes;
 use prost::Message;
@@ -13,10 +15,12 @@ use stentor_proto::storagepb::{LogEntry, log_entry::Op};
 use stentor_raft::Change;
 use stentor_state::ApplyResponse;
 use stentor_transport::metrics::GaugeGuard;
+use stentor_transport::timeline::{self, Step};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc, oneshot};
 use tokio::time::{Instant, timeout_at};
 
 pub(crate) use self::pending::{Applied, Pending};
+pub(crate) use self::stamps::Stage;
 use crate::cluster;
 use crate::error::ProposeError;
 use crate::local::LocalState;
@@ -40,6 +44,23 @@ pub(crate) struct Proposer {
     /// Free part of [`QUEUED_BYTES`].
     room: Arc<Semaphore>,
     pending: Arc<Pending>,
+    /// True while there are no other members.
+    alone: Arc<AtomicBool>,
+}
+
+/// What becomes known about one proposal, apart from its response.
+#[derive(Default)]
+pub(crate) struct Receipt {
+    /// Set when the proposal is queued.
+    id: OnceLock<ProposalId>,
+    work: AtomicU64,
+}
+
+impl Receipt {
+    /// Returns the [work](stentor_mvcc::internal::work) that applying the entry took, even if the store refused it.
+    pub(crate) fn work(&self) -> u64 {
+        self.work.load(Relaxed)
+    }
 }
 
 /// An entry that is about to be added to the log.
@@ -57,12 +78,14 @@ impl Proposer {
         local: Arc<LocalState>,
         queue: mpsc::Sender<Proposal>,
         pending: Arc<Pending>,
+        alone: Arc<AtomicBool>,
     ) -> Proposer {
         Proposer {
             local,
             queue,
             room: Arc::new(Semaphore::new(QUEUED_BYTES)),
             pending,
+            alone,
         }
     }
 
@@ -82,23 +105,22 @@ impl Proposer {
         self.propose_until(
             Instant::now() + self.local.settings.time_limit(),
             Box::new(entry),
-            &mut 0,
+            &Receipt::default(),
         )
         .await
     }
 
-    /// Like [`Proposer::propose`], for any entry and with a `deadline`. If the entry was applied, `work` is set to
-    /// the [work](stentor_mvcc::internal::work) that this took, even if the store refused it.
+    /// Like [`Proposer::propose`], for any entry and with a `deadline`.
     pub(crate) async fn propose_until(
         &self,
         deadline: Instant,
         entry: Box<LogEntry>,
-        work: &mut u64,
+        receipt: &Receipt,
     ) -> Result<ApplyResponse, ProposeError> {
         let kind = entry.op.as_ref().and_then(RequestKind::of);
         let begun = Instant::now();
         let _pending = GaugeGuard::increment(&self.local.metrics.server.proposals_pending);
-        let response = timeout_at(deadline, self.propose_and_wait(begun, entry, work))
+        let response = timeout_at(deadline, self.propose_and_wait(begun, entry, receipt))
             .await
             .unwrap_or_else(|_| {
                 self.local.metrics.server.proposals_failed.inc();
@@ -111,6 +133,25 @@ impl Proposer {
                 .completed(kind, response.is_ok(), begun.elapsed());
         }
         response
+    }
+
+    /// Adds the steps of a proposal to the current call, if another task still waits for it.
+    pub(crate) fn record_steps(&self, receipt: &Receipt) {
+        if let Some(id) = receipt.id.get() {
+            self.pending.record_steps(*id);
+        }
+    }
+
+    /// Returns the step of a proposal that has reached no [`Stage`] yet.
+    fn first_step(&self) -> Step {
+        if self.local.is_on_journal() {
+            Step::Database
+        } else if self.alone.load(Relaxed) {
+            // The driver leaves proposals in the queue during a sync.
+            Step::Sync
+        } else {
+            Step::Queue
+        }
     }
 
     /// Waits until this member knows the cluster time, if the entry needs it. Its own clock may be wrong.
@@ -131,7 +172,7 @@ impl Proposer {
         &self,
         begun: Instant,
         mut entry: Box<LogEntry>,
-        work: &mut u64,
+        receipt: &Receipt,
     ) -> Result<ApplyResponse, ProposeError> {
         let time = self.local.clock.at(begun);
         entry.time_unix_ms = time.unwrap_or_else(|| self.local.clock.unix_ms());
@@ -150,6 +191,8 @@ impl Proposer {
         if let Some(halt) = self.local.health.blocker() {
             return Err(halt.into());
         }
+
+        let step = timeline::enter(self.first_step());
         let mut room = None;
         if bytes > SMALL_BYTES {
             // The semaphore is never closed.
@@ -166,12 +209,12 @@ impl Proposer {
             entry.time_unix_ms = self.local.clock.unix_ms();
         }
         let slot = self.queue.reserve().await.map_err(|_| EtcdError::Stopped)?;
-        let id = self.pending.next_id();
+        let id = *receipt.id.get_or_init(|| self.pending.next_id());
         let change = cluster::change_of(&entry);
         let data = log_entry::encode(id, &entry);
         let (sender, applied) = oneshot::channel();
         // Register before sending: the driver drops unregistered proposals as abandoned.
-        let _ticket = self.pending.wait(id, entry, sender);
+        let ticket = self.pending.wait(id, entry, sender);
         // Waiting proposals fail when the member halts, but this one may have arrived just afterwards.
         if let Some(halt) = self.local.health.blocker() {
             return Err(halt.into());
@@ -182,8 +225,12 @@ impl Proposer {
             data,
             _room: room,
         });
-        let (outcome, done) = applied.await.map_err(|_| EtcdError::Stopped)??;
-        *work = done;
+        let (outcome, work, applied_at) = applied.await.map_err(|_| EtcdError::Stopped)??;
+
+        drop(ticket);
+        // The time that this task took to wake up isn't the applier's.
+        step.end_at(applied_at);
+        receipt.work.store(work, Relaxed);
         Ok(outcome?)
     }
 }

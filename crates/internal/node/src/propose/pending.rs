@@ -4,26 +4,37 @@ use std::collections::{BTreeMap, HashMap};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
+use bytes::Bytes;
 use parking_lot::Mutex;
 use stentor_proto::EtcdError;
 use stentor_proto::bug;
-use stentor_proto::log_entry::ProposalId;
+use stentor_proto::log_entry::{self, ProposalId};
 use stentor_proto::storagepb::LogEntry;
 use stentor_state::Outcome;
 use tokio::sync::oneshot;
+use tokio::time::Instant;
 
+use super::stamps::{Stage, Stamps};
 use crate::error::Halt;
 
-/// Result for a proposer: the store's response and the [work](stentor_mvcc::internal::work) that it took, or the
-/// reason why the member has halted.
-pub(crate) type Applied = Result<(Outcome, u64), Halt>;
+/// Result for a proposer: the store's response, the [work](stentor_mvcc::internal::work) that it took and when it
+/// was ready, or the reason why the member has halted.
+pub(crate) type Applied = Result<(Outcome, u64, Instant), Halt>;
 
 /// The proposals of this member that have not been applied.
 #[derive(Debug)]
 pub(crate) struct Pending {
     member_id: u64,
     next: AtomicU64,
-    waiting: Mutex<HashMap<u64, Waiting>>,
+    waiting: Mutex<HashMap<u64, Slot>>,
+}
+
+/// The state of a proposal while its [`Ticket`] exists.
+#[derive(Debug)]
+struct Slot {
+    /// `None` once the proposal is being applied, or has failed.
+    waiting: Option<Waiting>,
+    stamps: Stamps,
 }
 
 /// Waiting proposal.
@@ -34,7 +45,7 @@ pub(crate) struct Waiting {
     pub(crate) response: oneshot::Sender<Applied>,
 }
 
-/// Registration of a waiting proposal, which ends when this is dropped.
+/// Registration of a waiting proposal, which ends when this is dropped. That also adds its steps to the current call.
 pub(crate) struct Ticket {
     pending: Arc<Pending>,
     pub(crate) id: ProposalId,
@@ -42,7 +53,10 @@ pub(crate) struct Ticket {
 
 impl Drop for Ticket {
     fn drop(&mut self) {
-        self.pending.waiting.lock().remove(&self.id.number);
+        let slot = self.pending.waiting.lock().remove(&self.id.number);
+        if let Some(slot) = slot {
+            slot.stamps.record();
+        }
     }
 }
 
@@ -72,12 +86,11 @@ impl Pending {
         entry: Box<LogEntry>,
         response: oneshot::Sender<Applied>,
     ) -> Ticket {
-        if self
-            .waiting
-            .lock()
-            .insert(id.number, Waiting { entry, response })
-            .is_some()
-        {
+        let slot = Slot {
+            waiting: Some(Waiting { entry, response }),
+            stamps: Stamps::default(),
+        };
+        if self.waiting.lock().insert(id.number, slot).is_some() {
             // The earlier caller is told that the member is stopping.
             bug!("two proposals have the number {}", id.number);
         }
@@ -89,7 +102,37 @@ impl Pending {
 
     /// Returns whether a caller still waits for this proposal.
     pub(crate) fn has(&self, id: ProposalId) -> bool {
-        self.waiting.lock().contains_key(&id.number)
+        let slots = self.waiting.lock();
+        slots
+            .get(&id.number)
+            .is_some_and(|slot| slot.waiting.is_some())
+    }
+
+    /// Returns the id of an encoded entry, if this member has proposed it.
+    pub(crate) fn own_id(&self, entry: &Bytes) -> Option<ProposalId> {
+        let (id, _) = log_entry::split(entry.clone()).ok()?;
+        (id.member_id == self.member_id).then_some(id)
+    }
+
+    /// Notes that these proposals of this member have now reached a stage.
+    pub(crate) fn stamp(&self, stage: Stage, ids: impl IntoIterator<Item = ProposalId>) {
+        let mut slots = self.waiting.lock();
+        if slots.is_empty() {
+            return;
+        }
+
+        let now = Instant::now();
+        for id in ids {
+            if let Some(slot) = slots.get_mut(&id.number) {
+                slot.stamps.set(stage, now);
+            }
+        }
+    }
+
+    /// Adds the steps of a proposal to the current call, if its ticket hasn't done so yet.
+    pub(crate) fn record_steps(&self, id: ProposalId) {
+        let stamps = self.waiting.lock().get(&id.number).map(|slot| slot.stamps);
+        stamps.unwrap_or_default().record();
     }
 
     /// Pairs each entry with its proposal, if a caller waits for it, and removes these proposals.
@@ -104,7 +147,9 @@ impl Pending {
             (
                 entry,
                 if id.member_id == self.member_id {
-                    waiting.remove(&id.number)
+                    waiting
+                        .get_mut(&id.number)
+                        .and_then(|slot| slot.waiting.take())
                 } else {
                     None
                 },
@@ -115,9 +160,11 @@ impl Pending {
 
     /// Fails a proposal that will not be committed.
     pub(crate) fn refuse(&self, id: ProposalId, error: EtcdError) {
-        if let Some(waiting) = self.waiting.lock().remove(&id.number) {
+        if let Some(slot) = self.waiting.lock().get_mut(&id.number)
+            && let Some(waiting) = slot.waiting.take()
+        {
             // The proposer may be gone.
-            let _ = waiting.response.send(Ok((Err(error), 0)));
+            let _ = waiting.response.send(Ok((Err(error), 0, Instant::now())));
         }
     }
 
@@ -136,7 +183,11 @@ impl Pending {
 
     /// Removes all proposals. They are sorted, so that callers are woken in the order of their proposals.
     fn take_all(&self) -> BTreeMap<u64, Waiting> {
-        self.waiting.lock().drain().collect()
+        self.waiting
+            .lock()
+            .iter_mut()
+            .filter_map(|(number, slot)| Some((*number, slot.waiting.take()?)))
+            .collect()
     }
 }
 

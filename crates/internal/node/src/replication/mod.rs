@@ -35,7 +35,7 @@ use std::collections::VecDeque;
 use std::sync::Arc;
 
 use futures::future::BoxFuture;
-use stentor_raft::{Change, RaftStatus, Role};
+use stentor_raft::{Change, Payload, RaftStatus, Role};
 use tokio::sync::{mpsc, watch};
 use tokio_util::sync::CancellationToken;
 
@@ -46,7 +46,7 @@ use crate::environment::BlockingMonitor;
 use crate::integrity::Integrity;
 use crate::local::LocalState;
 use crate::node::Node;
-use crate::propose::{MAX_PENDING, Pending, Proposal, Proposer};
+use crate::propose::{MAX_PENDING, Pending, Proposal, Proposer, Stage};
 use crate::read_barrier::{self, Reads};
 use crate::storage::Received;
 
@@ -106,7 +106,7 @@ fn connect(parts: Parts, backend: Arc<dyn Backend>) -> (Handle, Feed, Applier) {
     let (changed, changes) = mpsc::unbounded_channel();
     let (reads, barrier) =
         read_barrier::channel(local.settings.time_limit(), local.metrics.clone());
-    let proposer = Proposer::new(local.clone(), queue, pending.clone());
+    let proposer = Proposer::new(local.clone(), queue, pending.clone(), reads.alone.clone());
     let applier = Applier {
         local: local.clone(),
         integrity,
@@ -150,6 +150,12 @@ impl Feed {
             self.local
                 .progress
                 .add_waiting(entries.iter().map(|entry| entry.payload.len()).sum());
+
+            let own = entries.iter().filter_map(|entry| match &entry.payload {
+                Payload::Entry(data) | Payload::Change(_, data) => self.pending.own_id(data),
+                Payload::NoOp => None,
+            });
+            self.pending.stamp(Stage::Committed, own);
         }
         // An error means that the applier has ended. Then the member stops.
         let _ = self.work.send(work);

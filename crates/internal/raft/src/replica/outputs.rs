@@ -60,6 +60,8 @@ pub trait Outputs {
     /// Reports the index and data of an ordinary entry that this member has appended as the leader,
     /// before any other member learns of it.
     fn appended(&mut self, _index: u64, _data: &Bytes) {}
+    /// Reports the data of an entry that the next write to the log contains, in any role.
+    fn will_write(&mut self, _data: &Bytes) {}
     /// Applies entries in order. Confirm them with [`Replica::applied`](crate::Replica::applied).
     fn commit(&mut self, entries: Vec<Committed>);
     /// Reports that reads of this round are linearizable once the entry with this index was applied.

@@ -106,6 +106,9 @@ impl Replica {
         self.check_log()?;
         self.update_status(outputs);
         self.queue_changes(&ready);
+        for entry in ready.entries() {
+            outputs.will_write(&entry.data);
+        }
         if self.is_leader() {
             report_appended(ready.entries(), outputs);
         }

@@ -21,6 +21,7 @@ use stentor_proto::EtcdError;
 use stentor_proto::grpc::framing::Prefix;
 use stentor_proto::grpc::methods;
 use stentor_transport::ClientId;
+use stentor_transport::timeline::{self, Step};
 use tokio_util::sync::{CancellationToken, DropGuard};
 use tonic::Status;
 use tonic::transport::Channel;
@@ -70,6 +71,7 @@ impl Requests {
         mut request: Request<Body>,
         purpose: Purpose,
     ) -> Response<Body> {
+        let _step = timeline::enter(Step::Source);
         let Ok(connection) =
             tokio::time::timeout(CONNECT_TIMEOUT, self.relay.connection(purpose)).await
         else {

@@ -42,6 +42,7 @@ use stentor_node::LoginThrottle;
 use stentor_proto::EtcdError;
 use stentor_proto::grpc::{Handling, methods};
 use stentor_proto::relaypb::relay_server::RelayServer;
+use stentor_transport::timeline;
 use stentor_watch::engine::Hub;
 use tokio::sync::Semaphore;
 use tokio_util::task::AbortOnDropHandle;
@@ -233,6 +234,10 @@ async fn route(
     request: Request<Body>,
     next: Next,
 ) -> Response<Body> {
+    if let Some(user) = requests.users.known(request.headers()) {
+        timeline::set_user(user);
+    }
+
     // The local services refuse methods that they don't know.
     match methods::find(request.uri().path()).map_or(Handling::Local, |method| method.relay) {
         Handling::Local => next.run(request).await,

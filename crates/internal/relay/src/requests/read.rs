@@ -13,6 +13,7 @@ use stentor_node::Consistency;
 use stentor_proto::etcdserverpb::request_op;
 use stentor_proto::etcdserverpb::{RangeRequest, TxnRequest};
 use stentor_proto::{EtcdError, KeyInterval, Revision};
+use stentor_transport::timeline::{self, Step};
 use tokio::time::timeout;
 use tonic::Status;
 
@@ -109,6 +110,7 @@ impl Requests {
     /// Checks the permissions for a read, and waits until the local store can serve it. Returns false if the source has
     /// to serve it instead.
     async fn prepare(&self, caller: &Credentials, read: &Read) -> Result<bool, Status> {
+        let _step = timeline::enter(Step::Source);
         if read.consistency == Consistency::Serializable {
             self.permissions.permit(caller, &read.ranges).await?;
             return Ok(read
@@ -147,6 +149,8 @@ impl Requests {
         let newest = self.permissions.confirm(caller, ranges).await?;
         // A lower revision means that the source was restored, which the copy has not noticed yet.
         let is_continued = newest.is_verified && newest.revision >= copied;
+
+        let _step = timeline::enter(Step::Copy);
         Ok(is_continued
             && timeout(CATCH_UP_TIMEOUT, self.relay.reached(newest.revision))
                 .await

@@ -8,6 +8,7 @@ use http::Response;
 use stentor_client::raw::Purpose;
 use stentor_proto::etcdserverpb::CompactionRequest;
 use stentor_proto::{EtcdError, Revision};
+use stentor_transport::timeline::{self, Step};
 
 use super::messages::{self, header_revision};
 use super::{Call, CallResult, Requests};
@@ -53,6 +54,8 @@ impl Requests {
         else {
             return Ok(false);
         };
+
+        let _step = timeline::enter(Step::Copy);
         tokio::time::timeout(MAX_DELAY, self.relay.reached(revision))
             .await
             .map_err(|_| EtcdError::Timeout)?;

@@ -185,6 +185,9 @@ impl ResponseBody {
         if let Some(data) = frame.data_ref() {
             call.traffic.method.sent_bytes.inc_by(data.len() as u64);
             call.traffic.method.sent.inc_by(self.messages.count(data));
+            if let Some(observer) = &mut call.observer {
+                observer.response_bytes += data.len() as u64;
+            }
         } else if let Some(trailers) = frame.trailers_mut() {
             call.code = status::settle(trailers).unwrap_or(Code::Unknown);
         }

@@ -3,7 +3,6 @@
 use std::convert::Infallible;
 use std::pin::pin;
 use std::sync::Arc;
-use std::time::Duration;
 
 use axum::body::Body;
 use axum::{BoxError, Router};
@@ -30,6 +29,7 @@ use crate::connection::requests::RequestExecutor;
 use crate::metrics::Call;
 use crate::server::ServerState;
 use crate::state::{ConnectionState, OpenStream};
+use crate::timeline::{self, Observer, Step, Tracer};
 use crate::{Admitted, BrowserRules, CallInfo, ClientId, Interceptor, JSON_FACTOR, MethodKind};
 
 const GRPC: &str = "application/grpc";
@@ -44,6 +44,7 @@ pub struct App {
     pub(crate) grpc: Router,
     http: Router,
     interceptor: Option<Interceptor>,
+    tracer: Option<Arc<dyn Tracer>>,
     /// False if only HTTP handlers may call the gRPC services, through [`LocalGrpc`].
     serves_grpc: bool,
     browsers: BrowserRules,
@@ -64,6 +65,7 @@ impl App {
             grpc: Router::new(),
             http,
             interceptor: None,
+            tracer: None,
             serves_grpc: true,
             browsers: BrowserRules::default(),
         }
@@ -80,6 +82,11 @@ impl App {
     /// Serves the web pages that these rules allow.
     pub fn with_browser_rules(self, browsers: BrowserRules) -> App {
         App { browsers, ..self }
+    }
+
+    /// Lets `tracer` sample the gRPC calls.
+    pub fn with_tracer(self, tracer: Option<Arc<dyn Tracer>>) -> App {
+        App { tracer, ..self }
     }
 
     /// Calls `interceptor` before each gRPC call.
@@ -244,8 +251,6 @@ where
     } else {
         Priority::Normal
     };
-    let path = may_be_slow.then(|| path.to_owned());
-    let begun = Instant::now();
 
     let pace = match (kind.is_some_and(MethodKind::server_streams), &origin) {
         (false, _) => Pace::Whole,
@@ -265,8 +270,17 @@ where
         priority,
         is_remote.then_some(window),
     );
+
+    if let Some(call) = &mut call {
+        let limit = (may_be_slow && !settings.slow_call.is_zero()).then_some(settings.slow_call);
+        let tracer = client.app.tracer.as_deref();
+        call.observer = Observer::start(client.id.peer(), &mut parts.headers, limit, tracer);
+    }
+    let observer = call.as_ref().and_then(|call| call.observer.as_ref());
+    let timeline = observer.map(Observer::timeline).unwrap_or_default();
+
     let (mut response, interruption) = {
-        let serving = pin!(async {
+        let serving = pin!(timeline.scope(async {
             intake.admit(0)?;
             let charge = account.for_request();
             // Requests are read before anything else may wait, since bytes that stay in the HTTP/2 library can't be counted.
@@ -286,6 +300,8 @@ where
                 Origin::Local => Body::new(RequestBody::new(body, received, messages, charge)),
             };
             intake.complete();
+
+            timeline::switch(Step::Admission, Instant::now());
             let admitted = {
                 let admission = pin!(async {
                     // Waits before the service runs: afterwards, the response would already be in memory.
@@ -319,6 +335,8 @@ where
             intake
                 .make_room_for_decoding(admitted.decoded_bytes)
                 .await?;
+
+            timeline::switch(Step::Other, Instant::now());
             let handler = pin!(
                 client
                     .app
@@ -327,8 +345,10 @@ where
                     .call(Request::from_parts(parts, body))
             );
             let Ok(response) = intake.serve(handler).await;
+
+            timeline::switch(Step::Send, Instant::now());
             Ok::<_, tonic::Status>((response, admitted.interruption))
-        });
+        }));
         // The deadline is only borrowed, since it also applies to the body of the response.
         tokio::select! {
             biased;
@@ -339,9 +359,6 @@ where
     let code = status::settle(response.headers_mut());
     if let (Some(call), Some(code)) = (&mut call, code) {
         call.code = code;
-    }
-    if let Some(path) = path {
-        warn_if_slow(&path, begun.elapsed(), settings.slow_call, client.id);
     }
     let stop = kind
         .is_some_and(MethodKind::server_streams)
@@ -365,16 +382,4 @@ fn deadline_response() -> Response<Body> {
     let (code, message) = status::DEADLINE;
     status::write(response.headers_mut(), code, message);
     response
-}
-
-fn warn_if_slow(path: &str, took: Duration, limit: Duration, client: ClientId) {
-    if took > limit && !limit.is_zero() {
-        tracing::warn!(
-            method = path,
-            took_ms = took.as_millis() as u64,
-            expected_ms = limit.as_millis() as u64,
-            remote = %client.peer(),
-            "call took longer than expected"
-        );
-    }
 }

@@ -13,6 +13,7 @@ use tokio::time::Instant;
 use tonic::Code;
 
 use super::{Durations, Register as _};
+use crate::timeline::Observer;
 
 /// Values of the label `grpc_code`, by status code.
 const CODES: [&str; 17] = [
@@ -57,6 +58,7 @@ pub(crate) struct GrpcMetrics {
 /// Counters of one method.
 #[derive(Debug)]
 pub(crate) struct MethodMetrics {
+    path: String,
     pub(crate) kind: MethodKind,
     pub(crate) received: Counter,
     pub(crate) sent: Counter,
@@ -109,6 +111,7 @@ impl GrpcMetrics {
             ];
             let [method_label, service_label, type_label] = labels;
             let metrics = MethodMetrics {
+                path: format!("/{service}/{method}"),
                 kind,
                 received: received.get_or_create_owned(&labels),
                 sent: sent.get_or_create_owned(&labels),
@@ -125,7 +128,7 @@ impl GrpcMetrics {
                 }),
                 handling: is_measured(method, kind).then(|| handling.get_or_create_owned(&labels)),
             };
-            by_path.insert(format!("/{service}/{method}"), Arc::new(metrics));
+            by_path.insert(metrics.path.clone(), Arc::new(metrics));
         }
         GrpcMetrics { by_path }
     }
@@ -142,6 +145,7 @@ impl GrpcMetrics {
 pub(crate) struct Call {
     pub(crate) traffic: Traffic,
     pub(crate) code: Code,
+    pub(crate) observer: Option<Observer>,
     begun: Option<Instant>,
 }
 
@@ -163,6 +167,7 @@ impl Call {
             },
             begun: method.handling.is_some().then(Instant::now),
             code: Code::Cancelled,
+            observer: None,
         }
     }
 }
@@ -182,8 +187,13 @@ impl Drop for Call {
         if let Some(counter) = method.handled.get(code as usize) {
             counter.inc();
         }
+
+        let ended = Instant::now();
         if let (Some(begun), Some(handling)) = (self.begun, &method.handling) {
-            handling.observe(begun.elapsed());
+            handling.observe(ended - begun);
+        }
+        if let Some(observer) = &self.observer {
+            observer.finish(&method.path, code, ended);
         }
     }
 }

@@ -12,6 +12,7 @@ use std::time::Duration;
 
 use parking_lot::Mutex;
 use stentor_proto::storagepb::log_entry::Op;
+use stentor_transport::timeline::{self, Step};
 use stentor_transport::{ClientId, WorkAccount};
 use tokio::time::{Instant, sleep};
 
@@ -64,6 +65,7 @@ impl Backpressure {
             }
         }
         metrics.slowed_seconds[reason as usize].inc_by(wait.as_secs_f64());
+        let _step = timeline::enter(Step::Backpressure);
         // Boxed, so that it doesn't enlarge the future of every write.
         Box::pin(sleep(wait)).await;
     }

@@ -66,6 +66,11 @@ pub(super) fn request(
     if let Some(token) = http.headers.get(AUTHORIZATION) {
         metadata.insert(TOKEN, token.clone());
     }
+    for name in ["traceparent", "tracestate"] {
+        if let Some(value) = http.headers.get(name) {
+            metadata.insert(name, value.clone());
+        }
+    }
     for (name, value) in &http.headers {
         if let Some(Ok(name)) = name
             .as_str()

@@ -8,6 +8,7 @@
 //! - `outputs.rs`: handles what the replica wants sent, applied or installed.
 //! - `purge.rs`: deletes log entries that nobody needs any more.
 //! - `revocations.rs`: finds the entries that renewals of leases must wait for.
+//! - `unsynced.rs`: times the syncs of this member's proposals.
 //! - `data_loss.rs`: detects that a member has lost data, and lets it take part again.
 
 mod data_loss;
@@ -17,6 +18,7 @@ mod purge;
 mod revocations;
 mod room;
 mod start;
+mod unsynced;
 
 use std::collections::BTreeMap;
 use std::pin::pin;
@@ -40,6 +42,7 @@ use self::disk::{Completion, DiskTasks};
 use self::purge::CatchingUp;
 use self::revocations::Revocations;
 pub(crate) use self::start::join;
+use self::unsynced::Unsynced;
 use super::peers::{Event, Peers};
 use crate::apply::{Work, halt_member};
 use crate::backend::Backend as _;
@@ -47,7 +50,7 @@ use crate::environment::yield_to_ready_tasks;
 use crate::error::Halt;
 use crate::integrity::{Evidence, Integrity, Promises};
 use crate::local::{LocalState, Part, Retry};
-use crate::propose::Proposal;
+use crate::propose::{Proposal, Stage};
 use crate::read_barrier::Waiter;
 use crate::replication::Feed;
 use crate::storage::ReceivedStore;
@@ -81,6 +84,7 @@ struct Driver {
     received: Option<ReceivedStore>,
     catching_up: CatchingUp,
     revocations: Revocations,
+    unsynced: Unsynced,
     /// Index after which the log should be checked for entries to delete.
     purge_after: u64,
     /// Last entry beyond the limit `catch_up_bytes` at the last check. The log is checked again when this changes.
@@ -452,6 +456,7 @@ impl Driver {
         if !self.awaits_retry()
             && let Some(write) = self.replica.next_write()
         {
+            self.unsynced.start_write();
             self.disk.start_write(write);
         }
     }
@@ -553,7 +558,8 @@ impl Driver {
             None => self.replica.propose(Bytes::new(), data),
         };
         match proposed {
-            Ok(()) => {}
+            Ok(()) if self.is_alone() => {}
+            Ok(()) => self.feed.pending.stamp(Stage::Proposed, [id]),
             Err(Refused::Overloaded) => self
                 .feed
                 .pending
@@ -618,6 +624,7 @@ impl Driver {
         if let Err(halt) = self.with_outputs(|replica, sink| replica.finish_write(written, sink)) {
             return self.on_log_failure(halt);
         }
+        self.unsynced.finish_write(&self.feed.pending);
 
         if let Some(retry) = self.retry.take() {
             retry.succeeded(&self.local.health);

@@ -13,6 +13,7 @@ use stentor_raft::{
 use super::Driver;
 use super::purge::CatchingUp;
 use super::revocations::Revocations;
+use super::unsynced::Unsynced;
 use crate::apply::Work;
 use crate::error::Halt;
 use crate::read_barrier::Scope;
@@ -28,6 +29,7 @@ pub(super) struct Sink<'a> {
     peers: &'a Peers,
     catching_up: &'a mut CatchingUp,
     revocations: &'a mut Revocations,
+    unsynced: &'a mut Unsynced,
     received: &'a mut Option<ReceivedStore>,
     installed: &'a mut u64,
 }
@@ -44,6 +46,7 @@ impl Driver {
             peers: &self.peers,
             catching_up: &mut self.catching_up,
             revocations: &mut self.revocations,
+            unsynced: &mut self.unsynced,
             received: &mut self.received,
             installed: &mut self.installed,
         };
@@ -60,6 +63,12 @@ impl Outputs for Sink<'_> {
 
     fn appended(&mut self, index: u64, data: &Bytes) {
         self.revocations.record(index, data);
+    }
+
+    fn will_write(&mut self, data: &Bytes) {
+        if !self.feed.reads.alone.load(Ordering::Relaxed) {
+            self.unsynced.append(data, &self.feed.pending);
+        }
     }
 
     fn commit(&mut self, entries: Vec<Committed>) {

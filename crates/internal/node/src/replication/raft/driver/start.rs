@@ -83,6 +83,7 @@ pub(crate) fn join(parts: Parts, log: Log) -> Result<Replication, Halt> {
         declines_leadership: false,
         broken_lineage: None,
         revocations: Default::default(),
+        unsynced: Default::default(),
         floors: BTreeMap::new(),
     };
     publish_durable(&driver.local)?;

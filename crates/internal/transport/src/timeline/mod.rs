@@ -1,0 +1,165 @@
+//! Records where the time of a call goes, for the warning about a slow call and for traces.
+//!
+//! A call is in exactly one [`Step`] at a time, so its steps add up to its duration. Code that works
+//! for a call finds its [`Timeline`] in a task-local variable; elsewhere, recording does nothing.
+//! See docs/design/decisions/0023 for why these aren't spans of the crate `tracing`.
+
+mod report;
+mod step;
+
+use std::ops::Range;
+use std::sync::Arc;
+
+use parking_lot::Mutex;
+use tokio::time::Instant;
+
+pub(crate) use self::report::Observer;
+pub use self::report::{CallReport, Trace, Tracer};
+pub use self::step::Step;
+use self::step::Totals;
+
+/// Maximum number of steps in the trace of a call. One that waits for a lock may have any number.
+const MAX_TRACED_STEPS: usize = 32;
+
+/// Number of bytes that are kept of a key or a user agent.
+const TEXT_BYTES: usize = 128;
+
+tokio::task_local! {
+    static CURRENT: Timeline;
+}
+
+/// Handle to the record of a call. The default records nothing.
+#[derive(Clone, Debug, Default)]
+pub struct Timeline(Option<Arc<Mutex<Record>>>);
+
+impl Timeline {
+    /// Returns the timeline of the current call, for a task that continues it.
+    pub fn current() -> Timeline {
+        CURRENT.try_with(Timeline::clone).unwrap_or_default()
+    }
+
+    /// Runs `work` as a part of this call.
+    pub fn scope<F: Future>(self, work: F) -> impl Future<Output = F::Output> {
+        CURRENT.scope(self, work)
+    }
+}
+
+/// Moves the current call to `step` as of `at`. Time that is already recorded keeps its step.
+pub fn switch(step: Step, at: Instant) {
+    with_record(|record| record.switch(step, at));
+}
+
+/// Moves the current call to `step`, until the guard is dropped.
+pub fn enter(step: Step) -> Entered {
+    Entered(with_record(|record| record.switch(step, Instant::now())))
+}
+
+/// Names the user of the current call.
+pub fn set_user(name: Arc<str>) {
+    with_record(|record| record.user = Some(name));
+}
+
+/// Names the first key of the current call.
+pub fn set_key(key: &[u8]) {
+    with_record(|record| record.key.set(key));
+}
+
+/// Returns the trace of the current call, if it was sampled.
+pub fn trace() -> Option<Arc<dyn Trace>> {
+    with_record(|record| record.trace.clone()).flatten()
+}
+
+fn with_record<T>(call: impl FnOnce(&mut Record) -> T) -> Option<T> {
+    CURRENT
+        .try_with(|timeline| Some(call(&mut timeline.0.as_ref()?.lock())))
+        .ok()
+        .flatten()
+}
+
+/// Returns the current call to its previous step when it is dropped.
+#[must_use = "the step ends when this is dropped"]
+#[derive(Debug)]
+pub struct Entered(Option<Step>);
+
+impl Entered {
+    /// Returns to the previous step as of an earlier time.
+    pub fn end_at(mut self, at: Instant) {
+        if let Some(previous) = self.0.take() {
+            switch(previous, at);
+        }
+    }
+}
+
+impl Drop for Entered {
+    fn drop(&mut self) {
+        if let Some(previous) = self.0 {
+            switch(previous, Instant::now());
+        }
+    }
+}
+
+/// What is known about a running call.
+#[derive(Debug)]
+struct Record {
+    step: Step,
+    /// Start of the current step.
+    since: Instant,
+    totals: Totals,
+    trace: Option<Arc<dyn Trace>>,
+    /// The finished steps, if there is a trace.
+    steps: Vec<(Step, Range<Instant>)>,
+    user: Option<Arc<str>>,
+    user_agent: ShortText,
+    key: ShortText,
+}
+
+impl Record {
+    fn new(begun: Instant, trace: Option<Arc<dyn Trace>>) -> Record {
+        Record {
+            step: Step::Receive,
+            since: begun,
+            totals: Totals::default(),
+            trace,
+            steps: Vec::new(),
+            user: None,
+            user_agent: ShortText::EMPTY,
+            key: ShortText::EMPTY,
+        }
+    }
+
+    /// Ends the current step, and returns it.
+    fn switch(&mut self, next: Step, at: Instant) -> Step {
+        if at > self.since {
+            self.totals.add(self.step, at - self.since);
+            if self.trace.is_some() && self.steps.len() < MAX_TRACED_STEPS {
+                self.steps.push((self.step, self.since..at));
+            }
+            self.since = at;
+        }
+        std::mem::replace(&mut self.step, next)
+    }
+}
+
+/// A copy of the start of a client's text. A reference would keep the whole request in memory.
+#[derive(Debug)]
+struct ShortText {
+    bytes: [u8; TEXT_BYTES],
+    length: usize,
+}
+
+impl ShortText {
+    const EMPTY: ShortText = ShortText {
+        bytes: [0; TEXT_BYTES],
+        length: 0,
+    };
+
+    fn set(&mut self, text: &[u8]) {
+        self.length = text.len().min(TEXT_BYTES);
+        self.bytes[..self.length].copy_from_slice(&text[..self.length]);
+    }
+
+    /// Returns the text in a form that is safe for terminals, or `None` if it is empty.
+    fn escaped(&self) -> Option<String> {
+        (self.length > 0).then(|| self.bytes[..self.length].escape_ascii().to_string())
+    }
+}

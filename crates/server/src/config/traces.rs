@@ -1,0 +1,84 @@
+//! Settings of distributed tracing.
+
+use super::error::{ConfigError, usage};
+use super::values::Values;
+
+/// The sampling rate at which every call is traced.
+const MILLION: f64 = 1e6;
+
+/// Settings of the export of traces.
+#[derive(Clone, Debug, PartialEq)]
+pub struct TraceConfig {
+    /// Address of the collector.
+    pub address: String,
+    /// Name of the service in traces.
+    pub service_name: String,
+    /// Name of this server among those of the service.
+    pub instance_id: String,
+    /// Fraction of the calls without a `traceparent` that are traced.
+    pub sampling_ratio: f64,
+}
+
+/// Returns `None` if no traces are exported.
+pub(super) fn traces(
+    values: &Values,
+    warnings: &mut Vec<String>,
+) -> Result<Option<TraceConfig>, ConfigError> {
+    let rate = values.text("distributed-tracing-sampling-rate");
+    let instance_id = match values.text("distributed-tracing-instance-id") {
+        "" => values.text("name"),
+        id => id,
+    };
+    let config = TraceConfig {
+        address: values.text("distributed-tracing-address").to_owned(),
+        service_name: values.text("distributed-tracing-service-name").to_owned(),
+        instance_id: instance_id.to_owned(),
+        sampling_ratio: rate.parse().unwrap_or(0.0) / MILLION,
+    };
+
+    if !values.bool("enable-distributed-tracing") {
+        return Ok(None);
+    }
+    if !(0.0..=1.0).contains(&config.sampling_ratio) {
+        return Err(usage!(
+            "--distributed-tracing-sampling-rate must be between 0 and {MILLION}"
+        ));
+    }
+    if !cfg!(feature = "otlp") {
+        warnings.push(
+            "--enable-distributed-tracing has no effect in this build: use a release, or enable the feature `otlp` \
+             of stentor-server".into(),
+        );
+        return Ok(None);
+    }
+    Ok(Some(config))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn enabled(rate: &str) -> Values {
+        let mut values = Values::embedded();
+        values.derive("enable-distributed-tracing", "true");
+        values.derive("distributed-tracing-sampling-rate", rate);
+        values
+    }
+
+    #[test]
+    fn a_build_either_exports_traces_or_warns() {
+        let mut warnings = Vec::new();
+        let config = traces(&enabled("250000"), &mut warnings).unwrap();
+
+        let ratio = config.map(|config| config.sampling_ratio);
+        assert_eq!(ratio, cfg!(feature = "otlp").then_some(0.25));
+        assert_eq!(warnings.is_empty(), cfg!(feature = "otlp"));
+    }
+
+    #[test]
+    fn impossible_sampling_rates_are_refused() {
+        for rate in ["-1", "1000001"] {
+            assert!(traces(&enabled(rate), &mut Vec::new()).is_err());
+        }
+    }
+}

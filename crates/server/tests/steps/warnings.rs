@@ -1,0 +1,63 @@
+//! Collects the warnings about slow calls.
+
+use std::collections::HashMap;
+use std::fmt::Debug;
+use std::sync::Arc;
+
+use parking_lot::Mutex;
+use tracing::field::Field;
+use tracing::subscriber::DefaultGuard;
+use tracing::{Dispatch, Event, Subscriber};
+use tracing_subscriber::layer::{Context, SubscriberExt as _};
+use tracing_subscriber::{Layer, registry};
+
+use crate::harness::until;
+
+type Fields = HashMap<&'static str, String>;
+
+/// The warnings of all members on this thread.
+pub(crate) struct Warnings {
+    lines: Lines,
+    /// With only one subscriber, `tracing` would cache globally whether another test's thread wants an event.
+    _second: Dispatch,
+    _guard: DefaultGuard,
+}
+
+impl Warnings {
+    pub(crate) fn collect() -> Warnings {
+        let lines = Lines::default();
+        Warnings {
+            _second: Dispatch::new(registry()),
+            _guard: tracing::subscriber::set_default(registry().with(lines.clone())),
+            lines,
+        }
+    }
+
+    /// Waits for the next warning about a call of the service KV.
+    pub(crate) async fn next(&self) -> Fields {
+        until(|| !self.lines.0.lock().is_empty()).await;
+        self.lines.0.lock().remove(0)
+    }
+}
+
+#[derive(Clone, Default)]
+struct Lines(Arc<Mutex<Vec<Fields>>>);
+
+impl<S: Subscriber> Layer<S> for Lines {
+    fn on_event(&self, event: &Event<'_>, _: Context<'_, S>) {
+        if event.metadata().fields().field("expected_ms").is_none() {
+            return;
+        }
+
+        let mut fields = Fields::new();
+        event.record(&mut |field: &Field, value: &dyn Debug| {
+            fields.insert(field.name(), format!("{value:?}").replace('"', ""));
+        });
+        if fields
+            .get("method")
+            .is_some_and(|path| path.contains(".KV/"))
+        {
+            self.0.lock().push(fields);
+        }
+    }
+}
