@@ -123,4 +123,5 @@ fn keys_can_be_followed_on_a_learner_across_its_restart() {
     until_done(&voter, &["put", "k", "after"]);
     learner.spawn().unwrap();
     follow.find_line("the change", |line| (line == "after").then_some(()));
+    until_done(&learner.address(), &["endpoint", "health"]);
 }

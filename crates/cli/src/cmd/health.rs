@@ -126,6 +126,8 @@ pub(super) async fn probe(client: &Client) -> (Duration, Option<String>) {
                 .collect();
             Some(format!("Active Alarm(s): {names}"))
         }
+        // A learner that serves reads leaves the alarms to the voters.
+        Err(Error::Etcd(EtcdError::NotSupportedForLearner)) => None,
         Err(error) => Some(format!("Unable to fetch the alarm list: {}", text(&error))),
     };
     (took, error)
