@@ -24,7 +24,8 @@ pub(crate) fn app(node: &Arc<Node>, received: Arc<dyn Received>, stop: Cancellat
         Routes::from(grpc),
         Router::new()
             .route("/raft/probing", any(refuse_etcd))
-            .route("/members", members),
+            .route("/members", members)
+            .route("/version", any(super::http::version)),
     )
 }
 

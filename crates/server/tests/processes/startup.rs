@@ -241,6 +241,19 @@ fn the_peer_port_lists_the_members() {
     assert_eq!(members[0]["clientURLs"][0], server.endpoint());
 }
 
+/// Rancher checks the connectivity between members this way.
+#[test]
+fn the_peer_port_reports_the_version() {
+    let port = free_port();
+    let server = start(&[&format!("--listen-peer-urls=http://127.0.0.1:{port}")]);
+    let for_clients = http_get(server.port, "/version");
+    let (_, version) = for_clients.split_once("\r\n\r\n").unwrap();
+
+    let response = http_get(port, "/version");
+    assert!(response.starts_with("HTTP/1.1 200"), "{response}");
+    assert!(response.ends_with(version), "{response}");
+}
+
 #[test]
 fn members_of_etcd_are_told_that_they_cannot_be_peers() {
     let port = free_port();

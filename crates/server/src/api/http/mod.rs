@@ -103,7 +103,8 @@ async fn checks(State(context): State<Context>, method: Method, uri: Uri) -> Res
     reply(StatusCode::OK, PLAIN, body)
 }
 
-async fn version(method: Method) -> Response {
+/// Serves /version, on all ports.
+pub(super) async fn version(method: Method) -> Response {
     if method != Method::GET {
         return not_allowed();
     }
