@@ -52,7 +52,7 @@ pub(crate) fn read_args(args: &[String], values: &mut Values) -> Result<Asked, C
         }
         let flag = find(name).ok_or_else(|| {
             let meant = did_you_mean(name, |flag| format!("--{flag}"));
-            usage!("flag provided but not defined: --{name} (--help lists all){meant}")
+            usage!("flag provided but not defined: --{name} (see --help){meant}")
         })?;
         let value = match inline {
             Some(value) => value,

@@ -65,31 +65,22 @@ pub(crate) fn text() -> String {
          value is used. Each flag has an environment variable STENTOR_NAME, and etcd's flags also ETCD_NAME.\n\
          Flags take precedence over STENTOR_ variables, and these over ETCD_ variables. With --config-file,\n\
          only the file and STENTOR_ variables are used. Sizes and times take units: 8GB, 8GiB, 100ms, 7d.\n\n\
-         Flags marked 'no effect' are accepted for compatibility with etcd. Flags marked 'not supported'\n\
-         prevent the server from starting.\n\n  \
+         Flags of etcd that have no effect or aren't supported are listed only in docs/reference/flags.md.\n\
+         --check-config names those that you use.\n\n  \
          --check-config\n      Check the settings and the files that they name, without starting\n  \
          --version\n      Print the version\n  \
          --help, -h\n      Print this help\n",
     );
     for (title, flags) in sections() {
+        let effective = flags.iter().filter(|flag| flag.effect == Effect::Acts);
         let _ = write!(out, "\n{title}:\n");
-        for flag in *flags {
-            let mark = match flag.effect {
-                Effect::Acts => "",
-                Effect::Ignored => " (no effect)",
-                Effect::Unsafe => " (not supported)",
-            };
+        for flag in effective {
             let default = if flag.default.is_empty() {
                 String::new()
             } else {
                 format!(" '{}'", flag.default)
             };
-            let _ = writeln!(
-                out,
-                "  --{}{default}{mark}{}",
-                flag.name,
-                indented(flag.help)
-            );
+            let _ = writeln!(out, "  --{}{default}{}", flag.name, indented(flag.help));
         }
     }
     out

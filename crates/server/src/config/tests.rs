@@ -569,7 +569,7 @@ fn misspelled_flags_get_a_suggestion() {
             "--listen-clients-urls=a",
             "; did you mean --listen-client-urls?",
         ),
-        ("--no-such-thing", "(--help lists all)"),
+        ("--no-such-thing", "(see --help)"),
     ] {
         let error = error(&[flag]).to_string();
         assert!(error.ends_with(meant), "{flag}: {error}");
@@ -841,14 +841,23 @@ fn version_and_help_take_precedence() {
         let Command::Print(text) = command(args) else {
             panic!("no help for {args:?}")
         };
-        for flag in flags::all() {
-            assert!(
-                text.contains(&format!("--{}", flag.name)),
-                "{} is missing",
-                flag.name
-            );
-        }
+        assert_eq!(text, help::text());
     }
+}
+
+#[test]
+fn help_lists_only_the_flags_that_have_an_effect() {
+    let text = help::text();
+    let listed: Vec<_> = text
+        .lines()
+        .filter_map(|line| line.strip_prefix("  --")?.split(' ').next())
+        .collect();
+
+    for flag in flags::all() {
+        let has_effect = flag.effect == flags::Effect::Acts;
+        assert_eq!(listed.contains(&flag.name), has_effect, "{}", flag.name);
+    }
+    assert!(!text.contains(":\n\n"), "a section is empty: {text}");
 }
 
 #[test]
