@@ -31,7 +31,7 @@ use tokio::time::Instant;
 use crate::admission::{Growth, WriteTurns, work_of};
 use crate::error::{Halt, ProposeError};
 use crate::local::LocalState;
-use crate::propose::{Proposer, Receipt};
+use crate::propose::{Attempt, Proposer, Receipt};
 use crate::reads::Reads;
 
 /// Proposes writes.
@@ -126,13 +126,18 @@ impl Writes {
             self.reads.authorize(caller, &Request::of_op(op)).await?;
         }
 
+        // During an outage, a write may be stuck in any of the remaining steps.
+        let attempt = Attempt::begin(&self.local.metrics);
+
         // 3. Backpressure.
         self.local.backpressure.admit(op, &self.local.metrics).await;
 
         // 4. The client's turn, which most writes don't need.
         let Some(bypass) = self.turns.try_bypass(&entry, work) else {
             // Boxed, so that it doesn't enlarge the future of every write.
-            return Box::pin(self.propose_in_turn(limit, entry, work)).await;
+            let response = Box::pin(self.propose_in_turn(limit, entry, work)).await;
+            attempt.end(response.as_ref().err());
+            return response;
         };
 
         // 5. The proposer's queue.
@@ -141,6 +146,7 @@ impl Writes {
             .propose_until(Instant::now() + limit, entry, &Receipt::default())
             .await;
         bypass.end();
+        attempt.end(response.as_ref().err());
         response
     }
 

@@ -2,18 +2,19 @@
 
 use std::time::Duration;
 
+use futures::future::join_all;
 use stentor_harness::cluster::Cluster as _;
 use stentor_harness::in_process::TestCluster;
 use stentor_node::Received;
 use stentor_proto::EtcdError;
-use stentor_proto::etcdserverpb::MemberPromoteRequest;
+use stentor_proto::etcdserverpb::{MemberPromoteRequest, PutRequest};
 use stentor_proto::peerpb::peer_client::PeerClient;
 use stentor_proto::peerpb::{RaftMessage, RaftSnapshot, Sender, SnapshotRequest};
 use tokio::sync::mpsc;
 use tokio::time::{sleep, timeout};
 use tokio_stream::wrappers::UnboundedReceiverStream;
 
-use crate::harness::{refused, until};
+use crate::harness::{put, refused, until};
 
 /// Raft's type of a message that accompanies a store.
 const SNAPSHOT: u32 = 7;
@@ -95,6 +96,39 @@ async fn traffic_between_members_is_counted() {
     cluster
         .until_metric(leader, &failed, |value| value > failures)
         .await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn each_write_without_a_result_is_one_failed_proposal() {
+    const FAILED: &str = "etcd_server_proposals_failed_total";
+    let mut cluster = TestCluster::start(3, &[]).await;
+    let leader = cluster.until_leader(&[1, 2, 3]).await;
+    let mut expected = cluster.metric(leader, FAILED).unwrap();
+
+    cluster.put(leader, "k", "v").await.unwrap();
+    let with_lease = PutRequest {
+        lease: 7,
+        ..put("k", "v")
+    };
+    let response = cluster.kv(leader).put(with_lease).await;
+    refused(response, EtcdError::LeaseNotFound);
+    assert_eq!(cluster.metric(leader, FAILED), Some(expected));
+
+    for other in cluster.others(leader) {
+        cluster.kill(other).await;
+    }
+
+    // The client gives up after a second, or else the server does. Large writes wait for their client's turn.
+    let values = [1, 1 << 20, 1 << 20, 1 << 20].map(|bytes| "v".repeat(bytes));
+    for limit in [1, 60].map(Duration::from_secs) {
+        let puts = values.iter().map(|value| cluster.put(leader, "k", value));
+        join_all(puts.map(|put| timeout(limit, put))).await;
+
+        expected += 4.0;
+        cluster
+            .until_metric(leader, FAILED, |failed| failed == Some(expected))
+            .await;
+    }
 }
 
 /// Checks the metrics and labels selected by the alerts and panels of etcd's mixin.

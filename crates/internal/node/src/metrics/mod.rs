@@ -259,7 +259,7 @@ fn server(registry: &mut Registry) -> ServerMetrics {
         proposals_pending: registry
             .add("etcd_server_proposals_pending", "Number of this member's proposals that await their result"),
         proposals_failed: registry
-            .add("etcd_server_proposals_failed", "Number of proposals that hit the server's timeout"),
+            .add("etcd_server_proposals_failed", "Number of writes that timed out, were cancelled, or met a disk failure"),
         slow_apply: registry.add(
             "etcd_server_slow_apply",
             "Number of batches of requests that took longer to apply than --warning-apply-duration",

@@ -1,6 +1,7 @@
 //! Proposes entries: gives an entry its time and id, queues it for the log's driver, and waits until it is applied.
 
 mod alarms;
+mod attempt;
 mod pending;
 mod stamps;
 
@@ -19,6 +20,7 @@ use stentor_transport::timeline::{self, Step};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc, oneshot};
 use tokio::time::{Instant, timeout_at};
 
+pub(crate) use self::attempt::Attempt;
 pub(crate) use self::pending::{Applied, Pending};
 pub(crate) use self::stamps::Stage;
 use crate::cluster;
@@ -102,15 +104,17 @@ impl Proposer {
             op: Some(op),
             ..LogEntry::default()
         };
-        self.propose_until(
-            Instant::now() + self.local.settings.time_limit(),
-            Box::new(entry),
-            &Receipt::default(),
-        )
-        .await
+        let deadline = Instant::now() + self.local.settings.time_limit();
+
+        let attempt = Attempt::begin(&self.local.metrics);
+        let response = self
+            .propose_until(deadline, Box::new(entry), &Receipt::default())
+            .await;
+        attempt.end(response.as_ref().err());
+        response
     }
 
-    /// Like [`Proposer::propose`], for any entry and with a `deadline`.
+    /// Like [`Proposer::propose`], for any entry and with a `deadline`. The caller counts failures with an [`Attempt`].
     pub(crate) async fn propose_until(
         &self,
         deadline: Instant,
@@ -122,10 +126,7 @@ impl Proposer {
         let _pending = GaugeGuard::increment(&self.local.metrics.server.proposals_pending);
         let response = timeout_at(deadline, self.propose_and_wait(begun, entry, receipt))
             .await
-            .unwrap_or_else(|_| {
-                self.local.metrics.server.proposals_failed.inc();
-                Err(EtcdError::Timeout.into())
-            });
+            .unwrap_or_else(|_| Err(EtcdError::Timeout.into()));
         if let Some(kind) = kind {
             self.local
                 .metrics

@@ -1,0 +1,40 @@
+//! Counts failed proposals.
+
+use prometheus_client::metrics::counter::Counter;
+use stentor_proto::EtcdError;
+
+use crate::error::ProposeError;
+use crate::metrics::Metrics;
+
+/// A write that waits for its result. If it is dropped before [`Attempt::end`], it counts as failed, as in etcd: during
+/// an outage, most clients give up before the server does.
+pub(crate) struct Attempt<'a> {
+    failures: Option<&'a Counter>,
+}
+
+impl Attempt<'_> {
+    pub(crate) fn begin(metrics: &Metrics) -> Attempt<'_> {
+        Attempt {
+            failures: Some(&metrics.server.proposals_failed),
+        }
+    }
+
+    /// Ends the wait. A write that is refused, for example for its size or its lease, is no failure of the cluster.
+    pub(crate) fn end(mut self, error: Option<&ProposeError>) {
+        let has_failed = matches!(
+            error,
+            Some(ProposeError::Etcd(EtcdError::Timeout) | ProposeError::Halted(_))
+        );
+        if !has_failed {
+            self.failures = None;
+        }
+    }
+}
+
+impl Drop for Attempt<'_> {
+    fn drop(&mut self) {
+        if let Some(failures) = self.failures {
+            failures.inc();
+        }
+    }
+}
