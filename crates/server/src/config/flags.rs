@@ -265,7 +265,7 @@ const OF_ETCD: &[Section] = &[
         ignored(Text, "logger", "zap", "Logging library of etcd"),
         flag(Text, "log-outputs", "default", "Comma-separated log outputs: stderr (same as default), stdout, or file paths"),
         flag(Text, "log-level", "info", "Minimum level of log messages: debug, info, warn or error; panic and fatal mean error"),
-        flag(Text, "log-format", "json", "Log format: 'json', or 'console' for human-readable text"),
+        flag(Text, "log-format", "", "Log format: 'json', or 'console' for text. By default, only terminals get text"),
         flag(Bool, "enable-log-rotation", "false", "Start a new log file when the current one reaches its maximum size"),
         flag(Text, "log-rotation-config-json", log_rotation::DEFAULT, "Log rotation settings: maxsize in MiB, maxage in days and maxbackups (0 for no limit), localtime in file names, compress with gzip"),
         ignored(Text, "log-package-levels", "", "Log levels by package (etcd 3.4)"),

@@ -17,8 +17,8 @@ const JOURNAL: &str = "systemd/journal";
 pub struct LogConfig {
     /// The least severe level that is logged.
     pub level: LevelFilter,
-    /// Format of log lines.
-    pub format: LogFormat,
+    /// Format of log lines. With `None`, a terminal gets text, and any other output gets JSON.
+    pub format: Option<LogFormat>,
     /// Destinations; never empty.
     pub outputs: Vec<LogOutput>,
     /// Rotation of log files, if enabled.
@@ -29,7 +29,7 @@ impl Default for LogConfig {
     fn default() -> LogConfig {
         LogConfig {
             level: LevelFilter::INFO,
-            format: LogFormat::Json,
+            format: None,
             outputs: vec![LogOutput::Stderr],
             rotation: None,
         }
@@ -108,10 +108,7 @@ pub(super) fn read(values: &Values, warnings: &mut Vec<String>) -> Result<LogCon
                 ("fatal", LevelFilter::ERROR),
             ],
         )?,
-        format: values.choice(
-            "log-format",
-            &[("json", LogFormat::Json), ("console", LogFormat::Console)],
-        )?,
+        format: read_format(values)?,
         outputs: if outputs.is_empty() {
             vec![LogOutput::Stderr]
         } else {
@@ -119,4 +116,13 @@ pub(super) fn read(values: &Values, warnings: &mut Vec<String>) -> Result<LogCon
         },
         rotation,
     })
+}
+
+fn read_format(values: &Values) -> Result<Option<LogFormat>, ConfigError> {
+    if !values.has("log-format") {
+        return Ok(None);
+    }
+
+    let formats = [("json", LogFormat::Json), ("console", LogFormat::Console)];
+    values.choice("log-format", &formats).map(Some)
 }

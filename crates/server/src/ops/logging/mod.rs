@@ -25,7 +25,7 @@ use tracing_subscriber::Layer;
 use tracing_subscriber::layer::{Context, SubscriberExt as _};
 use tracing_subscriber::util::SubscriberInitExt as _;
 
-use crate::config::{LogConfig, LogFormat};
+use crate::config::LogConfig;
 pub(crate) use file::LogFile;
 use limit::Limiter;
 pub(crate) use output::DROPPED_LINES;
@@ -94,7 +94,6 @@ pub struct Logger(Arc<Inner>);
 #[derive(Debug)]
 struct Inner {
     level: LevelFilter,
-    format: LogFormat,
     outputs: Vec<Output>,
     limiter: Mutex<Limiter>,
 }
@@ -109,7 +108,6 @@ impl Logger {
         let limiter = Mutex::new(Limiter::new(Instant::now()));
         Ok(Logger(Arc::new(Inner {
             level: config.level,
-            format: config.format,
             outputs,
             limiter,
         })))
@@ -142,11 +140,9 @@ impl Logger {
     }
 
     fn write(&self, record: &Record) {
-        let line: Arc<str> = record.format(self.0.format).into();
-        self.0
-            .outputs
-            .iter()
-            .for_each(|output| output.push(line.clone()));
+        for output in &self.0.outputs {
+            output.push(record);
+        }
     }
 }
 

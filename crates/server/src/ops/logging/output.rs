@@ -4,7 +4,7 @@
 //! reopen a file.
 
 use std::collections::VecDeque;
-use std::io::{self, Write as _};
+use std::io::{self, IsTerminal as _, Write as _};
 use std::mem::take;
 use std::sync::{Arc, LazyLock};
 use std::thread;
@@ -25,7 +25,10 @@ pub(crate) static DROPPED_LINES: LazyLock<Counter> = LazyLock::new(Counter::defa
 
 /// Owns the thread, which ends after the last line when this is dropped. It isn't joined, since it may be stuck.
 #[derive(Debug)]
-pub(super) struct Output(Arc<Queue>);
+pub(super) struct Output {
+    queue: Arc<Queue>,
+    format: LogFormat,
+}
 
 #[derive(Debug, Default)]
 struct Queue {
@@ -35,7 +38,7 @@ struct Queue {
 
 #[derive(Debug, Default)]
 struct Backlog {
-    lines: VecDeque<Arc<str>>,
+    lines: VecDeque<Box<str>>,
     /// Size of the lines, including the one that is being written.
     bytes: usize,
     /// Number of lines that are missing before the first one.
@@ -59,9 +62,13 @@ impl Output {
                 Sink::File(Box::new(LogFile::open(path, config.rotation, 0o666)?))
             }
         };
-        let output = Output(Arc::default());
-        let queue = output.0.clone();
-        let format = config.format;
+        let format = config.format.unwrap_or_else(|| sink.default_format());
+        let output = Output {
+            queue: Arc::default(),
+            format,
+        };
+
+        let queue = output.queue.clone();
         thread::Builder::new()
             .name("log-output".to_owned())
             .spawn(move || sink.drain(&queue, format))?;
@@ -69,7 +76,8 @@ impl Output {
     }
 
     /// Queues a line, and drops the oldest ones if there is no room.
-    pub(super) fn push(&self, line: Arc<str>) {
+    pub(super) fn push(&self, record: &Record) {
+        let line = record.format(self.format).into_boxed_str();
         self.update(|backlog| {
             backlog.bytes += line.len();
             while backlog.bytes > QUEUE_BYTES
@@ -90,16 +98,16 @@ impl Output {
 
     /// Blocks until all lines are written, or until the deadline.
     pub(super) fn flush(&self, deadline: Instant) {
-        self.0.changed.wait_while_until(
-            &mut self.0.backlog.lock(),
+        self.queue.changed.wait_while_until(
+            &mut self.queue.backlog.lock(),
             |backlog| backlog.bytes > 0,
             deadline,
         );
     }
 
     fn update(&self, change: impl FnOnce(&mut Backlog)) {
-        change(&mut self.0.backlog.lock());
-        self.0.changed.notify_all();
+        change(&mut self.queue.backlog.lock());
+        self.queue.changed.notify_all();
     }
 }
 
@@ -110,6 +118,14 @@ impl Drop for Output {
 }
 
 impl Sink {
+    fn default_format(&self) -> LogFormat {
+        match self {
+            Sink::Stderr if io::stderr().is_terminal() => LogFormat::Console,
+            Sink::Stdout if io::stdout().is_terminal() => LogFormat::Console,
+            _ => LogFormat::Json,
+        }
+    }
+
     fn drain(mut self, queue: &Queue, format: LogFormat) {
         let mut backlog = queue.backlog.lock();
         loop {

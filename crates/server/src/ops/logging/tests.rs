@@ -3,13 +3,13 @@
 use std::io::BufRead as _;
 
 use super::*;
-use crate::config::LogOutput;
+use crate::config::{LogFormat, LogOutput};
 
 fn config(path: impl Into<std::path::PathBuf>) -> LogConfig {
     let outputs = vec![LogOutput::File(path.into())];
     LogConfig {
         level: LevelFilter::INFO,
-        format: LogFormat::Json,
+        format: None,
         outputs,
         rotation: None,
     }
@@ -19,7 +19,7 @@ fn lines(format: LogFormat, level: LevelFilter, log: impl FnOnce()) -> Vec<Strin
     let file = tempfile::NamedTempFile::new().unwrap();
     let config = LogConfig {
         level,
-        format,
+        format: Some(format),
         ..config(file.path())
     };
     let logger = Logger::open(&config).unwrap();

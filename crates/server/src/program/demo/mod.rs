@@ -38,7 +38,7 @@ pub(super) fn run(listen: Option<SocketAddr>) -> Result<(), BoxError> {
     // Warnings about the slow watcher would push the instructions off the screen.
     let log = logging::init(&LogConfig {
         level: LevelFilter::ERROR,
-        format: LogFormat::Console,
+        format: Some(LogFormat::Console),
         ..LogConfig::default()
     })?;
     let usual = SocketAddr::from((Ipv4Addr::LOCALHOST, USUAL_PORT));
