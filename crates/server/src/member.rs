@@ -29,8 +29,8 @@ use crate::config::Config;
 use crate::ops::audit::AuditLog;
 use crate::ops::backups::Scheduler;
 use crate::ops::metrics::Metrics;
-use crate::ops::prefix_usage;
 use crate::ops::watchers::Sampler;
+use crate::ops::{history_growth, prefix_usage};
 use crate::os::files;
 
 /// Maximum time for client calls to finish during a shutdown. It is fixed, so that a stuck client can't delay a stop.
@@ -178,6 +178,9 @@ impl Member {
             "watchers",
             until(stop, futures::future::join(sampler.run(), maintaining)),
         )?;
+        let quota_bytes = node.writes.quota_bytes();
+        let warning = history_growth::run(node.local.clone(), quota_bytes, stop.clone());
+        spawn(Workers::Tasks, "history-growth", warning.boxed())?;
         if let Some(prefix) = config.prefix_metrics.clone() {
             let exporting =
                 prefix_usage::export(node.local.clone(), hub.clone(), prefix, metrics.clone());

@@ -7,10 +7,12 @@
 //! - `backups`: scheduled snapshots.
 //! - `watchers`: lists of watchers, their lag, and warnings about slow ones.
 //! - `prefix_usage`: which prefixes use the space, and get the writes.
+//! - `history_growth`: the warning that history is filling the quota.
 //! - `row_limits`: bounds on the size of such reports.
 
 pub mod audit;
 pub(crate) mod backups;
+pub(crate) mod history_growth;
 pub mod logging;
 pub mod metrics;
 pub(crate) mod prefix_usage;

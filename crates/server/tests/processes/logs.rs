@@ -45,6 +45,20 @@ async fn log_outputs_are_respected() {
 }
 
 #[tokio::test]
+async fn history_that_takes_half_of_the_quota_causes_a_warning() {
+    let mut server = unstarted(&["--quota-backend-bytes=100kB"]);
+    server.restart().unwrap();
+
+    let mut kv = kv(&server).await;
+    for _ in 0..6 {
+        kv.put(put("k", vec![b'v'; 10_000])).await.unwrap();
+    }
+
+    server.wait_for_log("history is filling the quota").unwrap();
+    stop(&mut server).await;
+}
+
+#[tokio::test]
 async fn log_files_are_reopened_on_sighup() {
     let mut server = unstarted(&[]);
     let [log, moved, audit, moved_audit] =
