@@ -22,9 +22,9 @@ data-dir: /var/lib/stentor/data
 #     sudo -u stentor stentor journal create --config-file /etc/stentor/stentor.yml
 #journal: postgres://stentor@db.example.com/stentor?sslmode=verify-full&passfile=/etc/stentor/pgpass
 
-# How much history to keep, and so how far a watcher may fall behind. Unless this is set or a client
-# compacts, as Kubernetes does, history is kept until the store is full.
-#auto-compaction-retention: 1h
+# How much history to keep, and so how far back clients can read and watch. A client may compact sooner,
+# as Kubernetes does. With 0, which is etcd's default, history otherwise grows until the store is full.
+auto-compaction-retention: 1h
 
 # Writes are refused when keys, values and their history reach this size. Keep it below
 # a third of the disk. Each key also takes about 100 bytes of memory.

@@ -19,7 +19,8 @@ pub(crate) const USAGE: &str = "[--postgres] [-- FLAGS]
 
   --postgres  Also run PostgreSQL, and keep the data there instead
 
-The flags are passed to the server, and override the defaults. The data is in stentor-data/.";
+The flags are passed to the server, and override the defaults. The data is in stentor-data/,
+with an hour of history unless you set --auto-compaction-retention.";
 
 /// The internal command that runs beside the server: see [`greet`].
 pub(crate) const GREET: &str = "greet";
@@ -78,6 +79,7 @@ pub(crate) fn run(mut args: Args) -> Result<()> {
         last_flag(&flags, "data-dir").map_or(own_data, PathBuf::from)
     };
     command.arg("--log-format=console");
+    command.args(default_compaction(&flags, std::env::vars_os()));
     command
         .args(["listen", "advertise"].map(|kind| format!("--{kind}-client-urls={DEFAULT_URL}")))
         .args(&flags);
@@ -106,6 +108,23 @@ pub(crate) fn run(mut args: Args) -> Result<()> {
     // The server replaces this process, so that signals and the exit code need no forwarding.
     let error = command.exec();
     Err(error).with_context(|| format!("cannot start {}", machine::show(&command)))
+}
+
+/// Returns the flag that keeps the store from filling up, unless the user has configured compaction. It would override
+/// their variable, or contradict their mode.
+fn default_compaction(
+    flags: &[OsString],
+    variables: impl IntoIterator<Item = (OsString, OsString)>,
+) -> Option<&'static str> {
+    let has_flag = ["auto-compaction-retention", "auto-compaction-mode"]
+        .iter()
+        .any(|name| last_flag(flags, name).is_some());
+    let has_variable = variables.into_iter().any(|(name, _)| {
+        let name = name.to_string_lossy();
+        name.starts_with("ETCD_AUTO_COMPACTION_") || name.starts_with("STENTOR_AUTO_COMPACTION_")
+    });
+
+    (!has_flag && !has_variable).then_some("--auto-compaction-retention=1h")
 }
 
 fn build_server(mut progress: Progress) -> Result<PathBuf> {
@@ -212,6 +231,20 @@ fn last_flag(flags: &[OsString], name: &str) -> Option<String> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn the_server_compacts_unless_the_user_has_configured_that() {
+        for (flag, variable, compacts) in [
+            ("--name=a", "ETCD_NAME", true),
+            ("--auto-compaction-retention=0", "ETCD_NAME", false),
+            ("--auto-compaction-mode=revision", "ETCD_NAME", false),
+            ("--name=a", "ETCD_AUTO_COMPACTION_RETENTION", false),
+            ("--name=a", "STENTOR_AUTO_COMPACTION_RETENTION", false),
+        ] {
+            let added = default_compaction(&[flag.into()], [(variable.into(), "0".into())]);
+            assert_eq!(added.is_some(), compacts, "{flag} {variable}");
+        }
+    }
 
     #[test]
     fn the_last_value_of_a_flag_wins() {

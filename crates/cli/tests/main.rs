@@ -7,6 +7,7 @@
 
 mod accounts;
 mod compare;
+mod defaults;
 mod failover;
 mod follow;
 mod guesses;
