@@ -57,7 +57,7 @@ pub(crate) struct Args {
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, clap::ValueEnum)]
 enum StateFilter {
-    /// All its events were sent; its client may not have read them
+    /// Its events are sent on time; its client may not have read them
     Synced,
     /// Catches up by reading history
     Unsynced,

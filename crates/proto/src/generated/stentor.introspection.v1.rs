@@ -800,7 +800,7 @@ pub struct ReadAccessResponse {
 #[repr(i32)]
 pub enum WatcherState {
     Unspecified = 0,
-    /// all its events were sent, or it waits for a future revision
+    /// its events are sent on time, or it waits for a future revision
     Synced = 1,
     /// catches up from history
     Unsynced = 2,

@@ -32,7 +32,7 @@ macro_rules! methods {
 /// paths of the JSON gateway below `/v3/`.
 pub static METHODS: &[Method] = methods! {
     "etcdserverpb.KV" {
-        // A learner serves only serializable ranges, which the service checks.
+        // By default, a learner serves only serializable ranges, which the service checks.
         "Range"       Unary        ByService     Reads  Serves    Range       ["kv/range"]
         "RangeStream" ServerStream ByService     Reads  IfAllowed Range       []
         "Put"         Unary        ByService     Always Refuses   Write       ["kv/put"]

@@ -77,7 +77,8 @@ async fn introspection_lists_the_slowest_watchers_first() {
         "{slow:?}"
     );
     assert_eq!(slow.lag_revisions, (newest + 1 - slow.next_revision) as u64);
-    assert!((5_000..6_000).contains(&slow.lag_ms), "{slow:?}");
+    // The stream took two samples to count as blocked.
+    assert!((7_000..8_000).contains(&slow.lag_ms), "{slow:?}");
     assert!(
         slow.events > 0 && slow.bytes > 20_000 * slow.events,
         "{slow:?}"

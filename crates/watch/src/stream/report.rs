@@ -16,7 +16,7 @@ use crate::watcher::{SyncState, Watcher};
 /// State of a watcher.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum WatcherState {
-    /// Was sent every event so far, or waits for a future revision.
+    /// Has no unsent event that is [overdue](crate::engine::Hub::begin_sample), or waits for a future revision.
     Synced,
     /// Catching up from history.
     Unsynced,

@@ -21,6 +21,13 @@ const STATES = {
   WATCHER_STATE_BLOCKED: { label: "blocked", tone: "danger", help: "Its stream has events that can't be sent yet" },
 };
 
+const SENDING = { label: "sending", tone: "good", help: "Its stream has new events, which aren't overdue yet" };
+
+function stateOf(watcher) {
+  if (watcher.state === "WATCHER_STATE_SYNCED" && watcher.lag_revisions) return SENDING;
+  return STATES[watcher.state] ?? { label: "unknown", tone: "" };
+}
+
 /** `by` returns the value by which a column is sorted. Numbers are sorted from the largest one. */
 const COLUMNS = {
   keys: { title: "Watches", by: (row) => row.keys },
@@ -61,7 +68,7 @@ async function loadWatchers(gateway, { prefix, isBehind, sort }, signal) {
       peer: stream.peer ?? "",
       user: stream.user ?? "",
       agent: stream.user_agent ?? "",
-      state: STATES[watcher.state] ?? { label: "unknown", tone: "" },
+      state: stateOf(watcher),
       lagRevisions: number(watcher.lag_revisions),
       lagMs: number(watcher.lag_ms),
       // The server learns the time only when it reads the watcher's events from history.
