@@ -8,7 +8,7 @@ use parking_lot::Mutex;
 use stentor_client::ClientBuilder;
 use stentor_client::monitoring::ClientEvent;
 use stentor_client::raw::{self, Client, Error, Unary};
-use stentor_proto::etcdserverpb::{RangeRequest, RangeResponse};
+use stentor_proto::etcdserverpb::{RangeRequest, RangeResponse, StatusRequest};
 use stentor_proto::{ParseDurationError, parse_duration, parse_size};
 use tokio::time::Instant;
 
@@ -499,9 +499,23 @@ impl Session {
         Ok(client)
     }
 
-    /// Connects to the first endpoint that responds. Fails like etcdctl: an unreachable server is a timeout.
+    /// Connects to the first voter that responds, or else to a learner, which refuses most calls. Fails like
+    /// etcdctl: an unreachable server is a timeout.
     pub(crate) async fn connect(&self) -> raw::Result<Client> {
-        self.reach(&self.endpoints).await.map_err(as_timeout)
+        let mut client = self.reach(&self.endpoints).await.map_err(as_timeout)?;
+
+        let mut others = self.endpoints.clone();
+        for _ in 1..self.endpoints.len() {
+            if !is_learner(&client).await? {
+                break;
+            }
+            others.retain(|endpoint| endpoint != client.endpoint().as_str());
+            match self.connect_once(&others).await {
+                Ok(other) => client = other,
+                Err(_) => break,
+            }
+        }
+        Ok(client)
     }
 
     /// Connects, and sends a single request.
@@ -584,6 +598,16 @@ impl Outage {
             }
             _ => None,
         }
+    }
+}
+
+/// Returns whether a server says that it is a learner. Fails only if it doesn't respond in time.
+async fn is_learner(client: &Client) -> raw::Result<bool> {
+    match client.call(StatusRequest {}).await {
+        Ok(status) => Ok(status.is_learner),
+        Err(Error::DeadlineExceeded) => Err(Error::DeadlineExceeded),
+        // etcd may refuse its status to a user whom it serves otherwise.
+        Err(_) => Ok(false),
     }
 }
 

@@ -119,6 +119,9 @@ fn keys_can_be_followed_on_a_learner_across_its_restart() {
     let mut follow = Tool::ours().start(&learner.address(), &["watch", "k", "--follow"]);
     follow.find_line("the key", |line| (line == "before").then_some(()));
 
+    let learner_first = format!("{},{voter}", learner.address());
+    Tool::ours().ok(&learner_first, &["put", "other", "v"]);
+
     learner.kill();
     until_done(&voter, &["put", "k", "after"]);
     learner.spawn().unwrap();

@@ -9,6 +9,7 @@ use indicatif::ProgressBar;
 use sha2::{Digest as _, Sha256};
 use stentor_client::raw::{Client, Error, Responses};
 use stentor_mvcc::internal::Uncached;
+use stentor_proto::EtcdError;
 use stentor_proto::etcdserverpb::{RangeRequest, SnapshotResponse};
 use tokio::sync::mpsc;
 
@@ -116,6 +117,12 @@ async fn choose_member(session: &Session) -> Result<Client> {
                 eprintln!("Saving the snapshot of {endpoint}");
                 return Ok(client);
             }
+            // All members would refuse this user.
+            Err(
+                error @ Error::Etcd(
+                    EtcdError::AuthFailed | EtcdError::UserEmpty | EtcdError::PermissionDenied,
+                ),
+            ) => return Err(error.into()),
             Err(error) => eprintln!("Skipping {endpoint}: {}", text(&error)),
         }
     }
