@@ -9,8 +9,8 @@ const MILLION: f64 = 1e6;
 /// Settings of the export of traces.
 #[derive(Clone, Debug, PartialEq)]
 pub struct TraceConfig {
-    /// Address of the collector.
-    pub address: String,
+    /// URL of the collector.
+    pub url: String,
     /// Name of the service in traces.
     pub service_name: String,
     /// Name of this server among those of the service.
@@ -30,7 +30,7 @@ pub(super) fn traces(
         id => id,
     };
     let config = TraceConfig {
-        address: values.text("distributed-tracing-address").to_owned(),
+        url: url(values.text("distributed-tracing-address")),
         service_name: values.text("distributed-tracing-service-name").to_owned(),
         instance_id: instance_id.to_owned(),
         sampling_ratio: rate.parse().unwrap_or(0.0) / MILLION,
@@ -51,7 +51,27 @@ pub(super) fn traces(
         );
         return Ok(None);
     }
+    // etcd starts with any address, so this is no error.
+    if !config.url.starts_with("http://") && !config.url.starts_with("unix:") {
+        warnings.push(
+            "distributed tracing is disabled, since traces are sent without TLS: set --distributed-tracing-address \
+             to HOST:PORT of a nearby collector".into(),
+        );
+        return Ok(None);
+    }
     Ok(Some(config))
+}
+
+/// Converts a target of gRPC, which etcd takes, to a URL.
+fn url(address: &str) -> String {
+    let address = address.strip_prefix("dns:///").unwrap_or(address);
+    if address.contains("://") || address.starts_with("unix:") {
+        address.to_owned()
+    } else if address.starts_with(':') {
+        format!("http://localhost{address}")
+    } else {
+        format!("http://{address}")
+    }
 }
 
 #[cfg(test)]
@@ -73,6 +93,28 @@ mod tests {
         let ratio = config.map(|config| config.sampling_ratio);
         assert_eq!(ratio, cfg!(feature = "otlp").then_some(0.25));
         assert_eq!(warnings.is_empty(), cfg!(feature = "otlp"));
+    }
+
+    #[test]
+    fn grpc_targets_become_urls() {
+        for address in [
+            "localhost:1",
+            ":1",
+            "dns:///localhost:1",
+            "http://localhost:1",
+        ] {
+            assert_eq!(url(address), "http://localhost:1");
+        }
+    }
+
+    #[test]
+    fn an_address_with_tls_causes_a_warning() {
+        let mut values = enabled("0");
+        values.derive("distributed-tracing-address", "https://collector:4317");
+
+        let mut warnings = Vec::new();
+        assert_eq!(traces(&values, &mut warnings).unwrap(), None);
+        assert_eq!(warnings.len(), 1);
     }
 
     #[test]

@@ -44,10 +44,6 @@ const STOP_TIME: Duration = Duration::from_millis(500);
 enum SetupError {
     #[error("--distributed-tracing-address must be HOST:PORT or unix:PATH")]
     Address(#[from] tonic::transport::Error),
-    #[error(
-        "traces are sent without TLS: set --distributed-tracing-address to HOST:PORT of a nearby collector"
-    )]
-    Scheme,
     #[error("check the variables OTEL_EXPORTER_OTLP_*: {0}")]
     Exporter(#[from] ExporterBuildError),
 }
@@ -78,7 +74,7 @@ pub(crate) fn start(
 }
 
 fn exporter(config: &TraceConfig) -> Result<SpanExporter, SetupError> {
-    let channel = Endpoint::from_shared(url(&config.address)?)?
+    let channel = Endpoint::from_shared(config.url.clone())?
         .connect_timeout(EXPORT_TIME)
         .connect_lazy();
     let mut exporter = SpanExporter::builder()
@@ -95,20 +91,6 @@ fn exporter(config: &TraceConfig) -> Result<SpanExporter, SetupError> {
         .build();
     exporter.set_resource(&resource);
     Ok(exporter)
-}
-
-/// Converts a target of gRPC, which etcd takes, to a URL.
-fn url(address: &str) -> Result<String, SetupError> {
-    let address = address.strip_prefix("dns:///").unwrap_or(address);
-    if address.starts_with("http://") || address.starts_with("unix:") {
-        Ok(address.to_owned())
-    } else if address.contains("://") {
-        Err(SetupError::Scheme)
-    } else if address.starts_with(':') {
-        Ok(format!("http://localhost{address}"))
-    } else {
-        Ok(format!("http://{address}"))
-    }
 }
 
 /// The spans that wait for the collector.
@@ -197,23 +179,5 @@ impl ExportTask {
                 "traces arise faster than they can be sent: sample fewer calls"
             );
         }
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn grpc_targets_become_urls() {
-        for address in [
-            "localhost:1",
-            ":1",
-            "dns:///localhost:1",
-            "http://localhost:1",
-        ] {
-            assert_eq!(url(address).unwrap(), "http://localhost:1");
-        }
-        assert!(url("https://localhost:1").is_err());
     }
 }

@@ -66,7 +66,7 @@ pub(super) fn request(
     if let Some(token) = http.headers.get(AUTHORIZATION) {
         metadata.insert(TOKEN, token.clone());
     }
-    for name in ["traceparent", "tracestate"] {
+    for name in ["traceparent", "tracestate", "user-agent"] {
         if let Some(value) = http.headers.get(name) {
             metadata.insert(name, value.clone());
         }
