@@ -21,11 +21,14 @@ const CHECK_INTERVAL: Duration = Duration::from_secs(2);
 /// Time without a warning after a compaction or another warning. Automatic compaction runs about this often at least.
 const QUIET_TIME: Duration = Duration::from_secs(3600);
 
+/// Time without a warning after the start of a store that was compacted at an unknown time. Kubernetes compacts sooner.
+const QUIET_START_TIME: Duration = Duration::from_secs(600);
+
 /// Checks the size of history until stopped. `quota_bytes` is 0 if there is no quota.
 ///
 /// This future must not be dropped, or a measurement on another thread would keep the engine open after the stop.
 pub(crate) async fn run(local: Arc<LocalState>, quota_bytes: u64, stop: CancellationToken) {
-    let mut policy = Policy::new(quota_bytes, Instant::now());
+    let mut policy = Policy::new(quota_bytes, local.view().compacted(), Instant::now());
 
     while let Some(()) = stop.run_until_cancelled(sleep(CHECK_INTERVAL)).await {
         let compacted = local.view().compacted();
@@ -67,18 +70,21 @@ async fn measure(local: Arc<LocalState>) -> Option<Measurement> {
 /// Decides when to measure history, and when to warn.
 struct Policy {
     quota_bytes: u64,
-    /// The compacted revision at the previous check. The store doesn't know the time of a compaction from before the
-    /// start, so that counts as recent.
+    /// The compacted revision at the previous check.
     compacted: Option<Revision>,
     quiet_until: Instant,
 }
 
 impl Policy {
-    fn new(quota_bytes: u64, now: Instant) -> Policy {
+    fn new(quota_bytes: u64, compacted: Option<Revision>, now: Instant) -> Policy {
+        let quiet_until = match compacted {
+            Some(_) => now + QUIET_START_TIME,
+            None => now,
+        };
         Policy {
             quota_bytes,
-            compacted: None,
-            quiet_until: now,
+            compacted,
+            quiet_until,
         }
     }
 
@@ -108,7 +114,7 @@ mod tests {
     /// Returns the minutes in which a store warns during three hours. `compacted` gives a revision for each minute.
     fn warnings(quota: u64, current: u64, history: u64, compacted: fn(u32) -> u32) -> Vec<u32> {
         let start = Instant::now();
-        let mut policy = Policy::new(quota, start);
+        let mut policy = Policy::new(quota, None, start);
         let used = current + history;
 
         let minutes = (0..180).filter(|&minute| {
@@ -127,6 +133,16 @@ mod tests {
         assert!(warnings(100, 80, 9, |_| 0).is_empty());
         assert_eq!(warnings(100, 80, 11, |_| 0), [0, 60, 120]);
         assert!(warnings(100, 100, 0, |_| 0).is_empty());
+    }
+
+    #[test]
+    fn a_compaction_before_the_start_delays_the_warning_only_briefly() {
+        let start = Instant::now();
+        let compacted = Revision::new(2);
+        let mut policy = Policy::new(100, compacted, start);
+
+        assert!(!policy.should_measure(90, compacted, start));
+        assert!(policy.should_measure(90, compacted, start + QUIET_START_TIME));
     }
 
     #[test]
