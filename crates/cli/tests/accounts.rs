@@ -254,7 +254,11 @@ fn learners_are_queried_with_the_login_of_another_member() {
     assert_eq!(status.matches("\"Endpoint\"").count(), 3, "{status}");
 
     // A wrong password doesn't mean that the members' data is old.
-    let refused = Tool::ours().run(&endpoints, &["--user=root:wrong", "snapshot", "save", "-"]);
+    let refused = Tool::ours().run(
+        &endpoints,
+        &["--user=root:wrong", "snapshot", "save", "-"],
+        "",
+    );
     assert!(refused.err.contains("authentication failed"), "{refused:?}");
     assert!(!refused.err.contains("Skipping"), "{refused:?}");
 }
