@@ -606,7 +606,7 @@ async fn is_learner(client: &Client) -> raw::Result<bool> {
     match client.call(StatusRequest {}).await {
         Ok(status) => Ok(status.is_learner),
         Err(Error::DeadlineExceeded) => Err(Error::DeadlineExceeded),
-        // etcd may refuse its status to a user whom it serves otherwise.
+        // etcd may deny Status to a user who is allowed to run the actual command.
         Err(_) => Ok(false),
     }
 }

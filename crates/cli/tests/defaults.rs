@@ -17,7 +17,7 @@ fn only_a_terminal_gets_logs_as_text_unless_a_format_is_chosen() {
         (&["--log-format=json"], JSON, JSON),
         (&["--log-format=console"], TEXT, TEXT),
     ] {
-        // With a file in place of its directory, the server ends by itself after a few lines.
+        // The data directory is a file, so the server logs a few lines and exits.
         let server = Server::new(programs::stentor(), flags).unwrap();
         fs::write(server.data_dir(), "").unwrap();
 

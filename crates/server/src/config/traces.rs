@@ -13,7 +13,7 @@ pub struct TraceConfig {
     pub url: String,
     /// Name of the service in traces.
     pub service_name: String,
-    /// Name of this server among those of the service.
+    /// Name of this server in traces.
     pub instance_id: String,
     /// Fraction of the calls without a `traceparent` that are traced.
     pub sampling_ratio: f64,

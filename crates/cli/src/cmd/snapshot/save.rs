@@ -104,8 +104,8 @@ async fn fetch(
     Ok(download.version)
 }
 
-/// Connects to the only endpoint whatever its state, or else to the first one that has all acknowledged writes. A member
-/// that is cut off sends snapshots too, and nobody would notice that these backups are old.
+/// Connects to the first endpoint that has all acknowledged writes, since a member that is cut off would
+/// silently send an old backup. A single endpoint is used without this check.
 async fn choose_member(session: &Session) -> Result<Client> {
     if session.endpoints.len() <= 1 {
         return Ok(session.connect().await?);

@@ -50,7 +50,7 @@ pub(crate) struct Proposer {
     alone: Arc<AtomicBool>,
 }
 
-/// What becomes known about one proposal, apart from its response.
+/// The id and the cost of a proposal, which are filled in as it proceeds.
 #[derive(Default)]
 pub(crate) struct Receipt {
     /// Set when the proposal is queued.

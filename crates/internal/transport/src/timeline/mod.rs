@@ -98,7 +98,7 @@ impl Drop for Entered {
     }
 }
 
-/// What is known about a running call.
+/// The steps and the caller of a running call.
 #[derive(Debug)]
 struct Record {
     step: Step,

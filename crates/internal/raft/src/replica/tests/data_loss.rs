@@ -52,7 +52,7 @@ fn logs_from_two_leaders_of_one_term_contradict_each_other() {
     assert!(longer.contradicts(&log_with(&["x"]).summary()));
 }
 
-/// After a rollback, the others can reach a term a second time, and later in their log.
+/// After a rollback, the other members can reuse a term at a higher index.
 #[test]
 fn the_start_of_a_log_contradicts_an_earlier_entry_of_a_later_term() {
     fn starting_at(term: u64, index: u64) -> Member {
